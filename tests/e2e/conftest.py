@@ -11,9 +11,12 @@ from typing import Any
 import pytest
 import XenAPI
 
+from deploy.package.signing import SigningKey
+from shared.process.package_signature import ADDED_KEYS
 from tests.support.browser import running_browser, signed_in
 from tests.support.cluster import RunningCluster
 from tests.support.pool import RunningPool, running_pool, until
+from tests.support.small_package import new_key
 from tests.support.vms import vm_record
 
 MakeVm = Callable[..., str]
@@ -64,6 +67,17 @@ def xenapi(pool: RunningPool) -> Iterator[Any]:
     """A session of XenAPI's SDK with the simulated pool."""
     with pool.session() as session:
         yield session
+
+
+@pytest.fixture
+def key(pool: RunningPool) -> Iterator[SigningKey]:
+    """A key whose packages the pool takes."""
+    keys = pool.data / "master" / ADDED_KEYS.relative_to("/")
+    keys.mkdir(parents=True)
+    with new_key() as made:
+        (keys / "vmpool-tests.gpg").write_bytes(made.public())
+        yield made
+    shutil.rmtree(keys)
 
 
 @pytest.fixture(scope="module")

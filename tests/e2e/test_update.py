@@ -2,9 +2,7 @@
 
 import hashlib
 import os
-import shutil
 import urllib.request
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
@@ -27,7 +25,6 @@ from pool_master.core.hosts.machines import Machine as Updated
 from pool_master.core.hosts.machines import machines_of
 from pool_master.core.leases.planned_restart import EXTRA_S
 from pool_master.shell.transfers.updates import PACKAGES
-from shared.process.package_signature import ADDED_KEYS
 from shared.protocol.settings import MOVED, RESTARTS_UNTIL
 from shared.xenapi.product import PRODUCT
 from tests.e2e.conftest import MakeVm
@@ -131,17 +128,6 @@ def test_hosts_keep_their_guests_for_longer_while_an_update_restarts_their_agent
     assert seen == [f"{EXTRA_S:g}"]
     (record,) = xenapi.pool.get_all_records().values()
     assert RESTARTS_UNTIL.key not in record["other_config"]
-
-
-@pytest.fixture
-def key(pool: RunningPool) -> Iterator[SigningKey]:
-    """A key whose packages the pool takes."""
-    keys = pool.data / "master" / ADDED_KEYS.relative_to("/")
-    keys.mkdir(parents=True)
-    with new_key() as made:
-        (keys / "vmpool-tests.gpg").write_bytes(made.public())
-        yield made
-    shutil.rmtree(keys)
 
 
 def test_only_packages_that_update_all_machines_are_kept_and_their_digests_are_in_the_log(
