@@ -214,3 +214,37 @@ def test_every_port_has_a_gate() -> None:
 )
 def test_a_port_without_a_gate_is_found(source: str) -> None:
     assert list(ungated(ast.parse(source))) == [1]
+
+
+# What reads files of others, and the only files that may use it: they limit or confine it.
+READERS: Final = (
+    (r"tarfile\.open\((?!fileobj=io\.BytesIO|.*\"w:)", ("shared/process/archives.py",)),
+    (r"\bread_ovf\(", ("pool_master/shell/transfers/ovf_apart.py",)),
+    (r"\bread_index\b(?![`\"])", ("pool_master/shell/transfers/xva_index.py",)),
+    # A master's own old records.
+    (r"zipfile\.ZipFile\(", ("pool_master/shell/archive/segments.py",)),
+)
+TOOLS: Final = re.compile(r"""[(\[]\s*(?:"qemu-(?:img|nbd|io|storage-daemon)"|QEMU_IMG),""")
+# It only looks whether they are installed.
+DOCTOR: Final = "machine/doctor/examination.py"
+
+
+def unconfined(name: str, text: str) -> bool:
+    """Whether a file of the product reads what others may have written in a way of its own."""
+    uses = re.sub(r"def \w+", "", text)
+    if any(re.search(use, uses) and name not in gates for use, gates in READERS):
+        return True
+    return bool(TOOLS.search(text)) and "start_confined(" not in text and name != DOCTOR
+
+
+def test_files_of_others_are_read_within_limits() -> None:
+    """Else one that somebody has crafted takes all memory or time, or has root open another file."""
+    texts = {name_of(path): path.read_text(encoding="utf-8") for path in python_files(*PRODUCT)}
+    assert [name for name, text in texts.items() if unconfined(name, text)] == []
+
+
+@pytest.mark.parametrize(
+    "source", ["tarfile.open(file)", "read_ovf(text)", 'subprocess.run(["qemu-img", "info", x])']
+)
+def test_a_reader_without_limits_is_found(source: str) -> None:
+    assert unconfined("cli/new.py", source)

@@ -21,8 +21,11 @@ from cli.disks.input_file import InputFile, pieces_of, read_once, unpacked
 from client.errors import Failed
 from client.transfers import PIECE_BYTES
 from pool_master.shell.transfers.ovf import OvfDisk, OvfError
-from pool_master.shell.transfers.ovf_reader import TAR_ERRORS, read_manifest, read_ovf
+from pool_master.shell.transfers.ovf_apart import vms_in
+from pool_master.shell.transfers.ovf_reader import TAR_ERRORS, read_manifest
+from shared.process.archives import listed_archive
 from shared.protocol.disk_images import RAW
+from shared.xenapi.errors import ImportFailed
 
 DESCRIPTION: Final = ".ovf"
 _DESCRIPTION_BYTES_MAX: Final = 16 << 20
@@ -39,7 +42,7 @@ class _Archive:
 
     def __init__(self, file: BinaryIO) -> None:
         try:
-            self._archive = tarfile.open(fileobj=file, mode="r:")  # noqa: SIM115 - as long as the file
+            self._archive = listed_archive(file)
             self.members = {normpath(each.name): each for each in self._archive if each.isfile()}
         except TAR_ERRORS as error:
             raise Failed(f"the archive is damaged: {error}") from error
@@ -84,9 +87,10 @@ class OvfPackage:
         self.has_sums = bool(self._digests)
         pieces = self._checked(basename(description))
         try:
-            self.vms = read_ovf(b"".join(islice(pieces, _DESCRIPTION_BYTES_MAX // PIECE_BYTES)))
-        except OvfError as error:
-            raise Failed(str(error)) from error
+            text = b"".join(islice(pieces, _DESCRIPTION_BYTES_MAX // PIECE_BYTES))
+            self.vms = vms_in(basename(description), text)
+        except ImportFailed as error:
+            raise Failed(error.parameters[0]) from error
 
     @contextmanager
     def disk_file(self, disk: OvfDisk) -> Iterator[DiskFile]:

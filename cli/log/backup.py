@@ -4,16 +4,18 @@ shell/log/backup_format.py says what is in the file. `tar` puts back this machin
 not in it.
 """
 
+import gzip
 import json
 import os
 import shutil
 import tarfile
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, BinaryIO, Final, cast
 
 import typer
 
@@ -31,6 +33,7 @@ from pool_master.shell.log.backup_format import (
     MANIFEST,
     Manifest,
 )
+from shared.process.archives import listed_archive
 
 if TYPE_CHECKING:
     from pool_master.config import MasterConfig
@@ -188,9 +191,9 @@ def _opened(file: Path) -> Iterator[tuple[tarfile.TarFile, Manifest]]:
         Failed: it is no backup, or of another version.
     """
     try:
-        with tarfile.open(file) as archive:
+        with gzip.open(file) as unpacked, listed_archive(cast("BinaryIO", unpacked)) as archive:
             found = archive.extractfile(MANIFEST)
-            held = json.loads(found.read()) if found else {}
+            held = json.loads(found.read(FILE_BYTES_MAX)) if found else {}
             if held["format"] > FORMAT:
                 raise Failed(
                     f"{file} was written by a newer version of vmpool: restore it with that"
@@ -201,7 +204,7 @@ def _opened(file: Path) -> Iterator[tuple[tarfile.TarFile, Manifest]]:
                     " docs/how-to/runbook/upgrade.md says how its VMs get into a new pool"
                 )
             yield archive, Manifest(**{name: held[name] for name in Manifest.__slots__})
-    except (OSError, EOFError, tarfile.TarError, KeyError, ValueError) as error:
+    except (OSError, EOFError, tarfile.TarError, zlib.error, LookupError, ValueError) as error:
         raise Failed(f"{file} cannot be restored: {error}") from error
 
 

@@ -11,17 +11,22 @@ from shared.xenapi.errors import ImportFailed
 _turn: Final = asyncio.Lock()
 
 
-async def read_apart(module: str, name: str, text: bytes) -> bytes:
+def read_description(module: str, name: str, text: bytes) -> bytes:
     """Return what `module`, whose program calls `answer_parent`, makes of the text in the file `name`.
 
     Raises:
         ImportFailed: it refuses the text, or is not through with it in time.
     """
+    try:
+        return read_confined(module, text)
+    except NotReadError as error:
+        raise ImportFailed(str(error) if error.is_refusal else f"{name} {error}") from error
+
+
+async def read_apart(module: str, name: str, text: bytes) -> bytes:
+    """Return what `read_description` does, while others are answered."""
     async with _turn:
-        try:
-            return await asyncio.to_thread(read_confined, module, text)
-        except NotReadError as error:
-            raise ImportFailed(str(error) if error.is_refusal else f"{name} {error}") from error
+        return await asyncio.to_thread(read_description, module, name, text)
 
 
 def answer_parent(read: Callable[[bytes], bytes]) -> None:

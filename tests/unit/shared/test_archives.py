@@ -1,0 +1,37 @@
+"""What an archive says of the length and number of its headers is not believed."""
+
+import io
+import tarfile
+
+import pytest
+
+from shared.process import archives
+from shared.process.archives import listed_archive
+
+
+def archive_of(files: dict[str, bytes]) -> io.BytesIO:
+    made = io.BytesIO()
+    with tarfile.open(fileobj=made, mode="w") as archive:
+        for name, content in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size = len(content)
+            archive.addfile(entry, io.BytesIO(content))
+    made.seek(0)
+    return made
+
+
+@pytest.fixture(autouse=True)
+def _short_headers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(archives, "HEADERS_BYTES_MAX", 10_000)
+
+
+def test_files_may_be_longer_than_all_headers() -> None:
+    content = listed_archive(archive_of({"a": b"", "disk": bytes(50_000)})).extractfile("disk")
+    assert content is not None
+    assert content.read() == bytes(50_000)
+
+
+@pytest.mark.parametrize("names", [["x" * 20_000], [str(number) for number in range(30)]])
+def test_a_long_header_and_many_short_ones_are_refused(names: list[str]) -> None:
+    with pytest.raises(tarfile.ReadError, match="too long"):
+        listed_archive(archive_of(dict.fromkeys(names, b"")))
