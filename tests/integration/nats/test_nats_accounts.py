@@ -185,7 +185,7 @@ async def test_a_listener_hears_events_and_reads_those_before(tmp_path: Path) ->
 
 
 @asynccontextmanager
-async def intruder(url: str, who: Credentials) -> AsyncIterator[Any]:
+async def intruder(url: str, who: Credentials, *, tries: int = 60) -> AsyncIterator[Any]:
     async def refused(_: Exception) -> None:
         """Refusals are what is hoped for."""
 
@@ -201,6 +201,7 @@ async def intruder(url: str, who: Credentials) -> AsyncIterator[Any]:
         signature_cb=signature,
         error_cb=refused,
         tls=who.tls,
+        max_reconnect_attempts=tries,
     )
     try:
         yield client

@@ -1,0 +1,286 @@
+"""A stolen key of each kind is tried at each door of a pool of four machines: security.md has the table of what it opens.
+
+Rules: every key is shown at every door in every way that the door knows, also where that makes no sense. Each door is
+opened by some key, so none only seems to be shut. VMPOOL_WRITE_TABLE=1 writes the table anew.
+"""
+
+import asyncio
+import http.client
+import os
+import re
+import socket
+import ssl
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import pytest
+from nats.errors import Error as NatsError
+
+from client.errors import CliError, Refused
+from client.pool_client import PoolClient, logged_in
+from client.settings import Target
+from deploy.lab.preflight import lab_unavailable_reason
+from host_agent.config import PEER_PORT
+from host_agent.core.control.lease import PeerQuestion
+from machine.config.machine_files import CA_FILE, CERTIFICATE, ETC, HOST_SEED, KEY, MASTER_SEED
+from machine.config.nats_config import CLIENT_PORT, LISTENER
+from machine.config.plan import Plan
+from machine.joining.client import connection_to
+from machine.joining.messages import MEMBER_PATH, MemberRequest
+from pool_master.shell.http.machines import JOINING_PATH, SIGNATURE
+from shared.messaging.nats_bus import Credentials
+from shared.messaging.nkeys import Nkey
+from shared.messaging.topics import Topics
+from shared.process.tls import TlsSettings
+from shared.protocol.codec import encode
+from shared.protocol.console import OpenConsole
+from shared.protocol.messages import ReportBatch
+from shared.xenapi.enums import ConsoleProtocol, Role
+from shared.xenapi.refs import role_ref
+from tests.e2e.lab.test_joining import START_S_MAX, client_of, is_replicated, joins, live, target_of
+from tests.integration.nats.test_nats_accounts import intruder
+from tests.support.lab.machines import CleanMachine, clean_machines
+from tests.support.pool import until
+from tests.support.vms import vm_record
+from tests.test_house_rules import ROOT
+
+pytestmark = [
+    pytest.mark.lab,
+    pytest.mark.nats,
+    pytest.mark.nightly,
+    pytest.mark.skipif(bool(lab_unavailable_reason()), reason="needs root and namespaces"),
+]
+PAGE: Final = ROOT / "docs/explanation/security.md"
+TABLE: Final = re.compile(r"(?<=test_stolen_keys\.py -->\n)(?:\|.*\n)*")
+ANSWER_S_MAX: Final = 5.0
+REPLICA: Final = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
+
+
+@dataclass(frozen=True, slots=True)
+class Key:
+    """What a thief has of the machine with the uuid `owner`: a password, a seed's file, or a certificate with its key."""
+
+    owner: str
+    password: str = "a guess"
+    seed: str = ""
+    tls: TlsSettings | None = None
+    session: PoolClient | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Attacked:
+    """The pool, with the master that is asked; its `host` is nobody's whose key is stolen."""
+
+    plan: Plan
+    master: CleanMachine
+    target: Target
+
+    @property
+    def topics(self) -> Topics:
+        """Its names on NATS."""
+        return Topics(self.plan.pool)
+
+    @property
+    def host(self) -> str:
+        """The uuid of the other host."""
+        return self.plan.machines[0].uuid
+
+    @property
+    def trusted(self) -> ssl.SSLContext:
+        """The context of a client."""
+        return ssl.create_default_context(cadata=self.plan.authority.certificate)
+
+
+def test_each_stolen_key_opens_what_the_table_says(tmp_path: Path) -> None:
+    with clean_machines(tmp_path, "stolen", 4, CleanMachine) as machines:
+        first = machines[0]
+        first.vmpool("pool", "init", "--name", first.name)
+        first.start("pool", "run")
+        for count, machine in enumerate(machines[1:], 1):
+            until(lambda n=count: live([first]) == n, what="all live", seconds_max=START_S_MAX)  # type: ignore[misc]
+            joins(first, machine)
+        until(lambda: is_replicated(first), what="three copies", seconds_max=START_S_MAX)
+        until(lambda: live([first]) == 4, what="all live", seconds_max=START_S_MAX)
+        plan = msgspec.json.decode((first.folder / ETC / "plan.json").read_bytes(), type=Plan)
+        pool = Attacked(plan, first, target_of(machines[:3]))
+        keys = stolen_keys(pool, master=machines[2], host=machines[3])
+        with ExitStack() as sessions, ThreadPoolExecutor() as thieves:
+            keys = {name: with_session(pool, key, sessions) for name, key in keys.items()}
+            opened = {
+                door: [*thieves.map(partial(opens, pool), keys.values())]
+                for door, opens in DOORS.items()
+            }
+    assert [door for door, by in opened.items() if not any(by)] == []
+    rows = [["", *keys], ["---", *[":-:"] * len(keys)]]
+    rows += [[door, *("yes" if each else "" for each in by)] for door, by in opened.items()]
+    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    if os.environ.get("VMPOOL_WRITE_TABLE"):
+        PAGE.write_text(TABLE.sub(table, PAGE.read_text()))
+    assert TABLE.findall(PAGE.read_text()) == [table]
+
+
+def stolen_keys(pool: Attacked, *, master: CleanMachine, host: CleanMachine) -> dict[str, Key]:
+    uuids = {machine.name: machine.uuid for machine in pool.plan.machines}
+    of_host = partial(Key, uuids[host.name])
+    certificate, key, authority = (str(host.folder / x) for x in (CERTIFICATE, KEY, CA_FILE))
+    with client_of([pool.master]) as client:
+        site, backups = (
+            client.call("subject.create_token", name, role_ref(role), "29991231T00:00:00Z")
+            for name, role in (("site", Role.REPLICATOR), ("backups", Role.POOL_OPERATOR))
+        )
+    return {
+        "none": of_host(),
+        "listener": of_host(password=pool.plan.nats_passwords[LISTENER]),
+        "`host.seed`": of_host(seed=str(host.folder / HOST_SEED)),
+        "`key.pem`": of_host(
+            tls=TlsSettings(certificate=certificate, key=key, authority=authority)
+        ),
+        "`master.seed` of a host": of_host(seed=str(host.folder / MASTER_SEED)),
+        "`master.seed` of a master": Key(uuids[master.name], seed=str(master.folder / MASTER_SEED)),
+        "another pool's account": of_host(password=site),
+        "account for backups": of_host(password=backups),
+    }
+
+
+# --- NATS
+
+
+def answered(pool: Attacked, key: Key, subject: str, data: bytes, **headers: str) -> bytes | None:
+    """Return what a request is answered with; None if it is not, or the key is not let in."""
+    who = Credentials(nkey_seed_file=key.seed, tls=showing(pool, key))
+    if not key.seed:
+        who = replace(who, user=LISTENER, password=key.password)
+
+    async def ask() -> bytes | None:
+        with suppress(NatsError, TimeoutError):
+            async with (
+                asyncio.timeout(ANSWER_S_MAX),
+                intruder(f"tls://{pool.master.address}:{CLIENT_PORT}", who, tries=1) as client,
+            ):
+                answer = await client.request(subject, data, ANSWER_S_MAX, headers=headers or None)
+                return bytes(answer.data)
+        return None
+
+    return asyncio.run(ask())
+
+
+def reads_events(pool: Attacked, key: Key) -> bool:
+    return bool(answered(pool, key, f"$JS.API.DIRECT.GET.{pool.topics.event_stream}", b'{"seq":1}'))
+
+
+def reads_stream(stream: str, pool: Attacked, key: Key) -> bool:
+    asked = f"$JS.API.STREAM.INFO.{stream.format(pool.plan.pool)}"
+    return b'"state"' in (answered(pool, key, asked, b"{}") or b"")
+
+
+def writes_log(pool: Attacked, key: Key) -> bool:
+    """Whether only the wrong position keeps a record out."""
+    headers = {"Nats-Expected-Last-Sequence": "1"}
+    return b"wrong last" in (answered(pool, key, pool.topics.log, b"x", **headers) or b"")
+
+
+def reports(pool: Attacked, key: Key, host: str = "") -> bool:
+    subject = pool.topics.reports(host or key.owner)
+    return answered(pool, key, subject, encode(ReportBatch(reports=()))) is not None
+
+
+def asks_for_console(pool: Attacked, key: Key) -> bool:
+    asked = OpenConsole(console="x", vm_uuid=REPLICA, incarnation=1, protocol=ConsoleProtocol.VT100)
+    return answered(pool, key, pool.topics.console(pool.host), encode(asked)) is not None
+
+
+# --- vmpool-machine, and agents
+
+
+def told(pool: Attacked, key: Key, path: str) -> str:
+    """Return what a master's machine answers; "" if it refuses."""
+    body = msgspec.json.encode(MemberRequest(uuid=key.owner))
+    signature = key.password
+    if key.seed:
+        signature = Nkey.from_seed(Path(key.seed).read_text().strip()).sign(body).decode()
+    with closing(connection_to(pool.master.address, showing(pool, key))) as connection:
+        connection.request("POST", path, body, {SIGNATURE: signature})
+        response = connection.getresponse()
+        return response.read().decode() if response.status == http.client.OK else ""
+
+
+def asks_for_lease(pool: Attacked, key: Key) -> bool:
+    question = encode(PeerQuestion(asker=REPLICA, promise_s=0.0))
+    with (
+        suppress(OSError),
+        socket.create_connection((pool.master.address, PEER_PORT), ANSWER_S_MAX) as plain,
+        showing(pool, key).wrap_socket(plain, server_hostname=pool.master.address) as connection,
+    ):
+        connection.sendall(len(question).to_bytes(4, "big") + question)
+        return bool(connection.recv(1))
+    return False
+
+
+def showing(pool: Attacked, key: Key) -> ssl.SSLContext:
+    """Return the context of a client that shows the key's certificate, if it has one."""
+    context = pool.trusted
+    if key.tls:
+        context.load_cert_chain(key.tls.certificate, key.tls.key)
+    return context
+
+
+# --- the API
+
+
+def with_session(pool: Attacked, key: Key, sessions: ExitStack) -> Key:
+    """Log in by the key, or by what a master's machine tells for it; once, as many failures keep everybody out."""
+    logins = [("token", key.password), ("root", key.password)]
+    if pool.plan.password in told(pool, key, MEMBER_PATH):
+        logins = [("root", pool.plan.password)]
+    for user, password in logins:
+        with suppress(CliError):
+            login = logged_in(replace(pool.target, user=user, password=password))
+            return replace(key, session=sessions.enter_context(login))
+    return key
+
+
+def calls(call: Callable[[PoolClient, str], Any], pool: Attacked, key: Key) -> bool:
+    """Whether a call about a VM of the pool succeeds."""
+    if key.session is None:
+        return False
+    with logged_in(pool.target) as owner:
+        vm = owner.call("VM.create", vm_record("db"))
+    with suppress(Refused):
+        call(key.session, vm)
+        return True
+    return False
+
+
+def brings_replica(client: PoolClient, vm: str) -> None:
+    uuid = REPLICA[:-8] + vm[-8:]
+    client.call("VM.hold_replica", uuid, vm_record("replica"), "site", False)
+
+
+DOORS: Final[dict[str, Callable[[Attacked, Key], bool]]] = {
+    "read events on NATS": reads_events,
+    "read the log on NATS": partial(reads_stream, "vmpool-{}-log"),
+    "write to the log on NATS": writes_log,
+    "report for its own host": reports,
+    "report for another host": lambda pool, key: reports(pool, key, pool.host),
+    "open consoles at another host, past the API": asks_for_console,
+    "ask hosts whether they have a lease": asks_for_lease,
+    "get the list of machines": lambda pool, key: pool.host in told(pool, key, MEMBER_PATH),
+    "get the authority's key": lambda pool, key: "PRIVATE KEY" in told(pool, key, MEMBER_PATH),
+    "get a token to join, past the API": lambda pool, key: bool(told(pool, key, JOINING_PATH)),
+    "bring a replica": partial(calls, brings_replica),
+    "see a VM of the pool": partial(calls, lambda x, vm: x.call("VM.get_record", vm)),
+    "destroy it": partial(calls, lambda x, vm: x.call("VM.destroy", vm)),
+    "read the keys of backups on S3": partial(
+        calls, lambda x, _: x.call("pool.get_backup_secrets", "")
+    ),
+    "let a machine in": partial(calls, lambda x, _: x.call("pool.create_join_token")),
+    "add a user": partial(
+        calls, lambda x, vm: x.call("subject.create", {"subject_identifier": f"u{vm[-8:]}"})
+    ),
+}
