@@ -3,7 +3,7 @@
 import json
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -108,7 +108,7 @@ def test_schedules_go_on_under_the_next_leader_and_what_a_guest_had_written_come
             assert held_by_copy(there, schedule) >= written
 
 
-def leader_of(machines: list[BootedMachine]) -> BootedMachine:
+def leader_of(machines: Sequence[BootedMachine]) -> BootedMachine:
     """Return the machine whose master leads."""
     with client_of(machines) as client:
         (pool,) = client.call("pool.get_all_records").values()

@@ -48,10 +48,13 @@ def machines(
 
 @contextmanager
 def pool_with_guests(
-    folder: Path, name: str, install: Callable[[BootedMachine], object]
+    folder: Path,
+    name: str,
+    install: Callable[[BootedMachine], object],
+    kind: type[BootedMachine] = BootedMachine,
 ) -> Iterator[list[BootedMachine]]:
     """Three machines as after the how-to, with a protected guest on each."""
-    with clean_machines(folder, name, 3, BootedMachine) as made:
+    with clean_machines(folder, name, 3, kind) as made:
         become_a_pool(made, install)
         first = made[0]
         (first.shared / "vms/iso/tiny.iso").write_bytes(installer_iso())
