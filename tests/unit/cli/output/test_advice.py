@@ -1,5 +1,6 @@
 """Advice helps: the command that a refusal names is run in the state in which that happens, and helps."""
 
+import re
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,7 +15,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.reconciler.host_death import decide_declare_dead
 from shared.xenapi.enums import VbdMode, VbdType
 from shared.xenapi.refs import NULL, SrRef, derive_ref
-from tests.support.facts import HOST, HOST_2, POOL, VM, a_pool, running, task, vm_created
+from tests.support.facts import HOST, HOST_2, POOL, VM, a_pool, running, seen, task, vm_created
 from tests.support.spec import Example, given
 from tests.support.storage import (
     OTHER_VBD,
@@ -155,7 +156,28 @@ CASES = (
         cure=("PBD.unplug", pbd_ref(1)),
         then=(sev.PbdDetached(pbd=pbd_ref(1)), ev.TaskSucceeded(task=task(2))),
     ),
+    Case(
+        facts=(
+            *a_pool(1),
+            vm_created(VCPUs_max=3, VCPUs_at_startup=3, platform={"cores-per-socket": "2"}),
+        ),
+        refused=START,
+        code="VCPU_MAX_NOT_CORES_PER_SOCKET_MULTIPLE",
+        named="vmpool vm-param-remove uuid=NAME param-name=platform param-key=cores-per-socket",
+        cure=("VM.remove_from_platform", VM, "cores-per-socket"),
+    ),
+    Case(
+        facts=tuple(each.event for each in apart().log),
+        refused=("VM.migrate_send", VM, {"host": HOST_2}, True, {}, {}, {}),
+        code="VDI_NOT_IN_MAP",
+        named="vmpool vm migrate --storage",
+        cure=("VM.migrate_send", VM, {"host": HOST_2}, True, {VDI: THERE}, {}, {}),
+        is_instead=True,
+    ),
 )
+# Each has a test of its own below.
+OTHERS = ("HOST_OFFLINE", "OTHER_OPERATION_IN_PROGRESS", "VM_SHUTDOWN_TIMEOUT")
+LOOKING = re.compile(r"(\S+[ -])?(list|show|status|doctor|plan)\b")
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.code}: {case.named}")
@@ -178,6 +200,29 @@ def test_a_vm_of_a_host_that_somebody_declares_dead_starts_elsewhere() -> None:
     context = example.next_context("host.declare_dead")
     example.record(decide_declare_dead(example.pool, HOST, "burnt", context))
     example.when_called(*START).then_so()
+
+
+def test_a_vm_whose_guest_does_not_shut_down_is_powered_off() -> None:
+    example = given(*a_pool(1), *running()).when_called("VM.clean_shutdown", VM).then_so()
+    example.when_failed(1, "VM_SHUTDOWN_TIMEOUT", observation=seen()).then_so()
+    assert "vmpool vm stop --force" in explain(Refused(["VM_SHUTDOWN_TIMEOUT", VM, "1200"]))
+    example.when_called("VM.hard_shutdown", VM).then_so()
+
+
+def test_a_vm_is_free_once_the_task_that_keeps_it_busy_is_cancelled() -> None:
+    example = given(*a_pool(2), *running()).when_called("VM.clean_shutdown", VM).then_so()
+    refusal = example.when_called("VM.pause", VM).refusal
+    assert refusal is not None
+    assert "vmpool task cancel" in explain(Refused([*map(str, refusal.description)]))
+    example.when_called("task.cancel", task(1)).then_so()
+    example.when_failed(1, "TASK_CANCELLED", observation=seen()).then_so()
+    example.when_called("VM.pause", VM).then_so()
+
+
+def test_all_advice_to_change_something_is_followed_here() -> None:
+    texts = {code: explain(Refused([code, "VM", "1", "2", "3"])) for code in ADVICE}
+    acting = {code for code, text in texts.items() if not all(map(LOOKING.match, named(text)))}
+    assert acting == {*(case.code for case in CASES), *OTHERS}
 
 
 @pytest.mark.parametrize("name", ["VM", "VBD", "VM_group", "host"])
