@@ -19,7 +19,7 @@ from urllib.parse import urlencode, urlsplit
 
 from client.errors import CliError, Failed, Refused, Unreachable
 from client.pool_client import PoolClient
-from shared.protocol.transfer import UNKNOWN_BYTES
+from shared.protocol.transfer import UNKNOWN_BYTES, USER_AGENT
 from shared.xenapi.compression import Packer, packer_of
 
 PIECE_BYTES: Final = 1024 * 1024
@@ -31,6 +31,7 @@ ENDED_S_MAX: Final = 60.0
 CAUSE_S_MAX: Final = 5.0
 _LOOK_S: Final = 0.05
 _ESTIMATE_S: Final = 1.0
+_OWN: Final = {"User-Agent": USER_AGENT}
 
 # Receives the number of bytes so far, and of all; 0 if that is unknown.
 OnMoved = Callable[[int, int], None]
@@ -166,7 +167,7 @@ def _begin_upload(
 ) -> None:
     connection.putrequest("PUT", target)
     connection.putheader("Content-Length", str(size))
-    for name, value in headers.items():
+    for name, value in (_OWN | headers).items():
         connection.putheader(name, value)
     connection.endheaders()
 
@@ -297,7 +298,7 @@ def _sent(
     """Yield what the pool sends, and the task, whose error it raises at the end."""
     with _request(client, path, query) as (asking, target, task):
         connection = asking
-        connection.request("GET", target)
+        connection.request("GET", target, headers=_OWN)
         answer = connection.getresponse()
         if answer.status == _FOUND:
             connection, there = _elsewhere(client, answer.headers["Location"])

@@ -25,6 +25,8 @@ OPEN_WAIT_S: Final = 5.0
 # Clients of XenServer that do not know how much they will send announce 1 PiB. They wait for an answer before they send it,
 # and close the connection after it.
 UNKNOWN_BYTES: Final = 1 << 50
+# What vmpool's own client calls itself in its requests for content.
+USER_AGENT: Final = "vmpool"
 
 
 class OpenTransfer(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

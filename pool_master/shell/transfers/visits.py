@@ -24,6 +24,7 @@ from pool_master.shell.transfers.access import TransferCaller
 from shared.protocol.names import is_url
 from shared.protocol.transfer import (
     UNKNOWN_BYTES,
+    USER_AGENT,
     AnswerClient,
     ClientSaid,
     ExpectClient,
@@ -40,6 +41,8 @@ from shared.xenapi.xva import INDEX_BYTES_MAX
 # For the client to come, and to send the index.
 INDEX_S_MAX: Final = 3_600.0
 _OF_CENTER: Final = frozenset({"host", "content-length"})
+# Clients that are known to go where they are sent. Xen Orchestra does not say who it is.
+_FOLLOWING: Final = (USER_AGENT, "curl/")
 ELSEWHERE: Final = "Another server answers this: follow the redirection.\n"
 
 
@@ -68,7 +71,8 @@ def can_go(pool: Pool, request: Request, url: str) -> bool:
     is_known = is_near or not is_loopback(place.hostname or "")
     # Not all that a host may say can stand in the head of an answer.
     is_right = is_url(url) and place.scheme == request.url.scheme
-    return is_right and is_known and not _misleads(pool, place.hostname)
+    follows = request.headers.get("user-agent", "").startswith(_FOLLOWING)
+    return is_right and is_known and (follows or not _misleads(pool, place.hostname))
 
 
 def _misleads(pool: Pool, address: str | None) -> bool:

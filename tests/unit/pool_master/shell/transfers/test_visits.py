@@ -11,7 +11,7 @@ from pool_master.core.log import events as ev
 from pool_master.shell.transfers.visits import Visit, can_go
 from shared.messaging.topics import Topics
 from shared.protocol.codec import encode
-from shared.protocol.transfer import ClientSaid, TransferEnded
+from shared.protocol.transfer import USER_AGENT, ClientSaid, TransferEnded
 from shared.xenapi.errors import VdiIoError
 from simulator.memory.broker import MemoryBroker
 from simulator.memory.bus import MemoryBus
@@ -72,4 +72,6 @@ def test_no_client_goes_to_a_host_for_which_it_would_take_another_machine() -> N
     ):
         example.and_given(ev.MasterElected(term=number, master="m", address=address))
         assert reachable() == expected
+    own = Request({**request.scope, "headers": [(b"user-agent", USER_AGENT.encode())]})
+    assert can_go(example.pool, own, f"https://{example.host(HOST).address}:7465/x")
     assert not can_go(example.pool, request, "https://192.0.2.7/x\r\nSet-Cookie: session_id=a")
