@@ -17,14 +17,13 @@ import msgspec
 from msgspec import Struct
 
 from cli.backup import file_reader
-from cli.backup.images import options_of
+from cli.backup.images import place_of
 from cli.backup.store import Backup, Disk, Store
 from client.errors import Failed
 from client.pool_client import PoolClient
 from client.reports import Work
 from client.transfers import upload
 from host_agent.shell.images.nbd import opened_image
-from host_agent.shell.ports.storage import ImagePlace
 from shared.xenapi.errors import SrBackendFailure
 from shared.xenapi.paths import BACKUP_FILES_PATH
 
@@ -122,9 +121,7 @@ def _read(store: Store, backup: Backup, path: str, target: IO[bytes], *, takes: 
     Raises:
         Failed: it has no answer.
     """
-    places = [
-        ImagePlace(options=options_of(store.image(backup, disk))) for disk in disks_of(backup)
-    ]
+    places = [place_of(store.image(backup, disk)) for disk in disks_of(backup)]
 
     async def read() -> str:
         async with AsyncExitStack() as stack:

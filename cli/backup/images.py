@@ -5,28 +5,28 @@ own tools read and change images, and only they.
 """
 
 import os
-import re
 import shutil
 import struct
 import subprocess
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections import deque
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from client.errors import Failed
+from host_agent.shell.images.qemu_img import CHECK_S_MAX
+from host_agent.shell.ports.storage import ImagePlace
 from shared.process.confined import start_confined
 
 QEMU_IMG: Final = "qemu-img"
-_SHARE: Final = re.compile(rb"\(([\d.]+)/100%\)")
+_LEAKS: Final = 3  # the exit code of its check
+_LINES_MAX: Final = 3
 _BELOW: Final = struct.Struct(">QI")
 _HEAD: Final = struct.Struct(">4sI64xQ")
 _MAGIC: Final = b"QFI\xfb"
 _DATA_FILE: Final = 0x4
 CHAIN_MAX: Final = 10_000
-
-# Receives how much is done, from 0 to 1.
-OnShare = Callable[[float], None]
 
 
 def assert_own(image: Path) -> None:
@@ -65,20 +65,6 @@ def _changed(image: Path) -> Failed:
     return Failed(f"{image} refers to something else than backups: somebody has changed it")
 
 
-@contextmanager
-def opened(image: Path) -> Iterator[str]:
-    """Yield a name by which to read an image that is complete in itself, whatever becomes of the file with its own name.
-
-    Raises:
-        Failed: it is another file by now.
-    """
-    with image.open("rb") as file:
-        name = f"/proc/self/fd/{file.fileno()}"
-        if _home_of(image) not in Path(name).resolve().parents:
-            raise _changed(image)
-        yield name
-
-
 def image_below(image: Path) -> Path | None:
     """Return the image on which this one is built; None if it is complete in itself."""
     name = _name_below(image)
@@ -93,17 +79,51 @@ def _name_below(image: Path) -> str:
         return os.fsdecode(file.read(length)) if offset else ""
 
 
-def options_of(image: Path) -> dict[str, str]:
-    """Return the options with which QEMU opens an image and those below it, whatever their headers say by then."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Beside(ImagePlace):
+    """Images that are opened only if they are in the folder `home`, whatever links lead to them by then."""
+
+    home: Path
+
+    @property
+    def files(self) -> tuple[Path, ...]:
+        """That folder."""
+        return (self.home,)
+
+
+def place_of(image: Path) -> ImagePlace:
+    """Return how QEMU opens an image and those below it, whatever their headers say by then."""
     assert_own(image)
     options: dict[str, str] = {}
-    prefix, at = "", image
-    while True:
-        options |= {f"{prefix}driver": "qcow2", f"{prefix}file.filename": str(at)}
-        below = image_below(at)
-        if below is None:
-            return options
-        prefix, at = f"{prefix}backing.", below
+    for depth, each in enumerate(_chain(image)):
+        prefix = "backing." * depth
+        options |= {f"{prefix}driver": "qcow2", f"{prefix}file.filename": str(each)}
+    return _Beside(options=options, home=_home_of(image))
+
+
+def _chain(image: Path) -> Iterator[Path]:
+    at: Path | None = image
+    for _ in range(CHAIN_MAX):
+        if at is None:
+            return
+        yield at
+        at = image_below(at)
+
+
+def assert_whole(image: Path) -> None:
+    """Check the tables of an image, and of all below it: QEMU would read zeros where one is cut off.
+
+    Raises:
+        Failed: one is damaged.
+    """
+    assert_own(image)
+    for each in _chain(image):
+        # A merge that was broken off leaves data that belongs to nothing, and does no harm.
+        harmless = () if each == image and image_below(image) is None else (_LEAKS,)
+        try:
+            _run(each, "check", "-q", "-f", "qcow2", str(each), harmless=harmless)
+        except Failed as error:
+            raise Failed(f"{each} is damaged or incomplete: {error}") from error
 
 
 def build_on(image: Path, below: Path) -> None:
@@ -132,36 +152,23 @@ def merge_down(image: Path) -> None:
     _run(image, "commit", "-q", "-d", "--image-opts", ",".join(words))
 
 
-def write_whole(image: Path, target: Path, on_share: OnShare) -> None:
-    """Write the disk that an image and all below it hold to a new image, which is complete in itself."""
-    assert_own(image)
-    target.touch(mode=0o600)
-    argv = ("convert", "-p", "-f", "qcow2", "-O", "qcow2", str(image), str(target))
-    _run(image, *argv, target=target, on_share=on_share)
-
-
-def _run(
-    image: Path, *arguments: str, target: Path | None = None, on_share: OnShare | None = None
-) -> None:
-    """Run qemu-img, which can open the images beside this one and the target, and nothing else.
+def _run(image: Path, *arguments: str, harmless: Collection[int] = ()) -> None:
+    """Run qemu-img, which can open the images beside this one, and nothing else; it may end with a `harmless` code.
 
     Raises:
         Failed: it is not installed, or has failed.
     """
     if shutil.which(QEMU_IMG) is None:
         raise Failed(f"{QEMU_IMG} is needed, and not installed (Debian: qemu-utils)")
-    files = [_home_of(image), *([target] if target else [])]
-    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    with start_confined((QEMU_IMG, *arguments), files, **pipes) as process:
-        assert process.stdout is not None
+    pipes = {"stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE}
+    limit = {"processor_s_max": CHECK_S_MAX} if arguments[0] == "check" else {}
+    with start_confined((QEMU_IMG, *arguments), [_home_of(image)], **limit, **pipes) as process:
         assert process.stderr is not None
         try:
-            while output := os.read(process.stdout.fileno(), 4_096):
-                if on_share is not None and (shares := _SHARE.findall(output)):
-                    on_share(float(shares[-1]) / 100)
-            error = process.stderr.read().decode(errors="replace").strip()
+            # A damaged image has a line for each of its clusters.
+            error = b"".join(deque(process.stderr, _LINES_MAX)).decode(errors="replace").strip()
         except BaseException:
             process.kill()
             raise
-    if process.returncode:
+    if process.returncode and process.returncode not in harmless:
         raise Failed(f"{QEMU_IMG} {arguments[0]}: {error or f'ended with {process.returncode}'}")

@@ -5,13 +5,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from cli.backup.images import assert_own, image_below, opened, write_whole
+from cli.backup.image_content import chunks_of
+from cli.backup.images import assert_whole, place_of
 from cli.backup.store import Backup, Disk, Store
-from cli.disks.contents import disk_file, import_disk, let_hold, shown
+from cli.disks.contents import IMPORT_PATH, let_hold, shown, unless_it_fails
 from client.errors import CliError, Failed, Refused
 from client.lookup import pool_uuid
 from client.output.render import Terminal
 from client.pool_client import NULL, PoolClient
+from client.transfers import upload
+from shared.protocol.disk_images import RAW
+from shared.xenapi.chunks import CHUNKED
 from shared.xenapi.vm_keys import known_by
 
 
@@ -50,7 +54,7 @@ def restore(
         disks = {}
         for disk in backup.disks:
             image = store.image(backup, disk)
-            disks[disk.vdi] = _import(client, terminal, store, disk, image, sr=sr, marks=marks)
+            disks[disk.vdi] = _import(client, terminal, disk, image, sr=sr, marks=marks)
             made.append(("VDI.destroy", disks[disk.vdi]))
         vbds = [{**vbd, "VDI": disks.get(vbd["VDI"], NULL)} for vbd in backup.vbds]
         vm = _import_record(client, record, vbds, vifs, networks, pool, mode)
@@ -96,7 +100,6 @@ def _exists(client: PoolClient, vm: str) -> bool:
 def _import(
     client: PoolClient,
     terminal: Terminal,
-    store: Store,
     disk: Disk,
     image: Path,
     *,
@@ -104,15 +107,14 @@ def _import(
     marks: dict[str, str],
 ) -> str:
     """Return a new disk with the content of a backed-up one."""
-    name = disk.name or disk.vdi
     if not image.exists():
         raise Failed(f"{image} is missing")
-    assert_own(image)
-    with store.scratch() as folder:
-        if image_below(image) is not None:
-            whole = folder / image.name
-            with shown(terminal, f"Reading {name}") as on_moved:
-                write_whole(image, whole, lambda share: on_moved(int(share * disk.size), disk.size))
-            image = whole
-        with opened(image) as place, disk_file(place) as file:
-            return import_disk(client, terminal, file, name=disk.name, sr=sr, other_config=marks)
+    assert_whole(image)
+    with (
+        chunks_of(place_of(image)) as content,
+        unless_it_fails(client, disk.name, content.disk_size, sr=sr, other_config=marks) as vdi,
+        shown(terminal, f"Restoring {disk.name or disk.vdi}") as on_moved,
+    ):
+        query = {"vdi": vdi, "format": RAW, CHUNKED: "true"}
+        upload(client, IMPORT_PATH, content.file, on_moved, size=content.size, **query)
+    return vdi

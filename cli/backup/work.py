@@ -192,7 +192,7 @@ class Worker:
         def make(store: Store, backup: Backup) -> str:
             return restore(
                 self.client,
-                TaskTerminal(self.client, work["task"], 2 * len(backup.disks) or 1),
+                TaskTerminal(self.client, work["task"], len(backup.disks) or 1),
                 store,
                 backup,
                 name=work["new_name"],
@@ -213,7 +213,7 @@ class Worker:
 
     def _verify(self, work: Work) -> str:
         backup = self._last(work)
-        terminal = TaskTerminal(self.client, work["task"], 2 * len(backup.disks) or 1)
+        terminal = TaskTerminal(self.client, work["task"], len(backup.disks) or 1)
         self._prove(terminal, [backup]).end("not proven")
         return ""
 

@@ -249,14 +249,23 @@ def import_disk(
     held = image.header.virtual_size
     if 0 < size < held:
         raise Failed(f"{image.input.name} is {format_size(held)} large: a disk cannot be smaller")
-    vdi = new_disk(client, name, size or held, sr=sr, other_config=other_config)
-    try:
+    with unless_it_fails(client, name, size or held, sr=sr, other_config=other_config) as vdi:
         fill_disk(client, terminal, image, vdi)
+    return vdi
+
+
+@contextmanager
+def unless_it_fails(
+    client: PoolClient, name: str, size: int, *, sr: str, other_config: Mapping[str, str] | None
+) -> Iterator[str]:
+    """Yield a new disk, which is destroyed again if the block fails."""
+    vdi = new_disk(client, name, size, sr=sr, other_config=other_config)
+    try:
+        yield vdi
     except BaseException:
         with suppress(CliError):
             client.call("VDI.destroy", vdi)
         raise
-    return vdi
 
 
 def fill_disk(client: PoolClient, terminal: Terminal, image: DiskFile, vdi: str) -> None:

@@ -133,13 +133,13 @@ def pieces_of(file: IO[bytes]) -> Iterator[bytes]:
 class _Pieces(io.RawIOBase):
     def __init__(self, pieces: Iterable[bytes]) -> None:
         self._pieces = iter(pieces)
-        self._rest = b""
+        self._rest = memoryview(b"")
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, place: memoryview) -> int:  # type: ignore[override] # the library calls it so
-        self._rest = self._rest or next(self._pieces, b"")
+        self._rest = self._rest or memoryview(next(self._pieces, b""))
         count = min(len(place), len(self._rest))
         place[:count], self._rest = self._rest[:count], self._rest[count:]
         return count

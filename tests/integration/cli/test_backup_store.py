@@ -1,5 +1,6 @@
 """Backups in a folder, by the real qemu-img: whatever is deleted, and wherever that stops, the others stay as they are."""
 
+import os
 import shutil
 import subprocess
 from contextlib import suppress
@@ -9,9 +10,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cli.backup import images
 from cli.backup import store as store_module
-from cli.backup.images import assert_own, build_on, merge_down, opened, write_whole
+from cli.backup.image_content import chunks_of
+from cli.backup.images import assert_own, assert_whole, build_on, merge_down, place_of
 from cli.backup.store import DESCRIPTION, Backup, Disk, Proof, Store
 from client.errors import CliError, Failed, NotFound
 
@@ -180,8 +181,10 @@ def test_whoever_can_write_to_the_backups_has_no_other_file_restored(
     secret = tmp_path / "etc/plan.json"
     secret.parent.mkdir()
     subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", secret, "1M"], check=True)
-    image, whole = store.image(add(store, 0), DISK), tmp_path / "whole"
-    write_whole(image, whole, lambda _share: None)
+    image = store.image(add(store, 0), DISK)
+    checked = place_of(image)
+    with chunks_of(checked) as content:
+        assert len(content.file.read(content.size + 1)) == content.size
 
     (image.parent / "link").symlink_to(secret.parent / "x")
     (secret.parent / "x").mkdir()
@@ -193,9 +196,24 @@ def test_whoever_can_write_to_the_backups_has_no_other_file_restored(
 
     image.unlink()
     image.symlink_to(secret)
-    with pytest.raises(Failed, match="somebody has changed it"), opened(image):
+    with pytest.raises(Failed, match="somebody has changed it"):
+        place_of(image)
+    with pytest.raises(Failed, match="Permission denied"), chunks_of(checked):
         pass
-    with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(images, "assert_own", lambda _image: None)
-        with pytest.raises(Failed, match="Permission denied"):
-            write_whole(image, whole, lambda _share: None)
+
+
+@pytest.mark.parametrize("cut", [0, 1])
+def test_an_image_that_is_cut_off_is_not_restored_wherever_it_is_in_its_chain(
+    tmp_path: Path, cut: int
+) -> None:
+    chain = [tmp_path / name / "disk.qcow2" for name in ("first", "second")]
+    for image in chain:
+        image.parent.mkdir()
+        subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", image, "4M"], check=True)
+        write = ["qemu-io", "-f", "qcow2", "-c", "write -P 7 0 3M", str(image)]
+        subprocess.run(write, check=True, capture_output=True)
+    build_on(chain[1], chain[0])
+    assert_whole(chain[1])
+    os.truncate(chain[cut], 1 << 20)
+    with pytest.raises(Failed, match=f"{chain[cut]} is damaged"):
+        assert_whole(chain[1])
