@@ -8,7 +8,17 @@ from pathlib import Path
 
 from rich.console import Console
 
-from bench import append, commands, copied_guests, disks, in_memory, operations, records
+from bench import (
+    append,
+    backups,
+    commands,
+    copied_guests,
+    disks,
+    in_memory,
+    migrations,
+    operations,
+    records,
+)
 from bench.figures import Figure, table
 
 
@@ -21,7 +31,7 @@ def main() -> None:
     # The path of QEMU's socket may have 107 characters.
     with tempfile.TemporaryDirectory(prefix="v") as folder:
         data = Path(folder)
-        for name in ("log", "simulated", "records", "disks", "copied", "commands"):
+        for name in ("log", "simulated", "records", "disks", "copied", "commands", "b", "m"):
             (data / name).mkdir()
         console.print("append…")
         figures.append(append.run_append(data / "log"))
@@ -35,6 +45,10 @@ def main() -> None:
         figures += commands.commands(data / "commands")
         console.print("disks in and out…")
         figures += disks.disks(data / "disks")
+        console.print("backups…")
+        figures += backups.backups(data / "b")
+        console.print("migrations…")
+        figures += migrations.migrations(data / "m")
         console.print("guests that are copied to another host…")
         figures += copied_guests.copied_guests(data / "copied")
     console.print(table(figures))

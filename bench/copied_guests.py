@@ -9,20 +9,17 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from rich.console import Console
 
 from bench.figures import Figure, median, table
+from bench.real_hosts import real_hosts
 from deploy.lab.guest import real_guests_unavailable_reason
-from deploy.lab.hosts import Lab
-from deploy.lab.preflight import LabUnavailable
 from tests.support.cli import vmpool
-from tests.support.lab.networks import own_network
-from tests.support.pool import running_pool, until
+from tests.support.pool import until
 
 if TYPE_CHECKING:  # They need libvirt.
     from tests.support.lab.guests import Guest, Stage
@@ -48,7 +45,7 @@ def copied_guests(data: Path, area_mib: int = AREA_MIB) -> list[Figure]:
     if reason := real_guests_unavailable_reason():
         print(f"no guest is copied: {reason}")
         return []
-    with _stage(data) as stage:
+    with real_hosts(data, "copied") as stage:
         here, there = (stage.own_sr(host.name) for host in stage.lab.hosts)
         twins = [_guest(stage, name, here, area_mib) for name in ("one", "other")]
         found = [_Measured(stage, each, there, area_mib) for each in (twins, twins[::-1])]
@@ -80,21 +77,6 @@ def copied_guests(data: Path, area_mib: int = AREA_MIB) -> list[Figure]:
             floor=changed / len(found) / COPIES / MIB,
         ),
     ]
-
-
-@contextmanager
-def _stage(data: Path) -> Iterator["Stage"]:
-    from tests.support.lab.guests import Stage
-
-    name = own_network("copied").name
-    with running_pool(data, hosts=2, hypervisor="lab", name=name) as pool:
-        try:
-            with pool.session() as api:
-                yield Stage(pool, api)
-        finally:
-            pool.stop()
-            with suppress(LabUnavailable):
-                Lab.open(pool.data / "lab").down()
 
 
 def _guest(stage: "Stage", name: str, sr: str, area_mib: int) -> "Guest":
