@@ -7,7 +7,8 @@ FAULTS ?= 20
 LAB ?= .vmpool/lab
 PYTHON := .venv/bin/python
 
-run: setup
+run:
+	@deploy/setup.sh --to-run
 	@deploy/demo.sh
 
 test:

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Make .venv with vmpool in it, and install the system packages it uses. Called by every make target; `make test` adds
-# --for-tests.
+# --for-tests, and `make run` --to-run, which leaves out the tools for development.
 #
 # Rules: quick and silent when nothing is to do; every download is retried a few times, never for ever; what cannot be
 # had is named in one block, and the rest is set up without it. All long output goes to .venv/setup.log.
@@ -58,6 +58,9 @@ readonly FOR_TESTS=(
     "util-linux-extra command -v pivot_root"
 )
 readonly OPTION=${1:-}
+WANTED=nats,dev
+[[ $OPTION != --to-run ]] || WANTED=nats
+readonly WANTED
 
 main() {
     export PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin"
@@ -67,7 +70,7 @@ main() {
     local python missing
     python=$(pick_python)
     missing=$(missing_packages "$python")
-    if [[ -f $STAMP && $(head -n 1 "$STAMP") == "$(fingerprint "$python" "$missing")" ]]; then
+    if [[ -f $STAMP && $(head -n 1 "$STAMP") == "$(fingerprint "$python" "$missing")" ]] && grep -q "^extras: $WANTED" "$STAMP"; then
         say_missing "$missing"
         install_for_tests
         return
@@ -78,7 +81,7 @@ main() {
         # Meanwhile, what needs none of them.
         if [[ -n $python && -z $(python_lacks "$python") ]]; then
             make_venv "$python"
-            pip_install nats,dev || true
+            pip_install "$WANTED" || true
         fi
         wait
         python=$(pick_python)
@@ -281,12 +284,12 @@ make_venv() {
 
 install_vmpool() {
     say "installing vmpool and its Python packages (long output in $LOG)"
-    EXTRAS=nats,dev,libvirt
+    EXTRAS=$WANTED,libvirt
     if can_build_libvirt; then
         pip_install "$EXTRAS" && return
         say "libvirt-python could not be built (see $LOG): hosts are simulated"
     fi
-    EXTRAS=nats,dev
+    EXTRAS=$WANTED
     pip_install "$EXTRAS" || failed "the Python packages could not be installed"
 }
 
