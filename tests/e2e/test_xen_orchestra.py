@@ -210,6 +210,7 @@ def test_what_it_asks_of_plugins_is_done_already(xenapi: Any) -> None:
         ("trim", "do_trim", "True"),
     ):
         assert xenapi.host.call_plugin(master, plugin, function, {}) == answer
+    assert xenapi.host.get_sched_gran(master) == "cpu"
 
 
 def test_it_shows_a_licence_that_does_not_end(xenapi: Any) -> None:

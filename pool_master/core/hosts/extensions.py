@@ -48,6 +48,12 @@ def get_license_state(self: PoolRecord) -> dict[str, str]:
     return {"edition": "free", "expiry": "never"}
 
 
+@call(query, returns=STRING, of="host")
+def get_sched_gran(self: Host) -> str:
+    """Gets xen's sched-gran on a host: `cpu`, as Linux gives each thread of a processor to a guest by itself."""
+    return "cpu"
+
+
 @call(query, returns=STRING, of="pool")
 def get_guest_secureboot_readiness(pool: Pool, self: PoolRecord) -> str:
     """The readiness of the pool: ready if guests can boot by Secure Boot on every host, else not_ready."""
