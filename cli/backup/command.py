@@ -1,7 +1,7 @@
 """`vmpool backup`: backups of VMs, by the pool itself, or from here in a folder or on S3."""
 
 from collections.abc import Callable
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -39,7 +39,7 @@ from cli.backup.jobs import (
 )
 from cli.backup.restore import restore
 from cli.backup.run import has_backups
-from cli.backup.store import Backup, Store
+from cli.backup.store import Backup, Disk, Store
 from cli.backup.targets import BackupTarget, target_named
 from cli.backup.verify import EXPECTED, PORTS, Signs
 from cli.disks.contents import show_new_vm
@@ -48,7 +48,7 @@ from client.errors import Misused
 from client.lookup import find
 from client.options import JsonFlag, pool_of
 from client.output.render import Terminal, table
-from client.output.sizes import format_size
+from client.output.sizes import format_size, parse_end
 from client.reports import COPIED, NOT_PROVEN, Attempts, report
 from shared.protocol.retention import Retention
 from shared.xenapi.vm_keys import BACKUP_FAILED
@@ -274,6 +274,33 @@ def restore_vm(
         with source.reading(), interruptible("nothing was restored"):
             ref = source.using(backup, make)
         show_new_vm(client, terminal, ref)
+
+
+@app.command("serve")
+def serve_disks(
+    vm: BackedUpVm,
+    *,
+    source: Annotated[
+        BackupTarget,
+        typer.Option(
+            "--from", parser=target_named, metavar=PLACES, envvar=VARIABLE, help="Where it is."
+        ),
+    ],
+    made: MadeOption = "",
+    duration: Annotated[str, typer.Option("--for", help="How long: 90s, 15m, 2h.")] = "1m",
+) -> None:
+    """Let the whole disks of a backup be read on this machine for a while, by NBD, and print their addresses."""
+    from cli.backup.files import serve
+
+    now, backup = datetime.now(UTC), chosen_backup(source, vm, made)
+    seconds = (parse_end(duration, now) - now).total_seconds()
+
+    def tell(disk: Disk, address: str) -> None:
+        Terminal().remark(f"{disk.name or disk.vdi}, {format_size(disk.size)}:")
+        print(address, flush=True)
+
+    with source.reading(), interruptible("its disks are served no more"):
+        source.using(backup, partial(serve, seconds=seconds, tell=tell))
 
 
 @app.command("files")

@@ -7,11 +7,11 @@ import asyncio
 import os
 import subprocess
 import tempfile
-from collections.abc import Callable
-from contextlib import AsyncExitStack
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Final, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -26,6 +26,8 @@ from client.transfers import upload
 from host_agent.shell.images.nbd import opened_image
 from shared.xenapi.errors import SrBackendFailure
 from shared.xenapi.paths import BACKUP_FILES_PATH
+
+T = TypeVar("T")
 
 # Of the distribution, as the module of libguestfs is.
 _PYTHON: Final = Path("/usr/bin/python3")
@@ -115,23 +117,49 @@ def send(client: PoolClient, work: Work, store: Store, backup: Backup) -> None:
         upload(client, BACKUP_FILES_PATH, found, lambda _moved, _all: None, size=size, **whose)
 
 
+def serve(
+    store: Store, backup: Backup, *, seconds: float, tell: Callable[[Disk, str], None]
+) -> None:
+    """Let the disks be read by NBD for so long, by this user; `tell` gets the address of each.
+
+    Raises:
+        Failed: one cannot be read.
+    """
+
+    async def wait(sockets: list[str]) -> None:
+        for disk, socket in zip(disks_of(backup), sockets, strict=True):
+            tell(disk, f"nbd+unix:///?socket={socket}")
+        await asyncio.sleep(seconds)
+
+    with suppress(TimeoutError):  # Who is still connected then is waited for a little, and cut off.
+        _with_disks(store, backup, wait)
+
+
 def _read(store: Store, backup: Backup, path: str, target: IO[bytes], *, takes: bool) -> str:
     """Have the reader write its answer into `target`; return what it says beside that.
 
     Raises:
         Failed: it has no answer.
     """
+
+    async def ask(sockets: list[str]) -> str:
+        asked = {"disks": [f"unix:{socket}" for socket in sockets], "path": path, "takes": takes}
+        return await _answer(msgspec.json.encode(asked), target)
+
+    return _with_disks(store, backup, ask)
+
+
+def _with_disks(store: Store, backup: Backup, use: Callable[[list[str]], Awaitable[T]]) -> T:
+    """Return what `use` makes of the sockets at which the disks can be read meanwhile."""
     places = [place_of(store.image(backup, disk)) for disk in disks_of(backup)]
 
-    async def read() -> str:
+    async def read() -> T:
         async with AsyncExitStack() as stack:
             images = [
                 await stack.enter_async_context(opened_image(place, writes=False))
                 for place in places
             ]
-            asked = {"disks": [f"unix:{image.path}" for image in images]}
-            question = msgspec.json.encode(asked | {"path": path, "takes": takes})
-            return await _answer(question, target)
+            return await use([image.path for image in images])
 
     try:
         return asyncio.run(read())

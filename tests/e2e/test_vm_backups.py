@@ -31,7 +31,7 @@ from shared.protocol.settings import RESTORES
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.vm_keys import BACKUP_FAILED
 from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, ask_at, attach, get, new_disk, put
-from tests.support.cli import told, vmpool
+from tests.support.cli import argv, told, vmpool
 from tests.support.linux.small_guest import allow_small_guest, make_disk
 from tests.support.pool import RunningPool, running_pool, until
 from tests.support.vms import vm_record
@@ -129,6 +129,28 @@ def test_each_backup_is_restored_as_the_disk_was_then_with_vmpool_or_without(
     assert first_mac == "02:00:00:00:00:42" != other_mac, "only one replaces the old VM"
     for ref in made_again:
         vmpool(pool, "vm", "destroy", ref, "--yes")
+
+
+def test_a_disk_of_a_backup_can_be_read_for_a_while_and_not_written(
+    pool: RunningPool, xenapi: Any, vm: str, tmp_path: Path
+) -> None:
+    store, raw = tmp_path / "backups", tmp_path / "raw"
+    assert put(pool, CONTENT, vdi=disk_of(xenapi, vm)) == (200, b"")
+    vmpool(pool, "backup", "run", "--vm", "kept", "--to", str(store), "--new")
+    serve = ("backup", "serve", "kept", "--from", str(store), "--for")
+    assert "nbd+unix:" in vmpool(pool, *serve, "0s").stdout
+
+    with subprocess.Popen(argv(*serve, "1h"), stdout=subprocess.PIPE, text=True) as serving:
+        try:
+            assert serving.stdout is not None
+            address = serving.stdout.readline().strip()
+            subprocess.run(["qemu-img", "convert", "-f", "raw", address, raw], check=True)
+            writing = ["qemu-io", "-f", "raw", "-c", "write 0 512", address]
+            assert subprocess.run(writing, check=False, capture_output=True).returncode != 0
+        finally:
+            serving.terminate()
+    assert raw.read_bytes() == CONTENT.ljust(SIZE, b"\0")
+    assert not Path(address.partition("=")[2]).exists()
 
 
 @pytest.mark.usefixtures("vm")
