@@ -64,7 +64,7 @@ from host_agent.shell.own_commands import OwnCommands
 from host_agent.shell.ports.journal import open_journal, set_journal_aside
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.watchdog import Watchdog
-from host_agent.shell.qemu.processes import guest_mounts
+from host_agent.shell.qemu.processes import guest_images, guest_mounts
 from host_agent.shell.questions import answering
 from host_agent.shell.storage.probe import probe_storage
 from host_agent.shell.storage.shares import Shares
@@ -199,6 +199,7 @@ async def assembled(
             wall_clock=lambda: time.time_ns() // 1_000,
             metrics=metrics,
             mounts=guest_mounts if config.hypervisor_uri.startswith(QEMU) else None,
+            in_use=guest_images,
             power=backends.power,
             shares=Shares(folder / "shares.json", config.storage_share),
             notes=notes_of(config),

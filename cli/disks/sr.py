@@ -1,19 +1,24 @@
 """`vmpool sr`: the storage of disks and installers."""
 
 import time
+from dataclasses import replace
+from datetime import UTC, datetime
 from typing import Annotated, Any, Final
 
 import typer
 from rich.text import Text
 
-from client.errors import Misused
+from client.errors import Misused, Refused
 from client.lookup import find
-from client.options import JsonFlag, pool_of
+from client.options import JsonFlag, options_of, pool_of
 from client.output.progress import carry_out
 from client.output.render import Terminal, bar, shown_uuid, table
-from client.output.sizes import format_size
+from client.output.sizes import format_size, parse_moment
 from client.output.views import lost_hosts
-from client.pool_client import NULL, PoolClient
+from client.pool_client import NULL, PoolClient, logged_in
+from client.settings import target_of
+
+GROWN_SINCE: Final = "1w"
 
 app = typer.Typer(
     no_args_is_help=True, help="Storage (SRs): list, scan, connect to hosts, choose the default."
@@ -59,20 +64,37 @@ def _use(sr: dict[str, Any]) -> tuple[Text, str]:
 
 
 @app.command()
-def usage(context: typer.Context, sr: SrName = "", *, as_json: JsonFlag = False) -> None:
-    """Show which VMs fill an SR, or all, with their snapshots; and disks that no VM has."""
+def usage(
+    context: typer.Context,
+    sr: SrName = "",
+    *,
+    since: Annotated[
+        str,
+        typer.Option(metavar="TIME", help="Since when they have grown, as 30d; else for a week."),
+    ] = "",
+    as_json: JsonFlag = False,
+) -> None:
+    """Show which VMs fill an SR, or all, with their snapshots, and how they have grown; and disks that no VM has."""
     terminal = Terminal(is_json=as_json)
+    moment = parse_moment(since or GROWN_SINCE, datetime.now(UTC))
     with pool_of(context) as client:
         srs = [find(client, "SR", sr)] if sr else client.call("SR.get_all")
-        names = {ref: client.call("SR.get_name_label", ref) for ref in srs}
-        rows = [
-            {"sr": names[ref], **row} for ref in srs for row in client.call("SR.get_usage", ref)
-        ]
-    rows.sort(key=lambda row: -int(row["disks"]) - int(row["snapshots"]))
+        used = _usage(client, srs)
+    try:
+        with logged_in(replace(target_of(options_of(context)), at=moment.isoformat())) as then:
+            before = _usage(then, [ref for ref in then.call("SR.get_all") if ref in srs])
+    except Refused:  # The pool is younger than that.
+        if since:
+            raise
+    else:
+        for key, row in used.items():
+            row["grown"] = str(_total(row) - _total(before.get(key, {})))
+    rows = sorted(used.values(), key=_total, reverse=True)
     if terminal.is_json:
         terminal.show(rows)
         return
-    made = table("NAME", "TOTAL", "DISKS", "SNAPSHOTS", "SR", right=("TOTAL", "DISKS", "SNAPSHOTS"))
+    sized = ("TOTAL", "DISKS", "SNAPSHOTS", f"SINCE {moment.astimezone():%Y-%m-%d}")
+    made = table("NAME", *sized, "SR", right=sized)
     for row in rows:
         disks, snapshots = int(row["disks"]), int(row["snapshots"])
         is_left = row["VM"] == NULL and "is_shared" not in row
@@ -80,8 +102,24 @@ def usage(context: typer.Context, sr: SrName = "", *, as_json: JsonFlag = False)
         sizes = (
             format_size(size) if size else "" for size in (disks + snapshots, disks, snapshots)
         )
-        made.add_row(name, *sizes, Text(row["sr"]))
+        grown = int(row.get("grown", "0"))
+        change = f"{'+' if grown > 0 else '-'}{format_size(abs(grown))}" if grown else ""
+        made.add_row(name, *sizes, change, Text(row["sr"]))
     terminal.out.print(made)
+
+
+def _usage(client: PoolClient, srs: list[str]) -> dict[tuple[str, str], dict[str, str]]:
+    """Return the rows of SR.get_usage, each by its SR and by whose it is."""
+    names = {ref: client.call("SR.get_name_label", ref) for ref in srs}
+    return {
+        (ref, row["name_label"] if row["VM"] == NULL else row["VM"]): {"sr": names[ref], **row}
+        for ref in srs
+        for row in client.call("SR.get_usage", ref)
+    }
+
+
+def _total(row: dict[str, str]) -> int:
+    return int(row.get("disks", "0")) + int(row.get("snapshots", "0"))
 
 
 @app.command()

@@ -42,6 +42,7 @@ from host_agent.shell.reports.guest_watch import GuestWatch
 from host_agent.shell.reports.inventory import ReportedVms, take_inventory
 from host_agent.shell.reports.reporter import Reporter
 from host_agent.shell.reports.storage_watch import Mounts, StorageWatch
+from host_agent.shell.reports.usage_watch import watch_usage
 from host_agent.shell.storage.isos import IsoLibraries
 from host_agent.shell.storage.shares import Shares
 from host_agent.shell.transfers.disks import DiskTransfers
@@ -87,7 +88,8 @@ class Agent:
     """One host's agent.
 
     Durations use the running loop's clock; `wall_clock` (microseconds) is only for the reports' time stamps. `mounts`
-    returns where guests have files; it is None where these are not real. `has_old_journal`: the next agent needs a new one.
+    returns where guests have files, and `in_use` which; None where these are not real.
+    `has_old_journal`: the next agent needs a new one.
     """
 
     has_old_journal = False
@@ -105,6 +107,7 @@ class Agent:
         wall_clock: Callable[[], int],
         metrics: Metrics | None = None,
         mounts: Callable[[], Mounts] | None = None,
+        in_use: Callable[[], list[Path]] | None = None,
         images: Images = QEMU_IMAGES,
         files: ReceivedFiles | None = None,
         libraries: IsoLibraries | None = None,
@@ -124,7 +127,8 @@ class Agent:
         self._term_of_inventory, self._replied_at = 0, -1.0
         self._stopping, self._progressed = anyio.Event(), Notifier()
         self._progress: dict[str, tuple[HostCommand, float]] = {}
-        self._machine, self._mounts, self.metrics = machine, mounts, metrics or Metrics()
+        self._machine, self.metrics = machine, metrics or Metrics()
+        self._mounts, self._in_use = mounts, in_use
         self.defects = Defects(self._note_defect, fatal=FATAL, foreseen=FORESEEN)
         self._untold, self._defect_noted = list[CommandFailed](), Notifier()
         self._reporter = Reporter(
@@ -157,7 +161,6 @@ class Agent:
                 guests = GuestWatch(
                     self._hypervisor, self._reporter.report, self.defects, period_s=period_s
                 )
-                mounts = [] if self._mounts is None else [self._mounts]
                 tasks.start_soon(self.lease.run)
                 loops: tuple[Callable[[], Awaitable[None]], ...] = (
                     self._reporter.run,
@@ -166,7 +169,7 @@ class Agent:
                     self._report_progress,
                     self._report_defects,
                     guests.run,
-                    *(StorageWatch(each, self._reporter.report).run for each in mounts),
+                    *self._storage_watches(),
                     partial(self._take_commands, vm_queues, tasks),
                     *others,
                 )
@@ -201,6 +204,12 @@ class Agent:
         if not await self._power.is_stopping():
             await self._power.stop(wanted)
         self._may_stop.set()
+
+    def _storage_watches(self) -> list[Callable[[], Awaitable[None]]]:
+        if self._mounts is None or self._in_use is None:
+            return []
+        report = self._reporter.report
+        return [StorageWatch(self._mounts, report).run, partial(watch_usage, self._in_use, report)]
 
     async def _let_guests_leave(self) -> None:
         """If the machine is being stopped, have the pool empty it first, for as long as that can hear it."""

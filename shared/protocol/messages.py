@@ -48,6 +48,7 @@ from shared.protocol.storage import (
     StorageAction,
     StorageObservation,
 )
+from shared.protocol.storage import FolderMeasured as FolderMeasured
 from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
 from shared.protocol.usb import DetachUsb as DetachUsb
 from shared.protocol.usb import UsbDevice as UsbDevice
@@ -412,6 +413,7 @@ ReportBody = (
     | EfiVariablesSeen
     | FreeMemoryChanged
     | StorageStalled
+    | FolderMeasured
     | MachineStops
 )
 

@@ -287,3 +287,11 @@ StorageAction = (
     | ImportDisk
     | ExportDisk
 )
+
+
+class FolderMeasured(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """The size of a folder's file system, how much of it is used, and what guests' `images` there take by name (bytes)."""
+
+    size: int
+    used: int
+    images: dict[str, int] = {}

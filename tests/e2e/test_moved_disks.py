@@ -1,6 +1,7 @@
 """Disks move to other storage, with their running VM and without it, and hold what they held."""
 
 import shutil
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -8,8 +9,9 @@ import pytest
 
 from tests.e2e.sdk.test_disk_transfers import CONTENT, attach, get, new_disk, put
 from tests.e2e.sdk.test_sdk_storage import an_sr
-from tests.support.cli import vmpool
+from tests.support.cli import told, vmpool
 from tests.support.pool import RunningPool, refusal, until
+from tests.support.vms import vm_record
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
 
@@ -44,3 +46,21 @@ def test_a_disk_moves_with_its_vm_and_alone(
     until(lambda: xenapi.SR.get_VDIs(home) == [], what="the old disk is deleted")
     xenapi.PBD.unplug(pbd)
     xenapi.SR.forget(home)
+
+
+def test_people_see_how_a_vm_has_grown_on_its_storage(embedded_pool: RunningPool) -> None:
+    pool = embedded_pool
+    with pool.session() as xenapi:
+        vm, disk = xenapi.VM.create(vm_record("grows")), new_disk(xenapi)
+        attach(xenapi, vm, disk)
+
+    def row(*since: str) -> Any:
+        return next(x for x in told(pool, "sr", "usage", *since) if x["name_label"] == "grows")
+
+    assert put(pool, b"x" * 100_000, vdi=disk) == (200, b"")
+    before, moment = row(), datetime.now(UTC).isoformat()
+    assert "grown" not in before, "the pool is not a week old"
+    assert put(pool, b"x" * 900_000, vdi=disk) == (200, b"")
+    after = row("--since", moment)
+    assert int(after["grown"]) == int(after["disks"]) - int(before["disks"]) > 0
+    vmpool(pool, "vm", "destroy", "grows", "--disks", "--yes")

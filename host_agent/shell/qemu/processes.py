@@ -54,12 +54,21 @@ def guest_mounts() -> dict[str, dict[str, str]]:
     """
     lines = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace").splitlines()
     mounts = {line.split()[4].replace("\\040", " ") for line in lines}
-    found: dict[str, dict[str, str]] = {}
+    return {vm: {mount_of(x, mounts): x for x in files} for vm, files in _open_files().items()}
+
+
+def guest_images() -> list[Path]:
+    """Return the images that guests have open."""
+    files = (Path(file) for files in _open_files().values() for file in files)
+    return [file for file in files if file.suffix in {".qcow2", ".raw"}]
+
+
+def _open_files() -> dict[str, list[str]]:
+    found: dict[str, list[str]] = {}
     for vm_uuid, process in find_guests().items():
         with contextlib.suppress(OSError):  # it has ended
             links = [os.readlink(link) for link in Path(f"/proc/{process}/fd").iterdir()]
-            files = [link for link in links if link.startswith("/") and not _LOCAL.match(link)]
-            found[vm_uuid] = {mount_of(file, mounts): file for file in files}
+            found[vm_uuid] = [x for x in links if x.startswith("/") and not _LOCAL.match(x)]
     return found
 
 

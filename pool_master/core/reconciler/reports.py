@@ -17,6 +17,7 @@ from pool_master.core.reconciler.inventory import (
 )
 from pool_master.core.reconciler.kinds import KINDS
 from pool_master.core.reconciler.restored import decide_confirmation
+from pool_master.core.reconciler.storage.measurements import decide_measured
 from pool_master.core.recovery.restarts import after_change
 from pool_master.core.rules.defects import despite_defects, failed_by_defect, named
 from pool_master.core.rules.domains import after_failure, is_halted
@@ -58,7 +59,7 @@ def decide_report(pool: Pool, report: msg.HostReport, context: Context) -> list[
     return [*began, *decided, seen] if began or decided else []
 
 
-def _decide_body(
+def _decide_body(  # noqa: PLR0911 - one return a case
     pool: Pool, host: HostRef, body: msg.ReportBody, context: Context
 ) -> list[ev.Event]:
     match body:
@@ -71,6 +72,8 @@ def _decide_body(
             return [*changed, *after_change(pool, body, changed)]
         case msg.GuestChanged() | msg.GuestLoaded() | msg.EfiVariablesSeen() | msg.StorageStalled():
             return decide_guest_report(pool, host, body, context)
+        case msg.FolderMeasured():
+            return decide_measured(pool, host, body)
         case msg.MachineStops():
             return decide_machine_stops(pool, host, context)
         case msg.FreeMemoryChanged() | msg.HostInventory():

@@ -5,7 +5,7 @@ import { useEffect } from "preact/hooks";
 import { past, records } from "../api/live";
 import type { Pbd, Ref, Sr, Vdi, Vm } from "../api/records";
 import { attempt, report, run, runNow, runTask } from "../api/tasks";
-import { call } from "../api/xenapi";
+import { call, callAt } from "../api/xenapi";
 import { Allowed } from "../allowed";
 import { ask } from "../ask";
 import { Story } from "../history/story";
@@ -123,12 +123,21 @@ function Disks({ sr }: { sr: Sr }) {
 
 type Used = { VM: Ref; name_label: string; disks: string; snapshots: string; is_shared?: string };
 
-/** Who takes the room, the largest first. */
+const WEEK_MS = 7 * 24 * 3_600_000;
+const total = (each?: Used) => Number(each?.disks ?? 0) + Number(each?.snapshots ?? 0);
+
+/** Who takes the room, the largest first, and how that has changed in a week. */
 function Usage({ sr }: { sr: Sr }) {
   const used = useSignal<Used[] | null>(null);
   useEffect(() => {
     call<Used[]>("SR.get_usage", sr.ref).then((found) => (used.value = found), (error) => report(`What fills ${sr.name_label}`, error));
   }, [sr.ref, sr.physical_utilisation]);
+  const before = useSignal<Used[] | null>(null);
+  useEffect(() => {
+    before.value = null;
+    // Nothing is said of an SR that is younger.
+    callAt<Used[]>(new Date(Date.now() - WEEK_MS).toISOString(), "SR.get_usage", sr.ref).then((found) => (before.value = found), () => {});
+  }, [sr.ref]);
   if (!used.value) return <p class="detail">…</p>;
   return (
     <>
@@ -136,14 +145,21 @@ function Usage({ sr }: { sr: Sr }) {
       <ul class="devices">
         {used.value.slice(0, SHOWN_MAX).map((each) => {
           const vm = records.vm.value.get(each.VM);
-          const [disks, snapshots] = [Number(each.disks), Number(each.snapshots)];
+          const snapshots = Number(each.snapshots);
+          const then = before.value?.find((old) => old.VM === each.VM && (vm || old.name_label === each.name_label));
+          const grown = before.value ? total(each) - total(then) : 0;
+          const details = [
+            !vm && !each.is_shared && "of no VM",
+            snapshots > 0 && `${formatBytes(snapshots)} for snapshots`,
+            grown !== 0 && `${formatBytes(Math.abs(grown))} ${grown > 0 ? "more" : "less"} than a week ago`,
+          ];
           return (
             <li key={`${each.VM} ${each.name_label}`}>
               <span>
                 {vm ? <a href={linkTo({ vm: vm.uuid })}>{each.name_label}</a> : each.name_label}{" "}
-                <span class="detail">{[!vm && !each.is_shared && "of no VM", snapshots > 0 && `${formatBytes(snapshots)} for snapshots`].filter(Boolean).join(", ")}</span>
+                <span class="detail">{details.filter(Boolean).join(", ")}</span>
               </span>
-              <span>{formatBytes(disks + snapshots)}</span>
+              <span>{formatBytes(total(each))}</span>
             </li>
           );
         })}

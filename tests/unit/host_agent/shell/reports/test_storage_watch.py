@@ -1,5 +1,6 @@
 """Guests whose storage does not respond are reported once, and once more when it does again."""
 
+from pathlib import Path
 from threading import Event
 
 import anyio
@@ -9,6 +10,7 @@ import pytest
 from host_agent.shell.qemu.processes import mount_of
 from host_agent.shell.reports import storage_watch
 from host_agent.shell.reports.storage_watch import STALLED_S, StorageWatch
+from host_agent.shell.reports.usage_watch import measured
 from shared.protocol.messages import StorageStalled
 
 VM = "vm-1"
@@ -44,3 +46,13 @@ def test_a_file_belongs_to_the_nearest_mount_above_it() -> None:
     assert mount_of("/srv/vms/a.raw", mounts) == "/srv/vms/a.raw"
     assert mount_of("/srv/vmsx/b.raw", mounts) == "/srv"
     assert mount_of("/var/b.raw", mounts) == "/"
+
+
+def test_an_image_takes_what_was_written_to_it(tmp_path: Path) -> None:
+    with (tmp_path / "a.raw").open("wb") as image:
+        image.truncate(1 << 30)
+        image.write(b"x" * (1 << 20))
+    (folder,) = measured([tmp_path / "a.raw", tmp_path / "gone.raw"])
+    assert [*folder.images] == ["a.raw"]
+    assert 0 < folder.images["a.raw"] < 1 << 29
+    assert 0 < folder.used <= folder.size

@@ -5,10 +5,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from pool_master.core.log.storage_events import VdiMeasured
+from shared.protocol.storage import FolderMeasured
 from shared.xenapi.refs import NULL, VbdRef, VdiRef
-from tests.support.facts import GIB, OTHER_VM, VM
-from tests.support.spec import Example
-from tests.support.storage import SR, VDI, a_disk, vbd_created, vdi_created
+from tests.support.facts import GIB, OTHER_VM, VM, a_pool, running
+from tests.support.spec import Example, given
+from tests.support.storage import SR, VDI, a_disk, an_sr, vbd_created, vdi_created
 
 BASE: Final = VdiRef("OpaqueRef:base")
 OTHER: Final = VdiRef("OpaqueRef:other")
@@ -50,3 +51,18 @@ def test_an_image_that_several_vms_share_is_of_none_of_them() -> None:
         ),
     )
     assert usage(shared, base=9) == [(NULL, 9, 0)]
+
+
+def said(used: int, image: int) -> FolderMeasured:
+    """What a host sees of the disk."""
+    location = a_disk().pool.vdis[VDI].location
+    return FolderMeasured(size=100 * GIB, used=used, images={location: image})
+
+
+def test_what_a_running_guest_has_written_is_known_without_a_scan() -> None:
+    example = given(*a_pool(2), *an_sr(1, 2), vdi_created(), *running(), vbd_created())
+    example.when_host_says(said(9 * GIB, GIB), number=2).then()
+    example.when_host_says(said(9 * GIB, GIB)).then_so()
+    assert usage(example) == [(VM, GIB, 0)]
+    assert example.pool.srs[SR].physical_utilisation == 9 * GIB
+    example.when_host_says(said(9 * GIB + 4096, GIB + 4096)).then()

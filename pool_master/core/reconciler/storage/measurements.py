@@ -1,0 +1,45 @@
+"""What guests have written since the last operation on their storage, as their hosts tell it now and then.
+
+Rules: a host is believed only about the disks of its own guests, and their SR. Small changes are not worth an event.
+"""
+
+from typing import Final
+
+from pool_master.core.log import events as ev
+from pool_master.core.log import storage_events as sev
+from pool_master.core.rules.disks import vbds_of_vdi
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import Vdi
+from shared.protocol.storage import FolderMeasured
+from shared.xenapi.refs import HostRef
+
+CHANGE_BYTES_MIN: Final = 16 << 20
+# Of what it took before.
+CHANGE_SHARE_MIN: Final = 0.01
+
+
+def decide_measured(pool: Pool, host: HostRef, seen: FolderMeasured) -> list[ev.Event]:
+    """Return the events for the disks that take more room now, or less, and for their SR."""
+    vdis = [x for x in pool.vdis.values() if x.location in seen.images and _is_at(pool, x, host)]
+    events: list[ev.Event] = [
+        sev.VdiMeasured(vdi=vdi.ref, virtual_size=vdi.config.virtual_size, physical_utilisation=new)
+        for vdi in vdis
+        if _differs(vdi.physical_utilisation, new := seen.images[vdi.location])
+    ]
+    srs = [*dict.fromkeys(vdi.config.SR for vdi in vdis)]
+    if len(srs) == 1 and _differs(pool.srs[srs[0]].physical_utilisation, seen.used):
+        events.append(
+            sev.SrMeasured(sr=srs[0], physical_size=seen.size, physical_utilisation=seen.used)
+        )
+    return events
+
+
+def _is_at(pool: Pool, vdi: Vdi, host: HostRef) -> bool:
+    """Return whether a guest of the host has the disk, and nothing else is done to it."""
+    vms = (pool.vms.get(vbd.config.VM) for vbd in vbds_of_vdi(pool, vdi.ref))
+    is_used = any(vm is not None and vm.resident_on == host for vm in vms)
+    return is_used and not vdi.missing and not vdi.current_operations
+
+
+def _differs(before: int, now: int) -> bool:
+    return now >= 0 and abs(now - before) >= max(CHANGE_BYTES_MIN, CHANGE_SHARE_MIN * before)
