@@ -21,7 +21,6 @@ from cli.disks.input_file import InputFile, pieces_of, read_once, unpacked
 from client.errors import Failed
 from client.transfers import PIECE_BYTES
 from pool_master.shell.transfers.ovf import OvfDisk, OvfError
-from pool_master.shell.transfers.ovf_apart import vms_in
 from pool_master.shell.transfers.ovf_reader import TAR_ERRORS, read_manifest
 from shared.process.archives import listed_archive
 from shared.protocol.disk_images import RAW
@@ -73,6 +72,9 @@ class OvfPackage:
     """
 
     def __init__(self, files: _Files, description: str) -> None:
+        # Only here: it brings the event loop along, which other commands would wait for.
+        from pool_master.shell.transfers.ovf_apart import vms_in
+
         self._files = files
         self._folder = dirname(description)
         self._digests: dict[str, tuple[str, str]] = {}
