@@ -228,7 +228,11 @@ RESTORES: Final = _kept(
     "VDI",
     doc="the task of a restore that has not ended: without it, it is deleted",
 )
+DISK_SCOPE: Final = _kept(
+    "scope", "VDI", doc="while no VM has it: the tag, folder or group whose users have it"
+)
 _OTHERS: Final = (
+    DISK_SCOPE,
     _kept(REPLICATES, "VM", doc="of which snapshot it is the copy on another host"),
     _kept(BACKUP_CHECK, "VM", "VDI", "network", doc="it is only there to check a backup"),
 )

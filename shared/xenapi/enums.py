@@ -408,6 +408,10 @@ class Role(StrEnum):
         return order.index(other) <= order.index(self)
 
 
+# Those that can count for some VMs only. The others are about hosts, or have a reach of their own.
+SCOPED_ROLES = (Role.READ_ONLY, Role.VM_OPERATOR, Role.VM_ADMIN, Role.VM_POWER_ADMIN)
+
+
 class CertificateType(StrEnum):
     """certificate_type."""
 

@@ -177,7 +177,7 @@ def test_no_message_reaches_more_than_replicas_that_are_not_complete(
     site.assert_well("calls with the account")
 
 
-def all_of_http(site: Site) -> Starlette:
+def all_of_http(site: FuzzedPool) -> Starlette:
     """Return what the master serves, with the API of this pool."""
     node = site.pool.cluster.masters[0]
     access = cast("Any", node.routes["/import_raw_vdi"]).access
@@ -250,6 +250,7 @@ async def asked(app: Starlette, method: str, path: str, query: dict[str, str]) -
         status = message.get("status", status)
         answer.extend(message.get("body", b""))
 
-    async with asyncio.timeout(30.0):
+    # Simulated hosts measure nothing, and are asked for each archive in turn.
+    async with asyncio.timeout(120.0):
         await app(scope, receive, send)
     return status, answer.decode(errors="replace")

@@ -2,7 +2,7 @@
 
 Rules: as in XenAPI, several changes of an object are one event with its latest state. A token is a position in the log, so
 that it stays valid across sessions and masters (I10). It has two zero-padded numbers joined by a comma: the log's sequence,
-and always 0, because clients compare tokens as strings of this form.
+and 0, because clients compare tokens as strings of this form. For who sees only some VMs, the second is a mark (seen.py).
 """
 
 import re
@@ -14,9 +14,14 @@ from pool_master.core.api.accessors import table_of
 from pool_master.core.api.classes import CLASSES
 from pool_master.core.state.pool import Pool, Stamp
 from shared.xenapi.enums import EventOperation
-from shared.xenapi.errors import EventFromTokenParseFailure, EventSubscriptionParseFailure
+from shared.xenapi.errors import (
+    EventFromTokenParseFailure,
+    EventsLost,
+    EventSubscriptionParseFailure,
+)
 
 TOKEN: Final = re.compile(r"(\d{1,20}),(\d{1,20})")
+MARK_MIN: Final = 10**19
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,22 +70,25 @@ def parse_subscription(names: Sequence[str]) -> Subscription:
     return Subscription(False, frozenset(classes), frozenset(objects))
 
 
-def token_of(sequence: int) -> str:
+def token_of(sequence: int, mark: int = 0) -> str:
     """Return the token for a position of the log."""
-    return f"{sequence:020d},{0:020d}"
+    return f"{sequence:020d},{mark:020d}"
 
 
-def sequence_of(token: str) -> int:
+def sequence_of(token: str, mark: int = 0) -> int:
     """Return the log position of a token; -1 for "", the beginning.
 
     Raises:
         EventFromTokenParseFailure: the text is not a token.
+        EventsLost: it was given to somebody who saw other VMs.
     """
     if token == "":
         return -1
     found = TOKEN.fullmatch(token)
     if found is None:
         raise EventFromTokenParseFailure(token)
+    if int(found[2]) != mark and max(int(found[2]), mark) >= MARK_MIN:
+        raise EventsLost()
     return int(found[1])
 
 

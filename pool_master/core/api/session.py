@@ -24,6 +24,7 @@ from pool_master.core.schema.datamodel import (
     set_of,
     shell_call,
 )
+from pool_master.core.state.subject import Grant
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import EventOperation, Role
 from shared.xenapi.refs import (
@@ -47,11 +48,14 @@ class Session:
     """session: a client that has logged in; only the master that it logged in to knows it, in memory.
 
     `address` is the client's, empty for local root; a session by an API token ends at `valid_until`. One with a
-    `past_position` is answered from the pool as it was at that position of the log.
+    `past_position` is answered from the pool as it was at that position of the log. With `grants`, `role` is the highest of
+    these, and does not count for all VMs. `subjects` are all from which it has a role.
     """
 
     ref: SessionRef
     role: Role
+    grants: tuple[Grant, ...] = ()
+    subjects: tuple[SubjectRef, ...] = ()
     address: str = ""
     valid_until: datetime | None = None
     past_position: int = 0
@@ -260,7 +264,11 @@ EVENT_MODEL: Final = ClassModel(
             EventFrom,
             "from",
             _BATCH,
-            errors=("EVENT_FROM_TOKEN_PARSE_FAILURE", "EVENT_SUBSCRIPTION_PARSE_FAILURE"),
+            errors=(
+                "EVENT_FROM_TOKEN_PARSE_FAILURE",
+                "EVENT_SUBSCRIPTION_PARSE_FAILURE",
+                "EVENTS_LOST",
+            ),
         ),
         _session(
             EventGetTables,

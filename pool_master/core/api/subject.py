@@ -16,6 +16,7 @@ from pool_master.core.log.events import Event
 from pool_master.core.rules.calls import call, calls_in, message_of
 from pool_master.core.rules.lookup import subject_of
 from pool_master.core.rules.roles import ROLE_REFS, highest, role_of
+from pool_master.core.rules.scopes import assert_may_have, checked_scope
 from pool_master.core.schema.datamodel import (
     STRING,
     ClassModel,
@@ -86,7 +87,7 @@ def destroy(self: Subject) -> list[Event]:
     return [sev.SubjectDestroyed(subject=self.ref)]
 
 
-@call(command, role=Role.POOL_ADMIN)
+@call(command, role=Role.POOL_ADMIN, errors=("OPERATION_NOT_ALLOWED",))
 def add_to_roles(self: Subject, role: RoleRef) -> list[Event]:
     """This call adds a new role to a subject; its sessions end, so that it logs in with the new role.
 
@@ -95,6 +96,7 @@ def add_to_roles(self: Subject, role: RoleRef) -> list[Event]:
     added = role_of(role)
     if added in self.roles:
         raise RoleAlreadyExists()
+    assert_may_have((added,), self.scope)
     return [sev.SubjectRolesSet(subject=self.ref, roles=(*self.roles, added))]
 
 
@@ -106,6 +108,18 @@ def remove_from_roles(self: Subject, role: RoleRef) -> list[Event]:
         raise RoleNotFound()
     left = tuple(held for held in self.roles if held != removed)
     return [sev.SubjectRolesSet(subject=self.ref, roles=left)]
+
+
+@call(command, role=Role.POOL_ADMIN, errors=("INVALID_VALUE", "OPERATION_NOT_ALLOWED"))
+def set_scope(pool: Pool, self: Subject, value: tuple[str, ...]) -> list[Event]:
+    """vmpool's own: let a subject's roles count only for the VMs with a tag (tag:NAME), in a folder or below it
+    (folder:/PATH), or in a VM group (group:UUID); with none of these, for the whole pool. Its sessions end.
+
+    It sees no other VM then. Those that it makes get the first of these.
+    """
+    scope = checked_scope(pool, value)
+    assert_may_have(self.roles, scope)
+    return [] if scope == self.scope else [sev.SubjectScopeSet(subject=self.ref, scope=scope)]
 
 
 @call(
@@ -137,18 +151,19 @@ def decide_set_password(
     name="create_token",
     returns=STRING,
     role=Role.POOL_ADMIN,
-    errors=("INVALID_VALUE", "ROLE_NOT_FOUND", "SUBJECT_ALREADY_EXISTS"),
+    errors=("INVALID_VALUE", "OPERATION_NOT_ALLOWED", "ROLE_NOT_FOUND", "SUBJECT_ALREADY_EXISTS"),
 )
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CreateToken:
     """vmpool's own: create an API token, and return it. It is accepted as a password until `valid_until`.
 
-    The pool keeps only its hash. `subject.destroy` revokes it.
+    The pool keeps only its hash. `subject.destroy` revokes it. `scope` is as for `subject.set_scope`.
     """
 
     subject_identifier: str
     role: RoleRef
     valid_until: datetime
+    scope: tuple[str, ...] = ()
 
 
 def decide_create_token(
@@ -158,6 +173,7 @@ def decide_create_token(
     _assert_free(pool, request.subject_identifier)
     if request.valid_until <= context.now:
         raise InvalidValue("valid_until", request.valid_until.isoformat())
+    assert_may_have((role_of(request.role),), request.scope)
     created = sev.SubjectCreated(
         subject=created_subject(context),
         uuid=derive(context.command_id, "subject"),
@@ -166,6 +182,7 @@ def decide_create_token(
         credential=credential,
         is_token=True,
         valid_until_us=moment_to_us(request.valid_until),
+        scope=checked_scope(pool, request.scope),
     )
     return [created]
 

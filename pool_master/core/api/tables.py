@@ -4,7 +4,7 @@ The master writes them, and a browser reads them, several times as fast as one r
 """
 
 import functools
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any, Final
 
 from pool_master.core.api.classes import CLASS_BY_NAME
@@ -18,15 +18,17 @@ _CLASSES: Final = {name.lower(): name for name in TABLE_OF_CLASS}
 Column = Callable[[Any, Iterable[Any]], list[Any]]
 
 
-def tables_of(pool: Pool, request: EventGetTables) -> dict[str, Any]:
-    """Return the tables by the names of their classes, and the token of this state.
+def tables_of(
+    pool: Pool, request: EventGetTables, seen: Container[str] | None = None
+) -> dict[str, Any]:
+    """Return the tables by the names of their classes, and the token of this state; with `seen`, only of these objects.
 
     Raises:
         EventSubscriptionParseFailure: there is no such class.
     """
     return {
         "tables": {
-            name: _table(pool, name, fields, request.refs)
+            name: _table(pool, name, fields, request.refs, seen)
             for name, fields in request.fields.items()
         },
         "token": token_of(pool.sequence),
@@ -34,13 +36,19 @@ def tables_of(pool: Pool, request: EventGetTables) -> dict[str, Any]:
 
 
 def _table(
-    pool: Pool, name: str, fields: tuple[str, ...], refs: tuple[str, ...]
+    pool: Pool,
+    name: str,
+    fields: tuple[str, ...],
+    refs: tuple[str, ...],
+    seen: Container[str] | None,
 ) -> dict[str, list[Any]]:
     object_class = _CLASSES.get(name.lower())
     if object_class is None:
         raise EventSubscriptionParseFailure(name)
     table = pool.tables[object_class]
     records = [table[ref] for ref in refs if ref in table] if refs else list(table.values())
+    if seen is not None:
+        records = [record for record in records if record.ref in seen]
     columns = _columns(object_class)
     found = {
         field: columns[field](pool, records) for field in fields or columns if field in columns

@@ -13,7 +13,7 @@ from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.task import Task
 from shared.protocol.codec import moment_from_us
-from shared.xenapi.refs import NULL_TASK, HostRef, TaskRef
+from shared.xenapi.refs import NULL_TASK, NULL_VM, HostRef, TaskRef
 
 # These events put an operation in flight (`AnyOperation`) under a task, and both end together.
 Accepted = (
@@ -44,6 +44,7 @@ def begin_task(
         uuid=event.task_uuid,
         name_label=event.name_label,
         owner=recorded.actor,
+        vm=getattr(event, "vm", NULL_VM),
         call="" if task.method else recorded.command_id,
         created=moment_from_us(recorded.time_us) if task is _NEW_TASK else task.created,
         resident_on=event.host,

@@ -14,6 +14,7 @@ from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.storage import Pbd, Sr, Vbd, Vdi
 from shared.protocol.codec import EPOCH, moment_from_us
+from shared.protocol.settings import DISK_SCOPE
 from shared.xenapi.enums import VbdType
 from shared.xenapi.refs import NULL_SR, NULL_VDI, SrRef, VbdRef, VdiRef, VmRef
 
@@ -222,6 +223,11 @@ def _drop_vdi(pool: Pool, ref: VdiRef) -> Touched:
 
 @applies
 def _(pool: Pool, event: ev.VbdCreated, _recorded: Recorded) -> Touched:
+    """Store a VBD. Its disk goes with the VM from now on: who had it before must not get back what that writes to it."""
+    vdi = pool.vdis.get(event.config.VDI)
+    if vdi is not None and DISK_SCOPE.key in vdi.config.other_config:
+        rest = {key: text for key, text in vdi.config.other_config.items() if key != DISK_SCOPE.key}
+        pool.put(changed(vdi, config=changed(vdi.config, other_config=rest)))
     return pool.put(Vbd(ref=event.vbd, uuid=event.uuid, config=event.config))
 
 

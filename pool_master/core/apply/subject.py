@@ -18,6 +18,7 @@ def _(pool: Pool, event: sev.SubjectCreated, _recorded: Recorded) -> Touched:
         credential=event.credential,
         is_token=event.is_token,
         valid_until_us=event.valid_until_us,
+        scope=event.scope,
     )
     return pool.put(subject)
 
@@ -31,6 +32,12 @@ def _(pool: Pool, event: sev.SubjectDestroyed, _recorded: Recorded) -> Touched:
 def _(pool: Pool, event: sev.SubjectRolesSet, _recorded: Recorded) -> Touched:
     subject = pool.subjects.get(event.subject)
     return [] if subject is None else pool.put(changed(subject, roles=event.roles))
+
+
+@applies
+def _(pool: Pool, event: sev.SubjectScopeSet, _recorded: Recorded) -> Touched:
+    subject = pool.subjects.get(event.subject)
+    return [] if subject is None else pool.put(changed(subject, scope=event.scope))
 
 
 @applies

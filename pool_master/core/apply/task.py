@@ -213,6 +213,7 @@ def _(pool: Pool, event: ev.TaskCreated, recorded: ev.Recorded) -> Touched:
         command_id=recorded.command_id,
         method=event.method,
         parameters=event.parameters,
+        grants=event.grants,
         is_cancellable=True,
         created=moment_from_us(recorded.time_us),
     )

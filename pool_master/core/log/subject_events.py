@@ -20,6 +20,7 @@ class SubjectCreated(Event, frozen=True, kw_only=True):
     credential: str = ""
     is_token: bool = False
     valid_until_us: int = 0
+    scope: tuple[str, ...] = ()
 
 
 class SubjectDestroyed(Event, frozen=True, kw_only=True):
@@ -33,6 +34,13 @@ class SubjectRolesSet(Event, frozen=True, kw_only=True):
 
     subject: SubjectRef
     roles: tuple[Role, ...] = ()
+
+
+class SubjectScopeSet(Event, frozen=True, kw_only=True):
+    """The subject's roles now count for the VMs in this scope; without one, for the whole pool."""
+
+    subject: SubjectRef
+    scope: tuple[str, ...] = ()
 
 
 class SubjectPasswordSet(Event, frozen=True, kw_only=True):
@@ -57,5 +65,10 @@ class SignInRefused(Event, frozen=True, kw_only=True):
 
 SignInEvent = SignedIn | SignInRefused
 SubjectEvent = (
-    SubjectCreated | SubjectDestroyed | SubjectRolesSet | SubjectPasswordSet | SignInEvent
+    SubjectCreated
+    | SubjectDestroyed
+    | SubjectRolesSet
+    | SubjectScopeSet
+    | SubjectPasswordSet
+    | SignInEvent
 )

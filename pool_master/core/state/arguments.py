@@ -232,11 +232,12 @@ class Transfer(Arguments, frozen=True):
 
 
 class Clone(Arguments, frozen=True):
-    """The VM that a clone or copy creates."""
+    """The VM that a clone or copy creates; `scope` is that of its maker, who may have rights for some VMs only."""
 
     vm_operation: VmOperation
     new_vm: VmRef
     new_name: str
+    scope: tuple[str, ...] = ()
 
 
 class Snapshot(Clone, frozen=True):

@@ -31,6 +31,13 @@ class Actor(Struct, frozen=True, omit_defaults=True, gc=False):
     address: str = ""
 
 
+class Grant(Struct, frozen=True, omit_defaults=True, gc=False):
+    """A role for the VMs in a scope (rules/scopes.py); without one, for the whole pool."""
+
+    role: Role
+    scope: tuple[str, ...] = ()
+
+
 def _empty() -> dict[str, str]:
     return EMPTY_MAP
 
@@ -54,3 +61,9 @@ class Subject(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     valid_until_us: int = 0
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     is_token: Annotated[bool, runtime("vmpool's own: whether it is an API token")] = False
+    scope: Annotated[
+        tuple[str, ...],
+        runtime(
+            "vmpool's own: the VMs for which its roles count, as tag:NAME, folder:/PATH or group:UUID; empty: the whole pool"
+        ),
+    ] = ()

@@ -7,10 +7,19 @@ from msgspec import Struct, field
 
 from pool_master.core.schema.datamodel import EMPTY_MAP, inert, runtime, rw
 from pool_master.core.state import arguments as args
-from pool_master.core.state.subject import Actor, ActorKind
+from pool_master.core.state.subject import Actor, ActorKind, Grant
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import TaskStatus, VmOperation
-from shared.xenapi.refs import NULL_HOST, NULL_TASK, NULL_VDI, HostRef, TaskRef, VdiRef, VmRef
+from shared.xenapi.refs import (
+    NULL_HOST,
+    NULL_TASK,
+    NULL_VDI,
+    NULL_VM,
+    HostRef,
+    TaskRef,
+    VdiRef,
+    VmRef,
+)
 
 StringMap = dict[str, str]
 
@@ -25,9 +34,10 @@ def _empty() -> StringMap:
 class Task(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """task: a long-running request of a client; stored in the log like everything else.
 
-    `owner` caused it; `command_id`, `method` and `parameters` are those of the queued call under it, if
-    any. `call` is the id of a call that waits for its end. `taken_over` is the term of the last leader that took over while
-    it was in flight, and whose predecessor therefore does not answer that call.
+    `owner` caused it; `command_id`, `method`, `parameters` and `grants` are those of the queued call under it,
+    if any; `vm` is the one that its operation is about. `call` is the id of a call that waits for its end.
+    `taken_over` is the term of the last leader that took over while it was in flight, and whose
+    predecessor therefore does not answer that call.
     """
 
     ref: TaskRef
@@ -35,6 +45,8 @@ class Task(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     command_id: str = ""
     method: str = ""
     parameters: tuple[Any, ...] = ()
+    grants: tuple[Grant, ...] = ()
+    vm: VmRef = NULL_VM
     call: str = ""
     taken_over: int = 0
     is_cancellable: bool = False

@@ -17,6 +17,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.disks import disks_of, hosts_reaching, vbds_of_vm, vdi_in
 from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.remaking import Way, remade
+from pool_master.core.rules.scopes import put_into
 from pool_master.core.rules.sr_types import check_keeps_disks
 from pool_master.core.rules.vifs import copies_of_vifs
 from pool_master.core.rules.vm_operations import guard_vm
@@ -161,7 +162,10 @@ def vm_made(
 ) -> list[ev.Event]:
     """Return the events that create the new VM, once all its disks are complete."""
     disks = {new_disk.source: new_disk.vdi for new_disk in operation.new_disks}
-    return _new_vm(pool, vm, operation.identity, new_name, disks)
+    created, *devices = _new_vm(pool, vm, operation.identity, new_name, disks)
+    assert isinstance(created, ev.VmCreated)
+    assert isinstance(operation.arguments, args.Clone)
+    return [*put_into(pool, created, operation.arguments.scope), *devices]
 
 
 def _new_vm(

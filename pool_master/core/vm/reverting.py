@@ -16,6 +16,7 @@ from pool_master.core.rules.defects import despite_defects, failed_by_defect, na
 from pool_master.core.rules.disks import disks_of, vbds_of_vdi, vbds_of_vm, vdi_in
 from pool_master.core.rules.lookup import vm_of
 from pool_master.core.rules.remaking import Way, remade
+from pool_master.core.rules.scopes import with_rights_of
 from pool_master.core.rules.storage_operations import vdi_operation_error
 from pool_master.core.rules.vifs import vifs_of
 from pool_master.core.rules.vm_operations import guard_vm
@@ -127,7 +128,7 @@ def revert_made(
 def _reverted(
     pool: Pool, vm: Vm, snapshot: Vm, identity: str, disks: dict[VdiRef, VdiRef]
 ) -> list[ev.Event]:
-    now, then = vm.config, snapshot.config
+    now, then = vm.config, with_rights_of(pool, snapshot.config, vm.config)
     config = changed(
         remade(Way.REVERT, then, pool=pool, identity=identity, name=now.name_label, own=now),
         is_a_template=now.is_a_template,

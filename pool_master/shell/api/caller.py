@@ -1,17 +1,22 @@
 """The context of a call: who calls which message, and the services with which the leader answers."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Protocol
 
+from pool_master.core.api.reach import kept_in_scope, role_in_call
 from pool_master.core.api.session import Session
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind, Event
 from pool_master.core.rules.replicator import assert_reach
+from pool_master.core.rules.rights import Rights
+from pool_master.core.rules.scopes import assert_scopes_kept
 from pool_master.core.schema.datamodel import ClassModel, Decider, Message
+from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task
+from pool_master.shell.api.requests import request_of
 from pool_master.shell.election.transfer import LeadershipTransfer
 from pool_master.shell.hosts.failure_detector import FailureDetector
 from pool_master.shell.hosts.rejected_hosts import RejectedHosts
@@ -82,6 +87,17 @@ def actor_of(session: Session) -> Actor:
     return Actor(ActorKind.USER, name, session.uuid, role, session.address)
 
 
+def rights_of(session: Session, pool: Pool) -> Rights | None:
+    """Return the rights of the session's user, None if its role counts for the whole pool."""
+    return Rights(pool, session.auth_user_name, session.grants) if session.grants else None
+
+
+def sight_of(session: Session, pool: Pool) -> Rights | None:
+    """Return the same if objects are hidden from that user, else None."""
+    rights = rights_of(session, pool)
+    return rights if rights and rights.base is None else None
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Caller:
     """A call whose session and message are known."""
@@ -113,16 +129,35 @@ class Caller:
         """Return what the writer is asked to decide for the call."""
         return Proposal(decide, self.actor, self.command_id, self.label)
 
+    def assert_reach(self, pool: Pool) -> None:
+        """Check that the caller reaches what the call is about now. Of a command, that is asked when it is decided.
+
+        Raises:
+            HandleInvalid, PermissionDenied: it does not.
+        """
+        if self.session.role is Role.REPLICATOR:
+            request = request_of(self.method, self.message, self.values)
+            assert_reach(pool, self.actor, self.method, request)
+        elif self.message.decide is None and (rights := rights_of(self.session, pool)):
+            role_in_call(rights, self.method, self.message, self.values)
+
     @property
     def decide(self) -> Decider | None:
-        """What decides the message, for a caller who reaches what that is about then."""
-        decide = self.message.decide
-        if decide is None or self.session.role is not Role.REPLICATOR:
+        """What decides the message, for a caller who reaches what that is about then, and changes nobody's rights."""
+        decide, method = self.message.decide, self.method
+        if decide is None or self.session.role is Role.POOL_ADMIN:
             return decide
 
         def decide_within_reach(pool: Pool, request: Any, context: Context) -> list[Event]:
-            assert_reach(pool, context.actor, self.method, request)
-            return decide(pool, request, context)
+            assert_reach(pool, context.actor, method, request)
+            if rights := rights_of(self.session, pool):
+                role = role_in_call(rights, method, self.message, self.values)
+                context = replace(context, actor=changed(context.actor, role=role.value))
+            events = decide(pool, request, context)
+            # Replicas have the tags that their own pool has given them.
+            if self.session.role is not Role.REPLICATOR:
+                assert_scopes_kept(pool, events, method)
+            return kept_in_scope(rights, method, events) if rights else events
 
         return decide_within_reach
 
@@ -156,6 +191,7 @@ def caller_of_task(task: Task, model: ClassModel, message: Message) -> Caller:
         ref=SessionRef(NULL),
         uuid=owner.session,
         role=Role(owner.role or Role.POOL_ADMIN),
+        grants=task.grants,
         address=owner.address,
         auth_user_name=owner.name,
     )

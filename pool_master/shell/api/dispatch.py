@@ -10,9 +10,9 @@ from dataclasses import replace
 from typing import Any, Final
 
 from pool_master.core.api.classes import message_table, method_names
+from pool_master.core.api.reach import assert_granted
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.replicator import assert_reach
 from pool_master.core.rules.roles import assert_role
 from pool_master.core.schema.datamodel import ClassModel, Message, MessageKind
 from pool_master.core.schema.marshal import to_wire
@@ -20,6 +20,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.shell.api.async_calls import RETRY_S_MIN, AsyncCalls, pause_after
 from pool_master.shell.api.caller import Caller, LeaderServices, ShellAnswers
 from pool_master.shell.api.event_calls import watched_s
+from pool_master.shell.api.hidden import without_hidden
 from pool_master.shell.api.in_task import in_task
 from pool_master.shell.api.leader import LEADER_LOOK_S, Leader
 from pool_master.shell.api.outcomes import has_succeeded, outcome_of, result_of
@@ -33,7 +34,6 @@ from pool_master.shell.log.writer import Proposal, ProposalDropped
 from pool_master.shell.process.metrics import Metrics
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from pool_master.shell.sessions.sessions import Sessions
-from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     HostStillBooting,
     MessageMethodUnknown,
@@ -145,12 +145,19 @@ class Api:
         watches_until = None if wait_s is None else asyncio.get_running_loop().time() + wait_s
         services = await self.leader.for_session(session, watches_until)
         caller = self._caller(call, name, found, is_async=is_async)
-        if (
-            caller.session.role is Role.REPLICATOR
-        ):  # Of a command, it is asked again when that is decided.
-            request = request_of(name, caller.message, caller.values)
-            assert_reach(services.writer.pool, caller.actor, name, request)
-        if caller.session.past_position and name != "session.logout":
+        caller.assert_reach(services.writer.pool)
+        answer = self._answer_for(caller, services, watches_until)
+        if not caller.session.grants:
+            return await answer
+        return await without_hidden(
+            caller, answer, lambda: (self.leader.services or services).writer.pool
+        )
+
+    async def _answer_for(
+        self, caller: Caller, services: LeaderServices, watches_until: float | None
+    ) -> Any:
+        is_async = caller.label != caller.method
+        if caller.session.past_position and caller.method != "session.logout":
             return await self._shell_calls.answer_from_past(caller)
         match caller.message.kind:
             case MessageKind.SHELL if not is_async:
@@ -185,6 +192,7 @@ class Api:
             raise SessionInvalid(str(reference)[:100])
         session = self.sessions.use(reference)
         assert_role(session.role, message.least_role, name)
+        assert_granted(session.grants, message.least_role, name)
         command_id = call.command_id or self._sources.new_id()
         if message.kind is MessageKind.OPERATION and not call.command_id:
             command_id = call_id(command_id, session, name, values, waits=not is_async)

@@ -5,7 +5,9 @@ masters. A waiting call ends with its session. An answer is delayed briefly, so 
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 from pool_master.core.api.classes import RECORD_BUILDERS
@@ -19,6 +21,7 @@ from pool_master.core.api.event_from import (
     valid_ref_counts,
 )
 from pool_master.core.api.reasons import reasons_of
+from pool_master.core.api.seen import Seen, changes_seen, mark_of
 from pool_master.core.api.session import (
     EventClasses,
     EventFrom,
@@ -30,10 +33,13 @@ from pool_master.core.api.session import (
 )
 from pool_master.core.api.tables import tables_of
 from pool_master.core.log import events as ev
+from pool_master.core.rules.rights import Rights
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.schema.marshal import assert_storable
 from pool_master.core.state.pool import TABLE_OF_CLASS, Pool
-from pool_master.shell.api.caller import Caller, LeaderServices
+from pool_master.shell.api.caller import Caller, LeaderServices, sight_of
+from pool_master.shell.api.hidden import log_seen
+from pool_master.shell.api.sights import Sights
 from pool_master.shell.http.calls import ONLY_WAITING, Call, WireInt
 from pool_master.shell.log.audit import Audit
 from pool_master.shell.log.changes import ANY
@@ -72,6 +78,7 @@ class EventCalls:
     def __init__(self, sessions: Sessions, audit: Audit) -> None:
         self._sessions = sessions
         self._audit = audit
+        self._sights = Sights(audit)
 
     async def answer(self, caller: Caller, request: Any, services: LeaderServices) -> Any:
         """Return the result of one message."""
@@ -79,23 +86,26 @@ class EventCalls:
             case EventFrom():
                 return await self._from(caller.session, request, services)
             case EventGetTables():
-                return tables_of(services.writer.pool, request)
+                return self._tables(caller.session, request, services.writer.pool)
             case EventInject():
                 return await self._inject(caller, request, services)
             case EventClasses():
                 return self._register(caller, request, services)
             case EventGetLog() | EventGetReasons():
-                return await self._ask_log(request, services)
+                return await self._ask_log(caller.session, request, services)
             case _:
                 is_next = caller.message.name == "next"
                 pool = services.writer.pool
                 return await self._next(caller.session, services) if is_next else pool.sequence
 
     async def _ask_log(
-        self, request: EventGetLog | EventGetReasons, services: LeaderServices
+        self, session: Session, request: EventGetLog | EventGetReasons, services: LeaderServices
     ) -> list[dict[str, str]]:
         writer = services.writer
         if isinstance(request, EventGetLog):
+            if rights := sight_of(session, writer.pool):
+                seen = self._sights.now(rights)
+                return await log_seen(self._audit, request.filter, rights, seen, services)
             return await self._audit.find(request.filter, services.changes, writer)
         reasons, sequence = reasons_of(writer.pool, request.ref), writer.pool.sequence
         await self._audit.copied(writer.tail.position)
@@ -104,29 +114,90 @@ class EventCalls:
     async def _from(
         self, session: Session, request: EventFrom, services: LeaderServices
     ) -> dict[str, Any]:
-        subscription = parse_subscription(request.classes)
-        since = sequence_of(request.token)
         timeout_s = min(max(request.timeout, 0.0), TIMEOUT_S_MAX)
-        await self._wait(session, subscription, since, services, timeout_s)
-        return event_batch(services.writer.pool, subscription, since, request.fields)
+        subscription, pool = parse_subscription(request.classes), services.writer.pool
+        changes = await self._changes(session, subscription, request.token, services, timeout_s)
+        rights = self._sight(session, pool)
+        if rights is None:
+            return _batch(pool, changes, request.fields)
+        counts = Counter(name.lower() for name in self._sights.now(rights).classes.values())
+        return {
+            "events": [_event(pool, change, request.fields, rights) for change in changes],
+            "valid_ref_counts": {name: WireInt(counts[name]) for name in valid_ref_counts(pool)},
+            "token": self._token(session, pool),
+        }
+
+    def _tables(self, session: Session, request: EventGetTables, pool: Pool) -> dict[str, Any]:
+        rights = self._sight(session, pool)
+        if rights is None:
+            return tables_of(pool, request)
+        found = tables_of(pool, request, self._sights.now(rights).classes)["tables"]
+        tables = {
+            name: {field: [*map(rights.shown, column)] for field, column in table.items()}
+            for name, table in found.items()
+        }
+        return {"tables": tables, "token": self._token(session, pool)}
+
+    def _sight(self, session: Session, pool: Pool) -> Rights | None:
+        """Return what `sight_of` does, knowing what is seen: an SR names thousands of disks."""
+        rights = sight_of(session, pool)
+        return rights and Rights(pool, rights.user, rights.grants, self._sights.now(rights).classes)
+
+    def _token(self, session: Session, pool: Pool) -> str:
+        """Return the token of the pool as the user sees it now."""
+        if rights := sight_of(session, pool):
+            self._sights.remember(rights)
+        return token_of(pool.sequence, _mark(session, pool))
+
+    async def _changes(
+        self,
+        session: Session,
+        subscription: Subscription,
+        token: str,
+        services: LeaderServices,
+        timeout_s: float,
+    ) -> list[Change]:
+        """Return what has changed for the user since the token, once there is something or the time is up."""
+        pool = services.writer.pool
+        since = sequence_of(token, _mark(session, pool))
+        find: Callable[[], list[Change]] = partial(changes_since, pool, subscription, since)
+        if rights := sight_of(session, pool):
+            before = await self._sights.at(rights, since, services.writer)
+            find = self._following(rights, subscription, before)
+        await self._wait(session, find, services, timeout_s)
+        return find()
+
+    def _following(
+        self, user: Rights, subscription: Subscription, before: Seen
+    ) -> Callable[[], list[Change]]:
+        """Return what finds the changes since `before`. Each call goes on from the last one that found none."""
+
+        def find() -> list[Change]:
+            nonlocal before
+            rights = Rights(user.pool, user.user, user.grants)
+            now = self._sights.now(rights)
+            found = changes_seen(rights, subscription, before, now)
+            before = before if found else now
+            return found
+
+        return find
 
     async def _wait(
         self,
         session: Session,
-        subscription: Subscription,
-        since: int,
+        find: Callable[[], list[Change]],
         services: LeaderServices,
         timeout_s: float,
     ) -> None:
-        """Wait until there are changes for the subscription, or the time is up.
+        """Wait until there are changes to find, or the time is up.
 
         Raises:
             SessionInvalid: the session has ended.
             HostStillBooting: this master has stopped leading.
         """
         loop = asyncio.get_running_loop()
-        deadline, pool = loop.time() + timeout_s, services.writer.pool
-        if changes_since(pool, subscription, since):
+        deadline = loop.time() + timeout_s
+        if find():
             return
         end = asyncio.create_task(self._sessions.ended(session.ref).wait())
         # Each wait is registered before the changes are checked, so that none in between is missed.
@@ -141,7 +212,7 @@ class EventCalls:
                     raise HostStillBooting()
                 change.cancel()
                 change = services.changes.next(ANY)
-                if changes_since(pool, subscription, since):
+                if find():
                     await asyncio.sleep(GATHER_S)
                     return
         finally:
@@ -161,7 +232,7 @@ class EventCalls:
         recorded = await services.writer.submit(
             Proposal(decide, caller.actor, caller.command_id, caller.label)
         )
-        return token_of(recorded[0].sequence - 1)
+        return token_of(recorded[0].sequence - 1, _mark(caller.session, services.writer.pool))
 
     # --- event.register and event.next, the older interface without tokens
 
@@ -169,7 +240,7 @@ class EventCalls:
         parse_subscription(request.classes)
         held = self._sessions.watch(caller.session.ref)
         classes = held.classes if held else ()
-        token = held.token if held else token_of(services.writer.pool.sequence)
+        token = held.token if held else self._token(caller.session, services.writer.pool)
         if caller.message.name == "register":
             classes = tuple(dict.fromkeys((*classes, *request.classes)))
             assert_storable(classes, "classes")
@@ -183,19 +254,26 @@ class EventCalls:
         if watch is None:
             raise SessionNotRegistered(session.ref)
         subscription = parse_subscription(watch.classes)
-        since = sequence_of(watch.token)
-        await self._wait(session, subscription, since, services, NEXT_S_MAX)
+        changes = await self._changes(session, subscription, watch.token, services, NEXT_S_MAX)
         pool = services.writer.pool
-        events = [_event(pool, change) for change in changes_since(pool, subscription, since)]
-        self._sessions.set_watch(session.ref, Watch(watch.classes, token_of(pool.sequence)))
+        rights = self._sight(session, pool)
+        events = [_event(pool, change, rights=rights) for change in changes]
+        self._sessions.set_watch(session.ref, Watch(watch.classes, self._token(session, pool)))
         return events
+
+
+def _mark(session: Session, pool: Pool) -> int:
+    return mark_of(session.auth_user_name, session.grants) if sight_of(session, pool) else 0
 
 
 def event_batch(
     pool: Pool, subscription: Subscription, since: int, fields: Fields = EMPTY_MAP
 ) -> dict[str, Any]:
     """Return the answer of event.from."""
-    changes = changes_since(pool, subscription, since)
+    return _batch(pool, changes_since(pool, subscription, since), fields)
+
+
+def _batch(pool: Pool, changes: list[Change], fields: Fields) -> dict[str, Any]:
     return {
         "events": [_event(pool, change, fields) for change in changes],
         "valid_ref_counts": {
@@ -205,7 +283,9 @@ def event_batch(
     }
 
 
-def _event(pool: Pool, change: Change, fields: Fields = EMPTY_MAP) -> dict[str, Any]:
+def _event(
+    pool: Pool, change: Change, fields: Fields = EMPTY_MAP, rights: Rights | None = None
+) -> dict[str, Any]:
     event: dict[str, Any] = {
         "id": change.sequence,
         "timestamp": "0.0",
@@ -218,6 +298,7 @@ def _event(pool: Pool, change: Change, fields: Fields = EMPTY_MAP) -> dict[str, 
         record = pool.tables[change.object_class][change.ref]
         found = RECORD_BUILDERS[change.object_class](pool, record)
         names = fields.get(event["class"])
-        event["snapshot"] = found.only(names) if names else found
+        found = found.only(names) if names else found
+        event["snapshot"] = rights.shown(found) if rights else found
         event["obj_uuid"] = record.uuid
     return event

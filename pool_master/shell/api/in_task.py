@@ -30,6 +30,7 @@ def in_task(
         name_label=caller.label,
         method=caller.method,
         parameters=tuple(caller.values),
+        grants=caller.session.grants,
     )
 
     def decide_task(pool: Pool) -> list[ev.Event]:

@@ -11,11 +11,13 @@ from typing import Any
 
 from starlette.requests import Request
 
+from pool_master.core.api.reach import assert_granted, assert_request
 from pool_master.core.api.roles import HTTP_ROLES
 from pool_master.core.api.session import Session
 from pool_master.core.rules.roles import assert_role
-from pool_master.shell.api.caller import LeaderServices
+from pool_master.shell.api.caller import LeaderServices, rights_of, sight_of
 from pool_master.shell.api.dispatch import Api
+from pool_master.shell.api.hidden import error_shown
 from pool_master.shell.http.calls import Call
 from pool_master.shell.http.credentials import credentials_of
 from pool_master.shell.http.peers import peer_of
@@ -52,11 +54,19 @@ async def requester(api: Api, request: Request, method: str) -> AsyncIterator[Re
         problem: XenApiError | None = VdiIoError("the request broke off")
         try:
             assert_role(session.role, HTTP_ROLES[method], method)
+            assert_granted(session.grants, HTTP_ROLES[method], method)
+            if rights := rights_of(session, services.writer.pool):
+                # Figures of a hidden VM are answered like those of one that is gone.
+                names = (x for key, x in request.query_params.multi_items() if key != "vm_uuid")
+                assert_request(rights, method, names)
             yield Requester(session, services)
             problem = None
         except XenApiError as error:
-            problem = error
-            raise
+            given = [*request.query_params.values()]
+            problem = error_shown(sight_of(session, services.writer.pool), error, given)
+            if problem is error:
+                raise
+            raise problem from None
         finally:
             if api.leader.services is services:
                 await _end(api, request, session, problem)

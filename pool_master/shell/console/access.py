@@ -1,8 +1,8 @@
 """Decides who may open which console, and opens it.
 
 A session needs the role vm-operator at least, and pool-admin for a host's own console; with name and password, a session for
-this console alone is created. A console ends with its session. It is connected only after the access is in the log. The
-number of open consoles is limited.
+this console alone is created. A console ends with its session, and with the user's rights for its VM. It is
+connected only after the access is in the log. The number of open consoles is limited.
 """
 
 import asyncio
@@ -11,19 +11,23 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
+from pool_master.core.api.reach import assert_request
 from pool_master.core.api.roles import CONSOLE_METHOD, HOST_CONSOLE_METHOD, HTTP_ROLES
 from pool_master.core.api.session import Session
 from pool_master.core.devices.console import ConsoleTarget, console_of, decide_console_opened
+from pool_master.core.rules.rights import Rights
 from pool_master.core.rules.roles import assert_role
-from pool_master.shell.api.caller import LeaderServices, actor_of
+from pool_master.shell.api.caller import LeaderServices, actor_of, rights_of
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.console.host_stream import HostConsole
 from pool_master.shell.console.http import ConsoleRequest, ConsoleSession, TooManyConsoles
 from pool_master.shell.http.peers import Peer
+from pool_master.shell.log.changes import LOOK_S
 from pool_master.shell.log.writer import Proposal
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
+from shared.xenapi.errors import XenApiError
 
 CONSOLES_MAX: Final = 200
 CLOSE_S_MAX: Final = 2.0
@@ -54,6 +58,8 @@ class ConsoleAccess:
             request, "console", peer=peer, writer=writer
         ) as session:
             assert_role(session.role, HTTP_ROLES[CONSOLE_METHOD], CONSOLE_METHOD)
+            if rights := rights_of(session, writer.pool):
+                assert_request(rights, CONSOLE_METHOD, (request.ref, request.uuid))
             target = console_of(services.writer.pool, ref=request.ref, uuid=request.uuid)
             if target.vm.is_control_domain:
                 assert_role(session.role, HTTP_ROLES[HOST_CONSOLE_METHOD], HOST_CONSOLE_METHOD)
@@ -62,8 +68,11 @@ class ConsoleAccess:
             ended = self._api.sessions.ended(session.ref)
             self._open += 1
             try:
-                async with self._console(target, session, services) as console:
-                    yield ConsoleSession(console=console, session_ended=ended)
+                async with (
+                    self._console(target, session, services) as console,
+                    _end_of_rights(session, target.vm.ref, services, ended) as end,
+                ):
+                    yield ConsoleSession(console=console, session_ended=end)
             finally:
                 self._open -= 1
 
@@ -86,6 +95,33 @@ class ConsoleAccess:
             yield console
         finally:
             await _closed(console)
+
+
+@asynccontextmanager
+async def _end_of_rights(
+    session: Session, vm: str, services: LeaderServices, ended: asyncio.Event
+) -> AsyncIterator[asyncio.Event]:
+    """Yield an event that is set when the session has `ended`, or its user may not open the VM's console any more."""
+    if not session.grants:
+        yield ended
+        return
+    end = asyncio.Event()
+
+    async def watch_rights() -> None:
+        with contextlib.suppress(XenApiError):
+            while not services.changes.has_ended:
+                rights = Rights(services.writer.pool, session.auth_user_name, session.grants)
+                assert_request(rights, CONSOLE_METHOD, (vm,))
+                await services.changes.wait(vm, LOOK_S)
+
+    watching = [asyncio.ensure_future(each) for each in (watch_rights(), ended.wait())]
+    for task in watching:
+        task.add_done_callback(lambda _task: end.set())
+    try:
+        yield end
+    finally:
+        for task in watching:
+            task.cancel()
 
 
 async def _closed(console: HostConsole) -> None:

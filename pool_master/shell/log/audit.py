@@ -6,9 +6,10 @@ continues after the sequence of the last one.
 
 import asyncio
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -49,7 +50,17 @@ KEYS: Final = (
     "wait",
 )
 
+# How many events are read for one answer that has only a part of them.
+PART_READ_MAX: Final = 10_000
+
 Entry = Mapping[str, str]
+
+
+class Part(NamedTuple):
+    """A part of the log: of the events that the index has for these objects, those that `show` returns."""
+
+    refs: tuple[str, ...]
+    show: Callable[[list[dict[str, str]]], list[dict[str, str]]]
 
 
 class Audit:
@@ -60,7 +71,7 @@ class Audit:
         self.past = PastPools(replica)
 
     async def find(
-        self, wanted: Mapping[str, str], changes: Changes, writer: Writer
+        self, wanted: Mapping[str, str], changes: Changes, writer: Writer, part: Part | None = None
     ) -> list[dict[str, str]]:
         """Return the matching events, oldest first; with `wait`, wait up to that long until there is one.
 
@@ -76,7 +87,7 @@ class Audit:
         while True:
             position = writer.tail.position
             await self.copied(position)
-            found = await self._find(query)
+            found = await (self._find(query) if part is None else self._find_in(part, query))
             left_s = deadline - loop.time()
             if found or left_s <= 0:
                 return found
@@ -84,6 +95,20 @@ class Audit:
                 raise HostStillBooting()
             if writer.tail.position == position:
                 await changes.wait(ANY, left_s)
+
+    async def _find_in(self, part: Part, query: AuditQuery) -> list[dict[str, str]]:
+        found: list[dict[str, str]] = []
+        page = replace(query, among=part.refs, limit=max(query.limit, SETTINGS_READ_MAX))
+        for _ in range(PART_READ_MAX // page.limit if query.limit else 0):
+            read = await self._find(page)
+            found = part.show(read) + found if query.before_sequence else found + part.show(read)
+            if len(found) >= query.limit or len(read) < page.limit:
+                break
+            if query.before_sequence:
+                page = replace(page, before_sequence=_sequence(read[0]))
+            else:
+                page = replace(page, after_sequence=_sequence(read[-1]))
+        return found[-query.limit :] if query.before_sequence else found[: query.limit]
 
     async def explain(self, reasons: Sequence[Reason], sequence: int) -> list[dict[str, str]]:
         """Return the events up to a sequence that led to each of these, newest first, with `state` and `advice`."""

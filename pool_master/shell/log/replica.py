@@ -113,9 +113,11 @@ class AuditQuery:
     """Selects events; "" and 0 match any. Times are from `since_us` (inclusive) to `until_us` (exclusive).
 
     With `before_sequence` the last `limit` events before it are found, otherwise the first ones after `after_sequence`.
+    With `among`, only events of these objects are.
     """
 
     object_ref: str = ""
+    among: tuple[str, ...] | None = None
     actor: str = ""
     address: str = ""
     event_type: str = ""
@@ -314,6 +316,10 @@ class LogReplica:
             (
                 "sequence IN (SELECT sequence FROM event_objects WHERE object_ref = ?)",
                 query.object_ref,
+            ),
+            (
+                "sequence IN (SELECT sequence FROM event_objects WHERE object_ref IN (SELECT value FROM json_each(?)))",
+                "" if query.among is None else json.dumps(query.among),
             ),
             ("actor_name = ?", query.actor),
             ("address != '' AND address = ?", query.address),

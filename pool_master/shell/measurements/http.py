@@ -15,8 +15,9 @@ from starlette.responses import Response
 
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
-from pool_master.shell.api.caller import LeaderServices
+from pool_master.shell.api.caller import sight_of
 from pool_master.shell.api.dispatch import Api
+from pool_master.shell.api.requester import Requester
 from pool_master.shell.hosts.measurements import HostMeasurements
 from pool_master.shell.http.parameters import is_set, number
 from pool_master.shell.http.responses import respond
@@ -80,9 +81,10 @@ class _Answers:
     async def vm(self, request: Request) -> Response:
         return await self.leader.answer(request, self._vm)
 
-    async def _updates(self, services: LeaderServices, request: Request) -> Response:
-        pool, asked = services.writer.pool, _asked(request, int(time.time()))
-        found = await self.measurements.read_all(_requests(pool, request, asked))
+    async def _updates(self, asker: Requester, request: Request) -> Response:
+        pool, asked = asker.services.writer.pool, _asked(request, int(time.time()))
+        wanted = _requests(pool, request, asked, _vms_seen(asker))
+        found = await self.measurements.read_all(wanted)
         export = Export(
             found=found,
             hosts=frozenset(host.uuid for host in pool.hosts.values()),
@@ -93,13 +95,13 @@ class _Answers:
         write = xport_json if is_set(request, "json") else xport_xml
         return _file(request, await asyncio.to_thread(write, export))
 
-    async def _host(self, services: LeaderServices, request: Request) -> Response:
+    async def _host(self, asker: Requester, request: Request) -> Response:
         wanted = ReadMeasurements(vm_uuids=())
-        hosts = host_meant(services.writer.pool, request)
+        hosts = host_meant(asker.services.writer.pool, request)
         return await self._archives(request, [(host, wanted) for host in hosts])
 
-    async def _vm(self, services: LeaderServices, request: Request) -> Response:
-        pool = services.writer.pool
+    async def _vm(self, asker: Requester, request: Request) -> Response:
+        pool = asker.services.writer.pool
         uuid = request.query_params.get("uuid", "")
         if pool.vm_of_uuid(uuid) is None:
             raise UuidInvalid("VM", uuid)
@@ -118,6 +120,16 @@ class _Answers:
                 )
         write = rrd_json if is_set(request, "json") else rrd_xml
         return _file(request, await asyncio.to_thread(write, archives))
+
+
+def _vms_seen(asker: Requester) -> tuple[str, ...] | None:
+    """Return the uuids of the VMs that somebody sees, None if that is all."""
+    pool = asker.services.writer.pool
+    rights = sight_of(asker.session, pool)
+    if rights is None:
+        return None
+    guests = (vm for vm in pool.vms.values() if not vm.config.is_a_template)
+    return tuple(vm.uuid for vm in guests if rights.role_for("VM", vm))
 
 
 def _file(request: Request, content: bytes) -> Response:
@@ -148,9 +160,9 @@ def _asked(request: Request, now_s: int) -> ReadMeasurements:
 
 
 def _requests(
-    pool: Pool, request: Request, asked: ReadMeasurements
+    pool: Pool, request: Request, asked: ReadMeasurements, seen: tuple[str, ...] | None
 ) -> list[tuple[Host, ReadMeasurements]]:
-    """Return which hosts are asked for what.
+    """Return which hosts are asked for what; `seen` are the uuids of the only VMs that may be among it.
 
     One that the pool does not have has no figures, as in XenServer: who follows it need not know yet that it is gone.
 
@@ -160,7 +172,7 @@ def _requests(
     has_host = is_set(request, "host")
     if vm_uuid := request.query_params.get("vm_uuid", ""):
         vm = pool.vm_of_uuid(vm_uuid)
-        if vm is None:
+        if vm is None or (seen is not None and vm_uuid not in seen):
             return []
         return [
             (
@@ -175,6 +187,7 @@ def _requests(
     if not is_set(request, VMS_PARAMETER, default=True):
         return [(host, replace(asked, vm_uuids=(), has_host=has_host)) for host in hosts]
     guests = sum(len(pool.residents_of(host.ref)) for host in hosts)
+    guests = guests if seen is None else min(guests, len(seen))
     if guests * ROWS_KEPT[asked.step_s] > VM_ROWS_MAX:
         raise OperationNotAllowed(f"{guests} VMs are too many for one answer: name a host or a VM")
-    return [(host, replace(asked, has_host=has_host)) for host in hosts]
+    return [(host, replace(asked, vm_uuids=seen, has_host=has_host)) for host in hosts]

@@ -15,9 +15,8 @@ from starlette.responses import Response
 
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
-from pool_master.shell.api.caller import LeaderServices
 from pool_master.shell.api.dispatch import Api
-from pool_master.shell.api.requester import requester
+from pool_master.shell.api.requester import Requester, requester
 from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.http.forward import answer_from
 from pool_master.shell.http.responses import moved, refusal
@@ -26,7 +25,7 @@ from shared.xenapi.errors import HostIsSlave, UuidInvalid, XenApiError
 HOST_PARAMETER: Final = "host_uuid"
 ALL: Final = "all"
 
-Answer = Callable[[LeaderServices, Request], Awaitable[Response]]
+Answer = Callable[[Requester, Request], Awaitable[Response]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +40,7 @@ class LeaderOnly:
         try:
             method = f"http/get_{request.url.path.removeprefix('/')}"
             async with requester(self.api, request, method) as found:
-                return await answer(found.services, request)
+                return await answer(found, request)
         except HostIsSlave as error:
             url = _at_leader(request, error.description[1], self.api.leader.followed())
             return await answer_from(url, request, self.trusted) or moved(url)

@@ -7,8 +7,8 @@ from functools import partial
 from starlette.requests import Request
 from starlette.responses import Response
 
-from pool_master.shell.api.caller import LeaderServices
 from pool_master.shell.api.dispatch import Api
+from pool_master.shell.api.requester import Requester
 from pool_master.shell.hosts.measurements import HostMeasurements
 from pool_master.shell.http.responses import plain, respond
 from pool_master.shell.http.routes import XenServerRoute
@@ -49,15 +49,17 @@ class _Answers:
     async def status_of_host(self, request: Request) -> Response:
         return await self.leader.answer(request, partial(self._of_host, is_status=True))
 
-    async def _of_pool(self, services: LeaderServices, request: Request) -> Response:
+    async def _of_pool(self, asker: Requester, request: Request) -> Response:
         since = request.query_params.get("since", "")
-        return plain(await audit_text(self.audit, since, services.changes, services.writer))
+        return plain(
+            await audit_text(self.audit, since, asker.services.changes, asker.services.writer)
+        )
 
     async def _of_host(
-        self, services: LeaderServices, request: Request, *, is_status: bool = False
+        self, asker: Requester, request: Request, *, is_status: bool = False
     ) -> Response:
         """Return a packed tar archive, from which the host has removed secrets."""
-        meant = host_meant(services.writer.pool, request)
+        meant = host_meant(asker.services.writer.pool, request)
         if not meant:
             raise HostOffline(NULL_HOST)
         answer = await self.hosts.ask(

@@ -19,9 +19,10 @@ from pathlib import Path
 from typing import Final
 
 from pool_master.core.api.subject import is_group, subject_named
+from pool_master.core.rules.rights import limiting
 from pool_master.core.rules.roles import highest
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.subject import Subject
+from pool_master.core.state.subject import Grant, Subject
 from pool_master.shell.process.sources import Sources
 from pool_master.shell.sessions.credentials import (
     OF_NOBODY,
@@ -86,10 +87,12 @@ def read_users(name: str, password_file: Path) -> dict[str, User]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """Who somebody is, and what the session that it gets is like."""
+    """Who somebody is, and what the session that it gets is like; the fields are those of `Session`."""
 
     name: str
     role: Role
+    grants: tuple[Grant, ...] = ()
+    subjects: tuple[SubjectRef, ...] = ()
     subject: SubjectRef = NULL_SUBJECT
     valid_until: datetime | None = None
     has_outdated_hash: bool = False
@@ -251,7 +254,7 @@ class Accounts:
         # A user who is called like a group is not in it.
         names = {True: {*map(same, groups)}, False: {own_name}}
         found = [
-            (role, subject.ref)
+            (role, subject)
             for subject in subjects
             if not subject.credential
             and same(subject.config.subject_identifier) in names[is_group(subject)]
@@ -263,7 +266,9 @@ class Accounts:
         return Identity(
             name=name,
             role=highest_role,
-            subject=next(ref for role, ref in found if role is highest_role),
+            grants=limiting(tuple(Grant(role, subject.scope) for role, subject in found)),
+            subjects=tuple(subject.ref for _, subject in found),
+            subject=next(subject.ref for role, subject in found if role is highest_role),
             valid_until=self._now() + DIRECTORY_MAX,
         )
 
@@ -285,6 +290,8 @@ def _identity(subject: Subject, valid_until: datetime | None = None) -> Identity
     return Identity(
         name=name,
         role=role,
+        grants=limiting((Grant(role, subject.scope),)),
+        subjects=(subject.ref,),
         subject=subject.ref,
         valid_until=valid_until,
         has_outdated_hash=not subject.is_token and is_outdated(subject.credential),

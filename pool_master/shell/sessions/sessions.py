@@ -1,7 +1,7 @@
 """Sessions (XenAPI reference 4.4).
 
 They are in the memory of one master; after a change of leader clients log in again. They expire and their number is limited,
-because some clients never log out. The sessions of a subject end when its password or roles change.
+because some clients never log out. The sessions of a subject end when its password, roles or scope change.
 """
 
 import asyncio
@@ -13,7 +13,8 @@ from datetime import timedelta
 from typing import Final
 
 from pool_master.config import is_loopback
-from pool_master.core.api.classes import role_permissions
+from pool_master.core.api.classes import needed_roles, role_permissions
+from pool_master.core.api.reach import assert_granted, permissions_granted
 from pool_master.core.api.session import Session
 from pool_master.core.api.subject import decide_set_password
 from pool_master.core.log import subject_events as sev
@@ -44,7 +45,12 @@ SESSIONS_PER_USER_MAX: Final = 500
 IDLE_MAX: Final = timedelta(hours=24)
 
 # Events after which a subject must log in again.
-ENDING: Final = (sev.SubjectDestroyed, sev.SubjectRolesSet, sev.SubjectPasswordSet)
+ENDING: Final = (
+    sev.SubjectDestroyed,
+    sev.SubjectRolesSet,
+    sev.SubjectScopeSet,
+    sev.SubjectPasswordSet,
+)
 
 
 @dataclass(slots=True)
@@ -99,13 +105,14 @@ class Sessions:
             ref=SessionRef(REF_PREFIX + self._new_id()),
             uuid=self._new_id(),
             role=who.role,
+            grants=who.grants,
+            subjects=who.subjects,
             address=address,
             valid_until=who.valid_until,
             this_host=writer.pool.record.master,
             last_active=self._now(),
             validation_time=self._now(),
-            # As in XenServer, clients do not need those of somebody who may do everything.
-            rbac_permissions=() if who.role is Role.POOL_ADMIN else role_permissions(who.role),
+            rbac_permissions=_permissions(who),
             is_local_superuser=who.role is Role.POOL_ADMIN and who.subject == NULL_SUBJECT,
             subject=who.subject,
             auth_user_name=who.name,
@@ -179,16 +186,19 @@ class Sessions:
 
         Raises:
             SessionInvalid, SessionAuthenticationFailed: it does not.
-            PermissionDenied: it comes from another pool, which only copies VMs here.
+            PermissionDenied: it comes from another pool, or from somebody who sees only some VMs.
         """
         if isinstance(peer, LocalRoot) or is_loopback(network_of(peer.address)):
             return
         if credentials.password:
             user, password = credentials.user, credentials.password
-            role = (await self.accounts.identify(user, password, peer.counted_as, pool)).role
+            who: Identity | Session = await self.accounts.identify(
+                user, password, peer.counted_as, pool
+            )
         else:
-            role = self.use(credentials.session).role
-        assert_role(role, Role.READ_ONLY, "http/metrics")
+            who = self.use(credentials.session)
+        assert_role(who.role, Role.READ_ONLY, "http/metrics")
+        assert_granted(who.grants, Role.READ_ONLY, "http/metrics")
 
     def committed(self, commit: Commit) -> None:
         """End the sessions of subjects that the commit has changed, but not the one that changed its own password."""
@@ -200,7 +210,7 @@ class Sessions:
                 self._end_of(event.subject, but=recorded.actor.session)
 
     def _end_of(self, subject: SubjectRef, *, but: str) -> None:
-        self._end(lambda session: session.subject == subject and session.uuid != but)
+        self._end(lambda session: subject in session.subjects and session.uuid != but)
 
     def subject_identifiers(self) -> list[str]:
         """Return the names of the subjects that have sessions."""
@@ -284,3 +294,10 @@ class Sessions:
         """Return a session without marking it as used."""
         held = self._held.get(SessionRef(ref))
         return held.session if held else None
+
+
+def _permissions(who: Identity) -> tuple[str, ...]:
+    if who.grants:
+        return permissions_granted(who.grants, needed_roles())
+    # As in XenServer, clients do not need those of somebody who may do everything.
+    return () if who.role is Role.POOL_ADMIN else role_permissions(who.role)

@@ -14,6 +14,7 @@ from typing import Any, Final
 from starlette.requests import Request
 from starlette.types import Receive, Scope, Send
 
+from pool_master.core.api.reach import assert_request
 from pool_master.core.api.session import Session
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -23,7 +24,7 @@ from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.deletion import is_briefly_busy
 from pool_master.core.storage.transfers import DiskTransfer, unused_task
 from pool_master.core.vm.transfers import TRANSFER, decide_begun, decide_given_up, is_kept
-from pool_master.shell.api.caller import LeaderServices, actor_of
+from pool_master.shell.api.caller import LeaderServices, actor_of, rights_of
 from pool_master.shell.api.dispatch import TASK_WAIT_S, Api
 from pool_master.shell.api.outcomes import failed, has_succeeded
 from pool_master.shell.api.requester import requester
@@ -219,6 +220,8 @@ class TransferCaller:
 
     async def _submit_when_free(self, decide: Decide, request: DiskTransfer) -> Context:
         def decide_when_free(pool: Pool, context: Context) -> list[ev.Event]:
+            if rights := rights_of(self.session, pool):
+                assert_request(rights, self.method, (request.vdi, request.base, request.task))
             if is_briefly_busy(pool, request.vdi):
                 raise _BrieflyBusy("VDI", request.vdi, pool.vdis[request.vdi].current_operations)
             return decide(pool, request, context)

@@ -19,7 +19,10 @@ from typing import Final
 from starlette.requests import Request
 from starlette.types import Receive, Scope, Send
 
+from pool_master.core.api.reach import assert_granted, assert_request
+from pool_master.core.api.roles import HTTP_ROLES
 from pool_master.core.log.context import Context
+from pool_master.core.rules.disks import disks_of
 from pool_master.core.rules.lookup import vdi_of, vm_of
 from pool_master.core.rules.vm_operations import guard_vm
 from pool_master.core.rules.vtpms import vtpms_of
@@ -28,6 +31,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.storage.transfers import DiskTransfer, decide_export, decide_import
 from pool_master.core.storage.vdi import created_vdi
 from pool_master.core.vm.creation import created_vm
+from pool_master.shell.api.caller import rights_of, sight_of
 from pool_master.shell.api.requester import task_named
 from pool_master.shell.http.bodies import BodyRefused, HeldBody
 from pool_master.shell.http.parameters import is_set
@@ -119,13 +123,15 @@ class _Export:
             self.access.caller(request, "http/get_export") as caller,
             caller.task(task_named(request)) as task,
         ):
-            vms = self._wanted(caller.pool, request)
+            vms = self._wanted(caller, request)
             vtpms = {
                 vtpm: (vm.ref, await caller.call("VTPM.get_contents", vtpm))
                 for vm in vms
                 for vtpm in vtpms_of(caller.pool, vm)
             }
             records = records_of(caller.pool, [vm.ref for vm in vms], vtpms)
+            if rights := sight_of(caller.session, caller.pool):
+                records = {ref: (name, rights.shown(x)) for ref, (name, x) in records.items()}
             export = await asyncio.to_thread(describe, records)
             if not self.has_disks:
                 export = replace(export, disks={})
@@ -134,14 +140,18 @@ class _Export:
             await _send_archive(caller, request, response, export, task)
         await response.end()
 
-    def _wanted(self, pool: Pool, request: Request) -> list[Vm]:
+    def _wanted(self, caller: TransferCaller, request: Request) -> list[Vm]:
+        pool = caller.pool
         if not self.has_disks and is_set(request, "all"):
+            assert_granted(caller.session.grants, HTTP_ROLES[caller.method], f"{caller.method}/all")
             return [
                 vm
                 for vm in pool.vms.values()
                 if not (vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain)
             ]
         vm = vm_of(pool, VmRef(reference_named(pool, request, "VM", "ref")))
+        if rights := rights_of(caller.session, pool):
+            assert_request(rights, caller.method, (x.config.VDI for x in disks_of(pool, vm)))
         guard_vm(vm, OPERATIONS[EXPORT_PATH if self.has_disks else EXPORT_METADATA_PATH])
         return [vm]
 

@@ -1,12 +1,13 @@
 """event.from waits for a change: whenever that comes, it is told at once."""
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
-from pool_master.core.api.event_from import parse_subscription
+from pool_master.core.api.event_from import changes_since, parse_subscription
 from pool_master.core.log import events as ev
 from pool_master.shell.api.event_calls import EventCalls
 from pool_master.shell.log.changes import ANY, Changes
@@ -50,7 +51,5 @@ async def wait_for_a_change(example: Example, changes: Changes) -> None:
     writer = SimpleNamespace(pool=example.pool, is_open=True)
     services, session = SimpleNamespace(writer=writer, changes=changes), SimpleNamespace(ref="s")
     api = EventCalls(cast("Any", sessions), cast("Any", None))
-    since = example.pool.sequence
-    await api._wait(
-        cast("Any", session), parse_subscription(["VM"]), since, cast("Any", services), TIMEOUT_S
-    )
+    find = partial(changes_since, example.pool, parse_subscription(["VM"]), example.pool.sequence)
+    await api._wait(cast("Any", session), find, cast("Any", services), TIMEOUT_S)

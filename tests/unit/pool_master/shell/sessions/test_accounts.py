@@ -287,3 +287,23 @@ def test_guesses_from_everywhere_are_counted_together() -> None:
 
     run_virtual(story())
     assert len(pen.written) == PLACES_MAX + 1
+
+
+async def test_each_group_gives_its_role_for_its_own_vms() -> None:
+    there = given(
+        subject("web", roles=(Role.VM_OPERATOR,), scope=("tag:web",)),
+        subject("test", scope=("folder:/test",)),
+        subject("staff", roles=(Role.READ_ONLY,)),
+        subject("admins", roles=(Role.POOL_OPERATOR,)),
+    ).pool
+    staff = Staff({"anna": ("web", "test", "staff"), "bert": ("web", "admins")})
+    accounts = Accounts({}, REAL_SOURCES, cast("Any", staff))
+    anna = await accounts.identify("anna", "right", HERE, there)
+    assert [(grant.role, grant.scope) for grant in anna.grants] == [
+        (Role.VM_ADMIN, ("folder:/test",)),
+        (Role.VM_OPERATOR, ("tag:web",)),
+        (Role.READ_ONLY, ()),
+    ]
+    assert len(anna.subjects) == 3
+    bert = await accounts.identify("bert", "right", HERE, there)
+    assert (bert.role, bert.grants) == (Role.POOL_OPERATOR, ())

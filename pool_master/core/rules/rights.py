@@ -1,0 +1,216 @@
+"""For a user whose roles count for some VMs only: the role for each object, and what is shown (I32).
+
+Rules: what belongs to a VM goes with it. What VMs run on and are made from is public. An object of any other class is
+hidden, and so is one of a new class.
+"""
+
+import re
+from collections.abc import Container, Iterator
+from typing import Any, Final
+
+from pool_master.core.rules.disks import vbds_of_vdi
+from pool_master.core.rules.roles import highest
+from pool_master.core.rules.scopes import selectors_of
+from pool_master.core.rules.sr_types import type_of
+from pool_master.core.state.alert import Alert
+from pool_master.core.state.backup import VmBackup
+from pool_master.core.state.network import Vif
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import Crashdump, Vbd, Vdi
+from pool_master.core.state.subject import ActorKind, Grant, Subject
+from pool_master.core.state.task import Task
+from pool_master.core.state.usb import Vusb
+from pool_master.core.state.vm import Console, Vm, VmGuestMetrics, VmMetrics
+from pool_master.core.state.vm_group import VmGroup
+from pool_master.core.state.vtpm import Vtpm
+from shared.protocol.settings import DISK_SCOPE
+from shared.xenapi.enums import Role
+from shared.xenapi.refs import NULL, NULL_VM, REF_PREFIX, VmRef
+from shared.xenapi.vm_keys import IN_GROUP
+
+PUBLIC: Final = frozenset(
+    {
+        *("pool", "host", "host_metrics", "host_cpu", "Certificate", "PUSB", "USB_group"),
+        *("network", "PIF", "PIF_metrics", "Bond", "VLAN", "SR", "SM", "PBD"),
+    }
+)
+_UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_NO_UUID: Final = "00000000-0000-0000-0000-000000000000"
+
+
+def ids_in(value: Any) -> Iterator[str]:
+    """Yield the uuids in a value as it goes on the wire, also those in references and amid other text."""
+    if isinstance(value, str):
+        yield from _UUID.findall(value)
+    elif isinstance(value, dict | list | tuple):
+        for each in value.items() if isinstance(value, dict) else value:
+            yield from ids_in(each)
+
+
+def whole_pool_role(grants: tuple[Grant, ...]) -> Role | None:
+    """Return the highest of the roles that count for everything, None if there is none."""
+    return highest(grant.role for grant in grants if not grant.scope)
+
+
+def limiting(grants: tuple[Grant, ...]) -> tuple[Grant, ...]:
+    """Return what matters of somebody's grants, the highest first; none if the highest role counts for everything."""
+    order = tuple(Role)
+    of_users = [grant for grant in grants if grant.role is not Role.REPLICATOR]
+    base = whole_pool_role(tuple(of_users))
+    scoped = [x for x in of_users if x.scope and not (base and base.includes(x.role))]
+    scoped.sort(key=lambda grant: order.index(grant.role), reverse=True)
+    return (*scoped, Grant(base)) if scoped and base else tuple(scoped)
+
+
+class Rights:
+    """Those of a user with these grants, in a pool that does not change meanwhile; `base` is the role for everything.
+
+    `seen` has the references of all that the user sees, if these are known.
+    """
+
+    def __init__(
+        self, pool: Pool, user: str, grants: tuple[Grant, ...], seen: Container[str] | None = None
+    ) -> None:
+        self._seen = seen
+        self.pool, self.user, self.grants = pool, user, grants
+        self.base = whole_pool_role(grants)
+        self.highest = grants[0].role
+        self._roles = {each: grant.role for grant in reversed(grants) for each in grant.scope}
+        self._of_vms: dict[str, Role | None] = {}
+        self._hidden: dict[str, bool] = {}
+
+    def role_for(self, class_name: str, record: Any) -> Role | None:
+        """Return the user's role for an object, None if it is hidden."""
+        own = Role.READ_ONLY if class_name in PUBLIC else self._role_by_scope(record)
+        return highest((own, self.base)) if own and self.base else own or self.base
+
+    def _role_by_scope(self, record: Any) -> Role | None:  # noqa: PLR0911 - one return a case
+        match record:
+            case Vm():
+                return self._of_vm(record.ref)
+            case Vdi():
+                return self._of_disk(record)
+            case Vbd() | Vif():
+                return self._of_vm(record.config.VM)
+            case VmMetrics() | VmGuestMetrics():
+                return self._of_vm(record.vm)
+            case Console() | Vtpm() | Vusb() | Crashdump():
+                return self._of_vm(record.VM)
+            case VmGroup() if IN_GROUP + record.uuid in self._roles:
+                return self._roles[IN_GROUP + record.uuid]
+            case Task() if (record.owner.kind, record.owner.name) == (ActorKind.USER, self.user):
+                return self.highest
+            case _:
+                return Role.READ_ONLY if self._is_told(record) else None
+
+    def _is_told(self, record: Any) -> bool:
+        """Whether it is something to look at that goes with the user, or with what the user has."""
+        match record:
+            case Task():
+                return self._has(self.pool.vms.get(record.vm))
+            case Alert():
+                vdi = self.pool.uuids.get(("VDI", record.obj_uuid), "")
+                return self._has(
+                    self.pool.vm_of_uuid(record.obj_uuid) or self.pool.tables["VDI"].get(vdi)
+                )
+            case VmBackup():
+                return self._has(self.pool.vm_of_uuid(record.VM_uuid))
+            case VmGroup():
+                return any(map(self._of_vm, self.pool.linked("VM_group.VMs", record.ref)))
+            case Subject():
+                return record.config.subject_identifier == self.user
+            case _:
+                return False
+
+    def _has(self, record: Vm | Vdi | None) -> bool:
+        return bool(record and not self.is_common(record) and self._role_by_scope(record))
+
+    def is_common(self, record: Any) -> bool:
+        """Whether it is a VM or disk that all see and no scope has: a default template, a control domain or an ISO."""
+        if isinstance(record, Vdi):
+            sr = self.pool.srs.get(record.config.SR)
+            return sr is not None and type_of(sr).has_isos
+        return isinstance(record, Vm) and (record.is_default_template or record.is_control_domain)
+
+    def _of_vm(self, ref: str) -> Role | None:
+        if ref not in self._of_vms:
+            vm, role = self.pool.vms.get(VmRef(ref)), None
+            if self.is_common(vm):
+                role = Role.READ_ONLY
+            elif vm is not None:
+                vm = self.pool.vms.get(vm.snapshot_of) or vm
+                selectors = selectors_of(self.pool, vm.config, vm.groups)
+                roles = [self._roles[each] for each in selectors if each in self._roles]
+                role = highest(roles) if roles and not self.is_common(vm) else None
+            self._of_vms[ref] = role
+        return self._of_vms[ref]
+
+    def _of_disk(self, vdi: Vdi, *, is_origin: bool = False) -> Role | None:
+        """Return the lowest role for the VMs that have it; one that a hidden VM has, too, is only to look at."""
+        if self.is_common(vdi):
+            return Role.READ_ONLY
+        dumps = (
+            self.pool.tables["crashdump"][x] for x in self.pool.linked("VDI.crash_dumps", vdi.ref)
+        )
+        users = [*(x.config.VM for x in vbds_of_vdi(self.pool, vdi.ref)), *(x.VM for x in dumps)]
+        users += [] if vdi.image_of == NULL_VM else [vdi.image_of]
+        if users:
+            roles = [self._of_vm(ref) for ref in users]
+            lowest = min((role or Role.READ_ONLY for role in roles), key=tuple(Role).index)
+            return lowest if any(roles) else None
+        origin = None if is_origin else self.pool.vdis.get(vdi.snapshot_of)
+        if origin is not None:
+            return self._of_disk(origin, is_origin=True)
+        return self._roles.get(DISK_SCOPE.of(vdi.config.other_config)) if vdi.managed else None
+
+    def object_of(self, uuid: str) -> tuple[str, Any] | None:
+        """Return the class and the record of the object that has this uuid, or has it in its reference."""
+        pool = self.pool
+        ref = REF_PREFIX + uuid
+        if stamp := pool.stamps.get(ref):
+            return stamp.object_class, pool.tables[stamp.object_class][ref]
+        # A fork, in which calls are decided, has no stamps.
+        for name, table in pool.tables.items():
+            if (
+                record := table.get(ref) or table.get(pool.uuids.get((name, uuid), ""))
+            ) is not None:
+                return name, record
+        return None
+
+    def hides(self, text: str) -> bool:
+        """Whether this is the reference or uuid of a hidden object."""
+        if self._seen is not None and text in self.pool.stamps:
+            return text not in self._seen
+        uuid = text.removeprefix(REF_PREFIX)
+        if uuid not in self._hidden:
+            found = self.object_of(uuid)
+            self._hidden[uuid] = found is not None and self.role_for(*found) is None
+        return self._hidden[uuid]
+
+    def shown(self, value: Any, known: Container[str] = ()) -> Any:
+        """Return a value as it goes on the wire without hidden objects, but for the uuids that are `known` to the user.
+
+        Sets and maps lack them. Elsewhere their references are null, and their uuids zeros.
+        """
+        if isinstance(value, str):
+            if len(value) < len(_NO_UUID):
+                return value
+            if self._is_left_out(value, known):
+                return NULL
+            return _UUID.sub(lambda found: self._masked(found[0], known), value)
+        if isinstance(value, dict):
+            return {
+                self.shown(key, known): self.shown(each, known)
+                for key, each in value.items()
+                if not self._is_left_out(key, known)
+            }
+        if isinstance(value, list | tuple):
+            return [self.shown(x, known) for x in value if not self._is_left_out(x, known)]
+        return value
+
+    def _is_left_out(self, value: Any, known: Container[str]) -> bool:
+        is_ref = isinstance(value, str) and value.startswith(REF_PREFIX)
+        return is_ref and self.hides(value) and value.removeprefix(REF_PREFIX) not in known
+
+    def _masked(self, uuid: str, known: Container[str]) -> str:
+        return _NO_UUID if self.hides(uuid) and uuid not in known else uuid

@@ -1,0 +1,249 @@
+"""Who has the highest role for some VMs changes no other VM, and learns neither its reference, uuid nor name (I32).
+
+Rules: messages and HTTP routes are found by the API's own lists: a new one is tried without being named here. Foreign is
+what the test has made for others, whatever the product takes it for.
+"""
+
+import asyncio
+import random
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import pytest
+from starlette.routing import Route
+
+from pool_master.core.api.classes import message_table
+from pool_master.core.api.reach import SCOPED
+from pool_master.core.api.roles import HTTP_ROLES
+from pool_master.core.rules.rights import PUBLIC, ids_in
+from pool_master.core.schema.datamodel import Kind, Message, Parameter
+from pool_master.core.state.pool import TABLE_OF_CLASS
+from pool_master.shell.http.calls import Success
+from shared.xenapi.enums import Role
+from simulator.clients.client import NEW_VM
+from tests.fuzz.pools import NEW_DISK, NEW_DRIVE, typed
+from tests.fuzz.test_stolen_site_account import CALLS, all_of_http, asked
+from tests.support.scopes import SECRET, WEB, Teams, User, two_teams
+
+# They end the session, or wait; test_scoped_events.py has the latter.
+LEFT_OUT: Final = ("session.logout", "session.login_with_password", "event.next")
+# Time changes these, and so does what Anna does with her own.
+MOVING: Final = (
+    *("last_updated", "VCPUs_utilisation", "memory_free", "physical_utilisation"),
+    *("virtual_allocation", "resident_VMs", "VIFs", "VDIs", "allowed_operations"),
+)
+PARAMETERS: Final = ("ref", "uuid", "vm", "vdi")
+
+
+class Attack:
+    """Anna, and the objects of others: a running VM and a halted one with all that VMs can have, and a disk without a VM."""
+
+    def __init__(self, teams: Teams) -> None:
+        self.teams, call = teams, teams.pool.call
+        self.anna: User = teams.user("anna", Role.VM_POWER_ADMIN, WEB)
+        own = {*self.objects()} - self._made_with(teams.db) - self._made_with(teams.vm)
+        group = call("VM_group.create", {"name_label": SECRET, "placement": "normal"})
+        halted = teams.new_vm(f"{SECRET} halted")
+        call("VM.set_groups", halted, [group])
+        call("VTPM.create", halted, False)
+        call("VM.snapshot", halted, f"{SECRET} snapshot")
+        call("VDI.create", {**NEW_DISK, "SR": teams.pool.sr, "name_label": SECRET})
+        call("task.create", SECRET, "")
+        call("Async.VM.start", teams.db, False, False)
+        uuid = call("VM.get_uuid", teams.db)
+        (pool,) = teams.pool.records("pool").values()
+        call("message.create", "NOTE", "3", "VM", uuid, SECRET)
+        call("message.create", "NOTE", "3", "Pool", pool["uuid"], f"{SECRET} is late")
+        call("VM.add_to_other_config", teams.web, "talks-to", f"{uuid},{teams.db}")
+        teams.pool.wait(30.0)
+        everything = self.objects()
+        self.foreign = {ref: x for ref, x in everything.items() if ref not in own}
+        self.public = [ref for ref, (name, _) in everything.items() if name in PUBLIC]
+        self.public += [
+            *teams.templates,
+            *(x["control_domain"] for x in teams.pool.records("host").values()),
+        ]
+        self.ids = {*ids_in([(ref, x["uuid"]) for ref, (_, x) in self.foreign.items()])}
+        self.before = self.of_others()
+
+    def _made_with(self, vm: str) -> set[str]:
+        record = self.teams.pool.record("VM", vm)
+        return {vm, record["metrics"], *record["VBDs"], *record["VIFs"], self.teams.disk_of(vm)}
+
+    def objects(self) -> dict[str, tuple[str, dict[str, Any]]]:
+        """Return all objects with their classes."""
+        records = self.teams.pool.records
+        return {ref: (name, x) for name in TABLE_OF_CLASS for ref, x in records(name).items()}
+
+    def of_others(self) -> dict[str, Any]:
+        """Return what Anna must not change."""
+        now = self.objects()
+        return {
+            ref: {
+                key: value
+                for key, value in now[ref][1].items()
+                if key not in MOVING
+                or (ref in self.foreign and key in {"VIFs", "allowed_operations"})
+            }
+            for ref in (*self.foreign, *self.public)
+            # The pool forgets tasks that have ended.
+            if ref in now and not (now[ref][0] == "task" and now[ref][1]["status"] != "pending")
+        }
+
+    def told(self, answer: object, given: object) -> list[str]:
+        """Return what an answer discloses; it may repeat what was given."""
+        named = self.ids.intersection(ids_in(str(answer))).difference(ids_in(str(given)))
+        return [*named, *([SECRET] if SECRET in str(answer) and SECRET not in str(given) else [])]
+
+    def own(self) -> dict[str, str]:
+        """Return a new halted VM of Anna's, and its parts, by class."""
+        teams = self.teams
+        vm = teams.new_vm("own", tags=["web"])
+        record = teams.pool.record("VM", vm)
+        parts = {"VBD": record["VBDs"][0], "VIF": record["VIFs"][0], "VDI": teams.disk_of(vm)}
+        return {"VM": vm, **parts}
+
+    def victims(self, class_name: str) -> list[str]:
+        """Return the objects of a class that are not Anna's; of public ones a few."""
+        teams = self.teams
+        foreign = [ref for ref, (name, _) in self.foreign.items() if name == class_name]
+        if class_name == "VM":
+            return [*foreign, teams.templates[0], self.public[-1]]
+        return foreign or teams.refs.get(class_name, [])[:2]
+
+
+@pytest.fixture
+def attack() -> Iterator[Attack]:
+    with two_teams() as teams:
+        made = Attack(teams)
+        teams.learn()
+        yield made
+
+
+def variants(attack: Attack, parameter: Parameter, own: dict[str, str]) -> list[Any]:  # noqa: PLR0911 - one return a case
+    """Return values of a parameter that name something of others."""
+    kind, db = parameter.type, attack.teams.db
+    uuid, disk = attack.foreign[db][1]["uuid"], attack.teams.disk_of(db)
+    match kind.kind:
+        case Kind.REF:
+            return attack.victims(kind.name)
+        case Kind.STRING:
+            return [db, uuid, SECRET, "true"]
+        case Kind.SET if kind.item and kind.item.kind is Kind.REF:
+            return [attack.victims(kind.item.name)]
+        case Kind.SET:
+            return [["*"], [db]]
+        case Kind.MAP:
+            return [{}, {db: uuid}, {"ref": db}, {"vm": [], "vdi": [], "sr": [], "task": []}]
+        case Kind.RECORD:
+            drives = [
+                {**NEW_DRIVE, "userdevice": "3", "VM": vm, "VDI": vdi}
+                for vm, vdi in (
+                    (own["VM"], disk),
+                    (db, own["VDI"]),
+                    (attack.teams.templates[0], own["VDI"]),
+                )
+            ]
+            nic = attack.teams.pool.record("VIF", attack.foreign[db][1]["VIFs"][0])
+            return [*drives, {**nic, "device": "3", "MAC": ""}, {**NEW_VM, "tags": ["db"]}]
+        case _:
+            return []
+
+
+def calls_of(attack: Attack, message: Message, own: dict[str, str]) -> Iterator[list[Any]]:
+    """Yield parameters that are Anna's own, and then with each in turn of others."""
+    chance = random.Random(message.name)
+
+    def harmless(parameter: Parameter) -> Any:
+        kind = parameter.type
+        plain: dict[Kind, Any] = {Kind.STRING: "", Kind.MAP: {}, Kind.SET: [], Kind.INT: "1"}
+        plain[Kind.DATETIME] = "19700101T00:00:00Z"
+        if kind.kind is Kind.REF and kind.name in own:
+            return own[kind.name]
+        return plain[kind.kind] if kind.kind in plain else typed(attack.teams, chance, kind)
+
+    values = [harmless(each) for each in message.parameters]
+    for number, parameter in enumerate(message.parameters):
+        for value in variants(attack, parameter, own):
+            # Else she would give that name to something of her own.
+            if value != SECRET or message.decide is None:
+                yield [*values[:number], value, *values[number + 1 :]]
+    yield values
+
+
+@pytest.mark.parametrize("prefix", ["", "Async."])
+def test_no_message_changes_or_discloses_what_others_have(attack: Attack, prefix: str) -> None:
+    told, answered, own = [], set(), attack.own()
+    for name, (_, message) in message_table().items():
+        if name in LEFT_OUT or (prefix and not message.has_async):
+            continue
+        for values in calls_of(attack, message, own):
+            answer = attack.anna.ask(prefix + name, *values)
+            if isinstance(answer, Success):
+                answered.add(name)
+            if found := attack.told(answer, values):
+                told.append((name, values, found))
+        if name in SCOPED and message.decide is not None:
+            attack.teams.pool.wait(5.0)
+            assert attack.told(attack.anna.call("task.get_all_records"), "") == [], name
+            own = attack.own()
+    assert told == []
+    assert {"VM.start", "VM.clone", "VBD.destroy"} <= answered
+    after = attack.of_others()
+    assert after == attack.before
+    attack.teams.assert_well("Anna's calls")
+
+
+def test_no_list_event_or_log_has_what_others_have(attack: Attack) -> None:
+    anna = attack.anna
+    anna.call("VM.start", attack.teams.web, False, False)
+    answers = {name: anna.call(f"{name}.get_all_records") for name in TABLE_OF_CLASS}
+    answers["events"] = anna.call("event.from", ["*"], "", 0.0)
+    answers["tables"] = anna.call("event.get_tables", {name: [] for name in TABLE_OF_CLASS})
+    answers["log"] = anna.call("event.get_log", {"limit": "1000"})
+    assert {name: found for name, x in answers.items() if (found := attack.told(x, ""))} == {}
+    assert all(attack.teams.web in str(answers[x]) for x in ("host", "events", "tables", "log"))
+
+
+async def at_once(work: Callable[..., Any], *values: Any, **named: Any) -> Any:
+    """Do without a thread, for which virtual time would not wait."""
+    return work(*values, **named)
+
+
+def test_no_route_changes_or_discloses_what_others_have(
+    attack: Attack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(asyncio, "to_thread", at_once)
+    teams, app = attack.teams, all_of_http(attack.teams)
+    routes = [each for each in app.routes if isinstance(each, Route) and each.path not in CALLS]
+    assert len(routes) > 15
+    foreign = [x for ref, (_, record) in attack.foreign.items() for x in (ref, record["uuid"])]
+    # An import that breaks off spoils its disk, so that is not the one of the VM that is exported.
+    own = {"vdi": attack.own()["VDI"], "vm": teams.web, "ref": teams.web}
+    plain = {"session_id": attack.anna.session, "start": "0", "host": "true", "host_uuid": "all"}
+    answered = set()
+    for route in routes:
+        for method in (route.methods or {"GET"}) - {"HEAD", "OPTIONS"}:
+            for query in ({}, {"all": "true"}, own):
+                status, body = teams.pool.run(asked(app, method, route.path, plain | query))
+                assert attack.told(body, "") == [], f"{method} {route.path} {query}"
+                answered.add((route.path, status))
+            for victim in foreign:
+                named = dict.fromkeys(PARAMETERS, victim)
+                for query in (
+                    named,
+                    {**own, "base": victim},
+                    {"vm_uuid": victim},
+                    {**own, "task_id": victim},
+                ):
+                    status, body = teams.pool.run(asked(app, method, route.path, plain | query))
+                    assert attack.told(body, victim) == [], f"{method} {route.path} {query}"
+                    if query is named and status < 400:
+                        public = teams.pool.run(asked(app, method, route.path, {}))
+                        assert public[0] == status, f"{method} {route.path} {query}"
+    assert {("/export_metadata", 200), ("/rrd_updates", 200), ("/metrics", 403)} <= answered
+    assert attack.of_others() == attack.before
+
+
+def test_all_that_may_be_called_for_some_vms_exists() -> None:
+    assert SCOPED - {*message_table(), *HTTP_ROLES} == set()
