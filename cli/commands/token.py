@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from cli.commands.user import RoleOption, show_subjects, subject_called
+from cli.commands.user import RoleOption, ScopeOption, selectors_of, show_subjects, subject_called
 from client.errors import Misused
 from client.options import JsonFlag, pool_of
 from client.output.render import Terminal
@@ -31,6 +31,7 @@ def create(
     name: Annotated[str, typer.Argument(help="Name of the token, shown in the history.")] = "",
     *,
     role: RoleOption,
+    scope: ScopeOption = None,
     expires: Annotated[
         str, typer.Option(help="When it ends: in 90d, 12h or 30m, or ISO 8601.")
     ] = "90d",
@@ -52,7 +53,8 @@ def create(
     end = parse_end(expires, now)
     with pool_of(context) as client:
         wire_end = end.strftime("%Y%m%dT%H:%M:%SZ")
-        token = client.call("subject.create_token", name, role_ref(role), wire_end)
+        selectors = selectors_of(client, scope or [])
+        token = client.call("subject.create_token", name, role_ref(role), wire_end, selectors)
         if kept_for:
             hours = str(math.ceil(kept_for / timedelta(hours=1)))
             subject, _ = subject_called(client, name, is_token=True)

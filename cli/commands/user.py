@@ -2,6 +2,8 @@
 
 import getpass
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Annotated, Any, Final
 
 import typer
@@ -10,8 +12,9 @@ from client.errors import Misused, NotFound, Refused
 from client.options import JsonFlag, pool_of
 from client.output.render import Terminal, is_interactive, table
 from client.pool_client import PoolClient
-from shared.xenapi.enums import Role
+from shared.xenapi.enums import SCOPED_ROLES, Role
 from shared.xenapi.refs import role_ref
+from shared.xenapi.vm_keys import IN_GROUP
 
 app = typer.Typer(no_args_is_help=True, help="Users, and groups of a directory, with their roles.")
 
@@ -21,6 +24,14 @@ RoleOption = Annotated[
     typer.Option(
         "--role",
         help="What it may do; each includes those before it, but for replicator: another pool has that.",
+    ),
+]
+ScopeOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--scope",
+        metavar="SELECTOR",
+        help="The role counts only for these VMs, and no others are seen: tag:NAME, folder:/PATH or group:NAME. Repeatable.",
     ),
 ]
 # XenServer's key in a subject's other_config.
@@ -40,6 +51,7 @@ def add(
     name: UserName,
     *,
     role: RoleOption,
+    scope: ScopeOption = None,
     external: Annotated[
         bool,
         typer.Option(
@@ -52,46 +64,76 @@ def add(
     terminal = Terminal(is_json=as_json)
     password = "" if external else _new_password(name)
     with pool_of(context) as client:
-        ref = _created(client, name, is_group=False)
-        try:
+        with _created(client, name, role, scope or [], is_group=False) as ref:
             if not external:
                 client.call("subject.set_password", ref, password)
-            # Last: without a role nobody can log in, should one of the calls before it fail.
-            client.call("subject.add_to_roles", ref, role_ref(role))
-        except Refused:
-            # Else the same command with a better password would find the name taken.
-            client.call("subject.destroy", ref)
-            raise
-        _say(client, terminal, ref, f"{name} may log in as {role}.")
+        _say(client, terminal, ref, f"{name} may log in as {role}{_for(scope)}.")
 
 
 @app.command("add-group")
 def add_group(
-    context: typer.Context, name: UserName, *, role: RoleOption, as_json: JsonFlag = False
+    context: typer.Context,
+    name: UserName,
+    *,
+    role: RoleOption,
+    scope: ScopeOption = None,
+    as_json: JsonFlag = False,
 ) -> None:
     """Give all members of a directory's group a role."""
     terminal = Terminal(is_json=as_json)
     with pool_of(context) as client:
-        ref = _created(client, name, is_group=True)
-        client.call("subject.add_to_roles", ref, role_ref(role))
-        _say(client, terminal, ref, f"Members of {name} may log in as {role}.")
+        with _created(client, name, role, scope or [], is_group=True) as ref:
+            pass
+        _say(client, terminal, ref, f"Members of {name} may log in as {role}{_for(scope)}.")
 
 
 @app.command("set")
 def set_role(
-    context: typer.Context, name: UserName, *, role: RoleOption, as_json: JsonFlag = False
+    context: typer.Context,
+    name: UserName,
+    *,
+    role: Annotated[Role | None, typer.Option("--role", help="What it may do.")] = None,
+    scope: ScopeOption = None,
+    whole_pool: Annotated[
+        bool, typer.Option("--whole-pool", help="The role counts for everything again.")
+    ] = False,
+    as_json: JsonFlag = False,
 ) -> None:
-    """Change a user's role. The user's sessions end, and the next ones have the new role."""
+    """Change a user's role, or for which VMs it counts. The user's sessions end, and the next ones have the new rights."""
     terminal = Terminal(is_json=as_json)
+    if (scope and whole_pool) or not (role or scope or whole_pool):
+        raise Misused("give --role, one of --scope and --whole-pool, or both")
+    if scope and role and role not in SCOPED_ROLES:
+        raise Misused(f"the role {role} cannot be limited to some VMs")
     with pool_of(context) as client:
         ref, record = subject_called(client, name)
-        wanted = role_ref(role)
-        if wanted not in record["roles"]:
+        selectors, wanted = selectors_of(client, scope or []), role and role_ref(role)
+        if role and role not in SCOPED_ROLES and record["scope"] and not whole_pool:
+            raise Misused(f"the role {role} cannot be limited to some VMs: add --whole-pool")
+        if scope or whole_pool:
+            _set_scope(
+                client, ref, selectors, [x for x in record["roles"] if wanted not in {None, x}]
+            )
+        roles = client.call("subject.get_roles", ref)
+        if wanted and wanted not in roles:
             client.call("subject.add_to_roles", ref, wanted)
-        for held in record["roles"]:
+        for held in roles if wanted else ():
             if held != wanted:
                 client.call("subject.remove_from_roles", ref, held)
-        _say(client, terminal, ref, f"{name} is {role} now.")
+        row = _row(client, client.call("subject.get_record", ref))
+        _say(client, terminal, ref, f"{name} is {row['role']}{_for(row['scope'])} now.")
+
+
+def _set_scope(client: PoolClient, ref: str, scope: list[str], ending: list[str]) -> None:
+    """Set a scope, in which the `ending` roles never count; if it is refused, they stay."""
+    for role in ending:
+        client.call("subject.remove_from_roles", ref, role)
+    try:
+        client.call("subject.set_scope", ref, scope)
+    except Refused:
+        for role in ending:
+            client.call("subject.add_to_roles", ref, role)
+        raise
 
 
 @app.command()
@@ -117,10 +159,49 @@ def passwd(
     Terminal().say("The password is changed; other sessions of this user have ended.")
 
 
-def _created(client: PoolClient, name: str, *, is_group: bool) -> str:
-    said = {IS_GROUP: str(is_group).lower()}
-    record = {"subject_identifier": name, "other_config": said}
-    return str(client.call("subject.create", record))
+@contextmanager
+def _created(
+    client: PoolClient, name: str, role: Role, scope: list[str], *, is_group: bool
+) -> Iterator[str]:
+    """Yield a new subject, which gets its role after the block: without one nobody can log in, should a call fail."""
+    selectors, said = selectors_of(client, scope), {IS_GROUP: str(is_group).lower()}
+    ref = str(client.call("subject.create", {"subject_identifier": name, "other_config": said}))
+    try:
+        yield ref
+        if selectors:
+            client.call("subject.set_scope", ref, selectors)
+        client.call("subject.add_to_roles", ref, role_ref(role))
+    except Refused:
+        # Else the same command with a better password would find the name taken.
+        client.call("subject.destroy", ref)
+        raise
+
+
+def selectors_of(client: PoolClient, scope: list[str]) -> list[str]:
+    """Return a scope as the pool takes it: with the uuids of VM groups.
+
+    Raises:
+        NotFound: not exactly one group has such a name.
+    """
+    groups, selectors = _groups(client, scope), []
+    for given in scope:
+        found = [own for own, called in groups.items() if given in {own, called}]
+        if given.startswith(IN_GROUP) and len(found) != 1:
+            raise NotFound(f"{len(found)} VM groups are called {given.removeprefix(IN_GROUP)!r}")
+        selectors.append(found[0] if found else given)
+    return selectors
+
+
+def _groups(client: PoolClient, scope: list[str]) -> dict[str, str]:
+    """Return the selectors of VM groups by name, by those with their uuids; none if the scope has no group."""
+    if not any(each.startswith(IN_GROUP) for each in scope):
+        return {}
+    records = client.call("VM_group.get_all_records").values()
+    return {IN_GROUP + x["uuid"]: IN_GROUP + x["name_label"] for x in records}
+
+
+def _for(scope: list[str] | None) -> str:
+    return f" for {', '.join(scope)}" if scope else ""
 
 
 def _new_password(name: str) -> str:
@@ -134,7 +215,7 @@ def _new_password(name: str) -> str:
 
 def _say(client: PoolClient, terminal: Terminal, ref: str, text: str) -> None:
     if terminal.is_json:
-        terminal.show(_row(client.call("subject.get_record", ref)))
+        terminal.show(_row(client, client.call("subject.get_record", ref)))
     else:
         terminal.say(text)
 
@@ -157,22 +238,24 @@ def show_subjects(context: typer.Context, terminal: Terminal, *, is_token: bool)
     """Print the users, or the tokens."""
     with pool_of(context) as client:
         records = client.call("subject.get_all_records").values()
-    rows = [_row(record) for record in records if record["is_token"] == is_token]
+        rows = [_row(client, record) for record in records if record["is_token"] == is_token]
     rows.sort(key=lambda row: row["name"])
     if terminal.is_json:
         terminal.show(rows)
         return
     more = "expires" if is_token else "kind"
-    made = table("NAME", "ROLE", more.upper())
+    made = table("NAME", "ROLE", more.upper(), "SCOPE")
     for row in rows:
-        made.add_row(row["name"], row["role"], row[more])
+        made.add_row(row["name"], row["role"], row[more], ", ".join(row["scope"]) or "whole pool")
     terminal.out.print(made)
 
 
-def _row(record: dict[str, Any]) -> dict[str, str]:
+def _row(client: PoolClient, record: dict[str, Any]) -> dict[str, Any]:
+    groups = _groups(client, record["scope"])
     row = {
         "name": record["subject_identifier"],
         "role": ", ".join(ROLE_NAMES.get(ref, ref) for ref in record["roles"]),
+        "scope": [groups.get(each, each) for each in record["scope"]],
         "uuid": record["uuid"],
     }
     if record["is_token"]:

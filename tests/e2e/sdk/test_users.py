@@ -106,6 +106,6 @@ def test_users_are_managed_from_the_command_line(pool: RunningPool, xenapi: Any)
     with logged_in(pool, "bert", PASSWORD) as his:
         assert his.VM.get_all() is not None
     listed = vmpool(pool, "user", "list").stdout.splitlines()
-    assert ["bert", "vm-admin", "user"] in [line.split() for line in listed]
+    assert ["bert", "vm-admin", "user", "whole", "pool"] in [line.split() for line in listed]
     vmpool(pool, "user", "remove", "bert")
     assert "bert" not in users(xenapi)
