@@ -77,8 +77,8 @@ async function follow(names: ClassName[], restMs = 0): Promise<never> {
       connection.value = "live";
       await pause(restMs || REST_MS_PER_VM * present.vm.peek().size);
     } catch (error) {
-      // A token outlives its leader; one that is refused belongs to another log, for example after a restore.
-      if (error instanceof Failure && error.code === "EVENT_FROM_TOKEN_PARSE_FAILURE") token = "";
+      // A token outlives its leader; one that is refused belongs to another log, for example after a restore, or to other rights.
+      if (error instanceof Failure && ["EVENT_FROM_TOKEN_PARSE_FAILURE", "EVENTS_LOST"].includes(error.code)) token = "";
       else if (!(error instanceof Failure || error instanceof Unreachable)) throw error;
       if (connection.peek()) connection.value = "lost";
       await pause(RETRY_MS);

@@ -23,4 +23,8 @@ export const role = computed(() =>
   permitted.value ? (Object.entries(SIGNS).find(([, message]) => may(message))?.[0] ?? "read-only") : "pool-admin",
 );
 
-export const refusal = (message: string): string => (may(message) ? "" : `Your role, ${role.value}, does not allow this.`);
+/** Whether the role counts for some VMs only: all others may look back, and give tags to hosts if they may to VMs. */
+export const isScoped = computed(() => !may("session.look_back") || may("VM.add_tags") !== may("host.add_tags"));
+
+export const refusal = (message: string): string =>
+  may(message) ? "" : `Your role, ${role.value}${isScoped.value ? " for some VMs" : ""}, does not allow this.`;

@@ -4,6 +4,7 @@ import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { Said } from "../said";
 import { endOf, eventsAfter, eventsBefore, NO_END, sentenceOf, whoDid, worthTelling, type Filter, type LogEvent } from "./log";
+import { may, refusal } from "../api/role";
 import { lookBack } from "./moment";
 
 const SHOWN = 50;
@@ -59,7 +60,7 @@ export function Events({ events }: { events: LogEvent[] }) {
         return (
           <li key={event.sequence} data-sequences={events.map((event) => event.sequence).join(" ")}>
             {isNewDay && <h4>{time.toLocaleDateString([], { dateStyle: "full" })}</h4>}
-            <button class="moment" title="Show the pool as it was after that" onClick={() => lookBack(String(last))}>
+            <button class="moment" disabled={!may("session.look_back")} title={refusal("session.look_back") || "Show the pool as it was after that"} onClick={() => lookBack(String(last))}>
               <time dateTime={event.time}>{time.toLocaleTimeString([], { timeStyle: "medium" })}</time>
             </button>
             <span class="who">{whoDid(event)}</span>

@@ -3,6 +3,7 @@
 import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import type { Ref } from "../api/records";
+import { may } from "../api/role";
 import { callAt } from "../api/xenapi";
 import { nameOf, place, whenWas } from "../pool/view";
 import type { LogEvent } from "./log";
@@ -56,6 +57,7 @@ function Reason({ name, told, isOpen }: { name: string; told: Told[]; isOpen?: b
 /** The same for where there is little room: the pool is asked when somebody wants to know. */
 export function AskWhy({ of, about, only }: { of: Ref; about: string; only?: string[] }) {
   const isOpen = useSignal(false);
+  if (!may("event.get_reasons")) return null;
   return (
     <details class="why ask" onToggle={(event) => (isOpen.value = event.currentTarget.open)}>
       <summary aria-label={`Why? ${about}`}>Why?</summary>

@@ -2,7 +2,7 @@
 
 import { useEffect, useRef } from "preact/hooks";
 import { followDevices, past, records } from "../api/live";
-import { may, role } from "../api/role";
+import { isScoped, may, role } from "../api/role";
 import { connection, signOut } from "../api/xenapi";
 import { Elsewhere } from "../elsewhere";
 import { backToNow, isLookingBack } from "../history/moment";
@@ -58,7 +58,7 @@ export function Header() {
         onInput={(event) => change({ search: event.currentTarget.value })}
         onKeyDown={(event) => event.key === "Enter" && document.querySelector<HTMLElement>("main a.vm, main tbody a")?.focus()}
       />
-      <button aria-pressed={isLookingBack.value} onClick={() => (isLookingBack.value ? backToNow() : (isLookingBack.value = true))}>
+      <button aria-pressed={isLookingBack.value} disabled={!may("session.look_back")} onClick={() => (isLookingBack.value ? backToNow() : (isLookingBack.value = true))}>
         History
       </button>
       <button class="primary" disabled={!!past.value || !may("VM.clone")} onClick={() => (isCreating.value = true)}>New VM</button>
@@ -96,6 +96,6 @@ function summary(): string[] {
     `${live.length} of ${counted(hosts.value.length, "host")} available`,
     `${running} of ${counted(guests.value.length, "VM")} running`,
     `${formatBytes(used)} of ${formatBytes(total)} memory in use`,
-    ...(role.value === "pool-admin" ? [] : [`your role is ${role.value}`]),
+    ...(role.value === "pool-admin" ? [] : [`your role is ${role.value}${isScoped.value ? " for some VMs" : ""}`]),
   ];
 }

@@ -12,6 +12,7 @@ import { Allowed } from "../allowed";
 import { Changeable } from "../changeable";
 import { ask } from "../ask";
 import { opensFirst } from "../opens-first";
+import { SCOPED_ROLES, ScopeFields, scopeIn, scopeText } from "./scope";
 import { timeOf } from "./view";
 
 /** XenServer's, of which each may do what those before it may, and this; and vmpool's own. */
@@ -62,6 +63,13 @@ function kindOf(subject: Subject): string {
 function Row({ subject, roles }: { subject: Subject; roles: Roles }) {
   const name = subject.subject_identifier;
   const isPast = !!past.value;
+  const isOpen = useSignal(false);
+
+  function setScope(event: SubmitEvent) {
+    event.preventDefault();
+    const scope = scopeIn(new FormData(event.target as HTMLFormElement));
+    attempt(`VMs of ${name}`, call("subject.set_scope", subject.ref, scope).then(() => (isOpen.value = false)));
+  }
 
   async function setRole(role: Ref) {
     if (!subject.roles.includes(role)) await runTask("subject.add_to_roles", subject.ref, role);
@@ -81,7 +89,7 @@ function Row({ subject, roles }: { subject: Subject; roles: Roles }) {
   return (
     <li>
       <span>
-        {name} <span class="detail">{kindOf(subject)}</span>
+        {name} <span class="detail">{[kindOf(subject), scopeText(subject.scope)].filter(Boolean).join(", ")}</span>
       </span>
       <div class="actions">
         <select
@@ -93,21 +101,33 @@ function Row({ subject, roles }: { subject: Subject; roles: Roles }) {
         >
           {Object.entries(roles).map(([role, ref]) => <option key={ref} value={ref}>{role}</option>)}
         </select>
+        {SCOPED_ROLES.some((role) => subject.roles.includes(roles[role]!)) && (
+          <button disabled={isPast} aria-label={`VMs of ${name}`} aria-expanded={isOpen.value} onClick={() => (isOpen.value = !isOpen.value)}>Which VMs…</button>
+        )}
         {!subject.is_token && !subject.is_group && (
           <button disabled={isPast} aria-label={`New password for ${name}`} onClick={() => attempt(`New password for ${name}`, setPassword())}>New password</button>
         )}
         <button class="harsh" disabled={isPast} aria-label={`Remove ${name}`} onClick={() => attempt(`Remove ${name}`, remove())}>Remove</button>
       </div>
+      {isOpen.value && (
+        <form class="fields" aria-label={`Scope of ${name}`} onSubmit={setScope}>
+          <ScopeFields scope={subject.scope} />
+          <button class="primary">Save</button>
+          <button type="button" onClick={() => (isOpen.value = false)}>Cancel</button>
+          <p class="detail wide">With any of these, {name} sees no other VMs; with none, the role counts for the whole pool.</p>
+        </form>
+      )}
     </li>
   );
 }
 
 /** Create a user that logs in with this password, or without one a group of a directory or provider. */
-async function createUser(name: string, role: Ref, password: string): Promise<void> {
+async function createUser(name: string, role: Ref, password: string, scope: string[]): Promise<void> {
   const kind = { "subject-is-group": String(!password) };
   const user = await runTask("subject.create", { subject_identifier: name, other_config: kind });
   try {
     if (password) await call("subject.set_password", user, password);
+    if (scope.length > 0) await call("subject.set_scope", user, scope);
     await runTask("subject.add_to_roles", user, role);
   } catch (error) {
     await runTask("subject.destroy", user);
@@ -116,13 +136,13 @@ async function createUser(name: string, role: Ref, password: string): Promise<vo
 }
 
 /** Create an API token, and return it: the pool itself does not know it any more. */
-export function newToken(name: string, role: Ref, days: number): Promise<string> {
+export function newToken(name: string, role: Ref, days: number, scope: string[] = []): Promise<string> {
   const end = new Date(Date.now() + days * DAY_MS).toISOString().replace(/-|\.\d+/g, "");
-  return call<string>("subject.create_token", name, role, end);
+  return call<string>("subject.create_token", name, role, end, scope);
 }
 
-async function createToken(name: string, role: Ref, days: number): Promise<void> {
-  const token = await newToken(name, role, days);
+async function createToken(name: string, role: Ref, days: number, scope: string[]): Promise<void> {
+  const token = await newToken(name, role, days, scope);
   const detail = `It is valid for ${days} days, and is shown only now.`;
   await ask({ title: `Token of ${name}`, detail, verb: "Done", isNotice: true, text: { label: "Token", value: token } });
 }
@@ -166,7 +186,8 @@ function NewUser({ roles, end, cancel }: { roles: Roles } & Ending) {
     const form = event.target as HTMLFormElement;
     const values = new FormData(form);
     const [name, role, password] = ["name", "role", "password"].map((field) => String(values.get(field) ?? ""));
-    const created = kind.value === "token" ? createToken(name!, role!, Number(values.get("days"))) : createUser(name!, role!, password!);
+    const scope = scopeIn(values);
+    const created = kind.value === "token" ? createToken(name!, role!, Number(values.get("days")), scope) : createUser(name!, role!, password!, scope);
     attempt(`Add ${name}`, created.then(end));
   }
 
@@ -200,6 +221,7 @@ function NewUser({ roles, end, cancel }: { roles: Roles } & Ending) {
         Role
         <select name="role" onChange={(event) => (chosen.value = event.currentTarget.selectedOptions[0]!.text)}>{Object.entries(roles).map(([role, ref]) => <option key={ref} value={ref}>{role}</option>)}</select>
       </label>
+      {SCOPED_ROLES.includes(chosen.value) && <ScopeFields scope={[]} />}
       <button class="primary">Add</button>
       {cancel}
       <p class="detail wide">{ROLES[chosen.value]}</p>

@@ -4,6 +4,7 @@ import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { past, records } from "../api/live";
 import type { Pbd, Ref, Sr, Vdi, Vm } from "../api/records";
+import { refusal } from "../api/role";
 import { attempt, report, run, runNow, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { Allowed } from "../allowed";
@@ -126,10 +127,12 @@ type Used = { VM: Ref; name_label: string; disks: string; snapshots: string; is_
 /** Who takes the room, the largest first. */
 function Usage({ sr }: { sr: Sr }) {
   const used = useSignal<Used[] | null>(null);
+  const reason = refusal("SR.get_usage");
   useEffect(() => {
+    if (reason) return;
     call<Used[]>("SR.get_usage", sr.ref).then((found) => (used.value = found), (error) => report(`What fills ${sr.name_label}`, error));
   }, [sr.ref, sr.physical_utilisation]);
-  if (!used.value) return <p class="detail">…</p>;
+  if (!used.value) return <p class="detail">{reason || "…"}</p>;
   return (
     <>
       <Fullness sr={sr} />

@@ -42,7 +42,7 @@ export function SrGrid() {
       {isEmpty && <p class="card">The pool has no storage yet. Add some below: VMs need it for their disks.</p>}
       <div class="hosts">{found.map((sr) => <SrCard key={sr.ref} sr={sr} />)}</div>
       {found.length === 0 && query.value && <p>Nothing is called that.</p>}
-      {!past.value && !isEmpty && may("VDI.create") && <Import />}
+      {!past.value && !isEmpty && may("http/put_import") && <Import />}
       {!past.value && may("SR.create") && <NewSr />}
     </>
   );

@@ -1,0 +1,61 @@
+"""Rights for some VMs in the page: an administrator gives them, and their user works with them."""
+
+from typing import Any, Final
+
+from tests.e2e.conftest import MakeVm
+from tests.support.browser import needs_browser, open_view, region, signed_in
+from tests.support.pool import RunningPool, until
+
+pytestmark = needs_browser
+PASSWORD: Final = "correct horse"
+
+
+def add_anna(page: Any) -> None:
+    open_view(page, "Pool")
+    page.get_by_role("button", name="Add a user").click()
+    form = page.get_by_role("form", name="Add a user")
+    form.get_by_label("Name", exact=True).fill("anna")
+    form.get_by_label("Password").fill(PASSWORD)
+    form.get_by_label("Role").select_option("vm-admin")
+    form.get_by_label("Counts for").select_option("tag")
+    form.get_by_role("combobox", name="Tag", exact=True).fill("web")
+    form.get_by_role("button", name="Add").click()
+    page.get_by_role("button", name="VMs of anna").wait_for()
+    region(page, "Users").get_by_text("only VMs with the tag web").wait_for()
+
+
+def test_a_user_has_the_vms_that_an_administrator_gives_and_no_others(
+    page: Any, browser: Any, xenapi: Any, make_vm: MakeVm, simulated_pool: RunningPool
+) -> None:
+    web = make_vm("shop-web", tags=["web"])
+    make_vm("payroll", other_config={"folder": "/office"})
+    add_anna(page)
+    with signed_in(browser, simulated_pool.server, "anna", PASSWORD) as hers:
+        for view in ("Storage", "Pool", "VMs"):
+            assert "payroll" not in open_view(hers, view).first.inner_text()
+        hers.get_by_role("link", name="shop-web").first.click()
+        hers.get_by_role("complementary").get_by_role("button", name="Start", exact=True).click()
+        until(lambda: xenapi.VM.get_power_state(web) == "Running", what="it runs")
+
+        hers.get_by_role("button", name="New VM").click()
+        dialog = hers.get_by_role("dialog")
+        dialog.get_by_label("Name", exact=True).fill("annas")
+        dialog.get_by_label("Start it").uncheck()
+        dialog.get_by_role("button", name="Create", exact=True).click()
+        hers.get_by_role("complementary", name="annas").wait_for()
+
+        page.get_by_role("button", name="VMs of anna").click()
+        form = page.get_by_role("form", name="Scope of anna")
+        form.get_by_label("VMs with the tag web").uncheck()
+        form.get_by_label("Also for").select_option("folder")
+        form.get_by_label("Folder", exact=True).fill("/office")
+        form.get_by_role("button", name="Save").click()
+        hers.locator("main").get_by_role("link", name="payroll").first.wait_for()
+        hers.locator("main").get_by_role("link", name="shop-web").first.wait_for(state="detached")
+
+    (made,) = xenapi.VM.get_by_name_label("annas")
+    assert xenapi.VM.get_tags(made) == ["web"]
+    (disk,) = [xenapi.VBD.get_VDI(vbd) for vbd in xenapi.VM.get_VBDs(made)]
+    xenapi.VM.destroy(made)
+    xenapi.VDI.destroy(disk)
+    xenapi.subject.destroy(*xenapi.subject.get_all_where('field "subject_identifier" = "anna"'))
