@@ -165,8 +165,8 @@ def calls_of(attack: Attack, message: Message, own: dict[str, str]) -> Iterator[
     values = [harmless(each) for each in message.parameters]
     for number, parameter in enumerate(message.parameters):
         for value in variants(attack, parameter, own):
-            # Else she would give that name to something of her own.
-            if value != SECRET or message.decide is None:
+            # Else she would put that name into an object or task of her own.
+            if value != SECRET or not (message.decide or message.has_async):
                 yield [*values[:number], value, *values[number + 1 :]]
     yield values
 
@@ -183,7 +183,7 @@ def test_no_message_changes_or_discloses_what_others_have(attack: Attack, prefix
                 answered.add(name)
             if found := attack.told(answer, values):
                 told.append((name, values, found))
-        if name in SCOPED and message.decide is not None:
+        if name in SCOPED and (prefix or message.decide is not None):
             attack.teams.pool.wait(5.0)
             assert attack.told(attack.anna.call("task.get_all_records"), "") == [], name
             own = attack.own()

@@ -18,7 +18,7 @@ from pool_master.core.schema.datamodel import ClassModel, Message, MessageKind
 from pool_master.core.schema.marshal import to_wire
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.async_calls import RETRY_S_MIN, AsyncCalls, pause_after
-from pool_master.shell.api.caller import Caller, LeaderServices, ShellAnswers
+from pool_master.shell.api.caller import Caller, LeaderServices, ShellAnswers, sight_of
 from pool_master.shell.api.event_calls import watched_s
 from pool_master.shell.api.hidden import without_hidden
 from pool_master.shell.api.in_task import in_task
@@ -221,6 +221,8 @@ class Api:
         def decide(pool: Pool, _request: Any, context: Context) -> list[ev.Event]:
             assert caller.message.answer is not None
             value = to_wire(caller.message.answer(pool, request), caller.message.returns)
+            if rights := sight_of(caller.session, pool):
+                value = rights.shown(value)  # As a text it could not be filtered any more.
             return [ev.TaskSucceeded(task=context.task, result=value_text(value))]
 
         proposal = caller.proposal(in_task(caller, request, decide, services.now))
