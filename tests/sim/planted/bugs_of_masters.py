@@ -399,10 +399,12 @@ def tells_of_no_deletion(patch: Patch) -> None:
 def gives_a_token_twice(patch: Patch) -> None:
     token = feed.token_of
     for module in ("pool_master.core.api.event_from", "pool_master.shell.api.event_calls"):
-        patch.setattr(f"{module}.token_of", lambda sequence: token(max(0, sequence - 1)))
+        patch.setattr(
+            f"{module}.token_of", lambda sequence, *mark: token(max(0, sequence - 1), *mark)
+        )
 
 
 def gives_a_token_too_new(patch: Patch) -> None:
     token = feed.token_of
     for module in ("pool_master.core.api.event_from", "pool_master.shell.api.event_calls"):
-        patch.setattr(f"{module}.token_of", lambda sequence: token(sequence + 1))
+        patch.setattr(f"{module}.token_of", lambda sequence, *mark: token(sequence + 1, *mark))
