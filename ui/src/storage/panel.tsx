@@ -4,6 +4,7 @@ import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { past, records } from "../api/live";
 import type { Pbd, Ref, Sr, Vdi, Vm } from "../api/records";
+import { refusal } from "../api/role";
 import { attempt, report, run, runNow, runTask } from "../api/tasks";
 import { call, callAt } from "../api/xenapi";
 import { Allowed } from "../allowed";
@@ -129,16 +130,19 @@ const total = (each?: Used) => Number(each?.disks ?? 0) + Number(each?.snapshots
 /** Who takes the room, the largest first, and how that has changed in a week. */
 function Usage({ sr }: { sr: Sr }) {
   const used = useSignal<Used[] | null>(null);
+  const reason = refusal("SR.get_usage");
   useEffect(() => {
+    if (reason) return;
     call<Used[]>("SR.get_usage", sr.ref).then((found) => (used.value = found), (error) => report(`What fills ${sr.name_label}`, error));
   }, [sr.ref, sr.physical_utilisation]);
   const before = useSignal<Used[] | null>(null);
   useEffect(() => {
     before.value = null;
+    if (reason) return;
     // Nothing is said of an SR that is younger.
     callAt<Used[]>(new Date(Date.now() - WEEK_MS).toISOString(), "SR.get_usage", sr.ref).then((found) => (before.value = found), () => {});
   }, [sr.ref]);
-  if (!used.value) return <p class="detail">…</p>;
+  if (!used.value) return <p class="detail">{reason || "…"}</p>;
   return (
     <>
       <Fullness sr={sr} />
