@@ -1,5 +1,6 @@
 """Each release that the README names: its first command on a machine as it comes, and a pool of installed machines."""
 
+import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -11,7 +12,7 @@ from client.errors import CliError
 from deploy.lab.network import LabNetwork
 from deploy.package.fresh import built_package, fresh_clone, package_of
 from deploy.package.signing import signing_key
-from tests.e2e.lab.test_first_night import INSTALL, versions
+from tests.e2e.lab.test_first_night import INSTALL, are_complete, starts, versions
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, is_replicated, live
 from tests.e2e.lab.test_page_tasks import UPDATE_S_MAX, Pool, has_ended
 from tests.integration.deploy.test_lab import remains
@@ -83,6 +84,34 @@ def test_guests_move_between_releases_as_while_a_pool_is_upgraded(tmp_path: Path
             older.vmpool("vm", "suspend", name)
             older.vmpool("vm", "resume", name, "--on", older.name)
             assert home_of(name, machines) == older.name
+
+
+@pytest.mark.nightly
+def test_a_machine_goes_to_the_next_release_by_apt_while_its_guest_runs_on(tmp_path: Path) -> None:
+    packages = packages_of("bookworm", "trixie", folder=tmp_path)
+    with mixed_pool(tmp_path, packages, *["bookworm"] * 3) as machines:
+        first, second, _ = machines
+        until(lambda: is_replicated(first), what="three copies", seconds_max=START_S_MAX)
+        first.vmpool(*INSTALL, "--name", "db")
+        first.vmpool("vm", "migrate", "db", "--to", second.name)
+        first.vmpool("vm", "protect", "db")
+        first.vmpool("pool", "enable-ha", "--tolerate", "1")
+
+        first.vmpool("host", "evacuate", second.name)
+        second.command("sed", "-i", "s/bookworm/trixie/", "/etc/apt/sources.list")
+        second.install_packages(by="update")
+        shutil.copy(packages["trixie"], second.shared)
+        second.install_packages(f"/srv/{packages['trixie'].name}", by="full-upgrade")
+        second.shut_down()
+        second.boot()
+        until(lambda: live(machines) == 3, what="it is back", seconds_max=START_S_MAX)
+        first.vmpool("host", "enable", second.name)
+
+        assert "debian13" in second.command("dpkg-query", "--show", "vmpool")
+        until(partial(are_complete, machines), what="three copies", seconds_max=START_S_MAX)
+        for machine in (first, second):
+            first.vmpool("vm", "migrate", "db", "--to", machine.name)
+        assert starts(machines) == {"db": 1}
 
 
 @needs_browser

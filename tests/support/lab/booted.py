@@ -107,12 +107,11 @@ class BootedMachine(InstalledMachine):
         shutil.copy(package, self.shared)
         self.install_packages(f"/srv/{package.name}")
 
-    def install_packages(self, *packages: str) -> None:
+    def install_packages(self, *packages: str, by: str = "install") -> None:
         """Install packages, which come by the network of the tests."""
         spaces = ("--mount", "--uts", "--ipc", "--pid")
-        install_packages(
-            *packages, inside=["nsenter", f"--target={self._first_process()}", *spaces]
-        )
+        inside = ["nsenter", f"--target={self._first_process()}", *spaces]
+        install_packages(*packages, inside=inside, by=by)
 
     def purge(self) -> None:
         """Remove vmpool with its settings; not by apt-get, which locks the folder of packages that all labs share."""

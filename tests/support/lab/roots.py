@@ -21,8 +21,9 @@ from tests.support.lab.machines import CleanMachine
 
 # What a machine has before vmpool comes.
 BEFORE: Final = ("python3", "libvirt-daemon-system")
-INSTALL: Final = (
-    *("apt-get", "install", "--yes", "--quiet", "--no-install-recommends", "--allow-downgrades"),
+APT: Final = (
+    *("apt-get", "--yes", "--quiet", "--no-install-recommends", "--allow-downgrades"),
+    "--option=DPkg::Options::=--force-confold",
 )
 ARCHIVES: Final = "var/cache/apt/archives"
 # The tests' own folder for what is temporary is not there.
@@ -130,9 +131,9 @@ def _mount_system(root: Path) -> None:
     shutil.copy("/etc/resolv.conf", root / "etc/resolv.conf")
 
 
-def install_packages(*packages: str, inside: Sequence[str]) -> None:
-    """Install packages in the root file system that the command line `inside` enters."""
+def install_packages(*packages: str, inside: Sequence[str], by: str = "install") -> None:
+    """Install packages in the root file system that the command line `inside` enters, `by` this command of apt-get."""
     # All labs share the folder of packages, and apt does not wait for others there.
     turn = ("flock", str(default_cache() / "packages.lock"))
     settings = (*WITHOUT_TMPDIR, "DEBIAN_FRONTEND=noninteractive")
-    run(*turn, *inside, *settings, *INSTALL, *packages)
+    run(*turn, *inside, *settings, *APT, by, *packages)
