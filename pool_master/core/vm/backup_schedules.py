@@ -5,7 +5,7 @@ can delete, or build on, what another one keeps.
 """
 
 import re
-from datetime import datetime, timedelta
+from datetime import datetime, time, timedelta
 from itertools import chain
 from typing import Final
 
@@ -23,6 +23,7 @@ from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import EPOCH
 from shared.protocol.names import is_folder, is_share
+from shared.protocol.recurrence import Recurrence
 from shared.protocol.sr_places import FOLDERS, place_of, share_of
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
@@ -134,17 +135,16 @@ def _as_map(schedule: BackupSchedule) -> dict[str, str]:
 
 def last_due(schedule: BackupSchedule, now: datetime) -> datetime:
     """Return when the schedule's backups were due last; 1970 if it has no time."""
-    if not schedule.time:
-        return EPOCH
-    hour, minute = map(int, schedule.time.split(":"))
-    yesterday = now.replace(hour=hour, minute=minute, second=0, microsecond=0) - timedelta(days=1)
-    period = schedule.every_hours * HOUR
-    return yesterday + (now - yesterday) // period * period
+    return _recurrence_of(schedule).last(now) if schedule.time else EPOCH
 
 
 def next_due(schedule: BackupSchedule, now: datetime) -> datetime:
     """Return when the schedule's backups are due next; 1970 if it has no time."""
-    return last_due(schedule, now) + schedule.every_hours * HOUR if schedule.time else EPOCH
+    return _recurrence_of(schedule).next(now) if schedule.time else EPOCH
+
+
+def _recurrence_of(schedule: BackupSchedule) -> Recurrence:
+    return Recurrence(time.fromisoformat(schedule.time), schedule.every_hours)
 
 
 def late_backups(pool: Pool, name: str, now: datetime) -> list[str]:
