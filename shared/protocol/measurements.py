@@ -10,6 +10,8 @@ ROWS_KEPT: Final = {5: 120, 60: 120, 3_600: 168, 86_400: 365}
 SAMPLE_S: Final = min(ROWS_KEPT)
 # Instead of a guest's uuid: the host itself.
 HOST: Final = ""
+# At how many addresses a host looks for a guest's port.
+ADDRESSES_MAX: Final = 8
 
 
 class Consolidation(StrEnum):
@@ -35,14 +37,20 @@ class ReadMeasurements(Struct, frozen=True, kw_only=True, omit_defaults=True, ta
 
 
 class LookForPort(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """Asks whether a guest accepts TCP connections at a port; `nics` are its bridges by MAC."""
+    """Asks whether a guest accepts TCP connections at a port; `nics` are its bridges by MAC.
+
+    `is_in_service`: it is no copy in a network of its own, so that nothing may be disturbed there. Then it is also looked
+    for at `addresses`.
+    """
 
     nics: dict[str, str]
     port: int
+    is_in_service: bool = False
+    addresses: tuple[str, ...] = ()
 
 
 class PortSeen(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """Whether it does; unknown if none of its networks is internal, where it can be seen."""
+    """Whether it does; if none of its networks `is_internal`, that is known only by its addresses."""
 
     is_internal: bool = True
     is_open: bool = False

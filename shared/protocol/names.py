@@ -7,6 +7,7 @@ holds may be older than the check.
 
 import re
 from collections.abc import Callable
+from ipaddress import ip_address
 from typing import Final, NewType, TypeGuard, TypeVar
 
 from shared.xenapi.errors import InvalidValue
@@ -27,6 +28,8 @@ Folder = NewType("Folder", str)
 Share = NewType("Share", str)
 # A host name or an address, perhaps with a port.
 Server = NewType("Server", str)
+# An IP address at which a host may look for a guest.
+GuestAddress = NewType("GuestAddress", str)
 # A name in a store of disks: of an LVM volume group, or a Ceph pool or user.
 StoreName = NewType("StoreName", str)
 # The path of a block device.
@@ -118,6 +121,17 @@ def is_share(text: str) -> TypeGuard[Share]:
 def is_server(text: str) -> TypeGuard[Server]:
     """Return whether a text is a host name or an address, perhaps with a port; IPv6 then is in brackets."""
     return _SERVER.fullmatch(text) is not None
+
+
+def is_guest_address(text: str) -> TypeGuard[GuestAddress]:
+    """Return whether a text is the IP address of one machine that means the same on every host, unlike 127.0.0.1."""
+    try:
+        address = ip_address(text)
+    except ValueError:
+        return False
+    is_local = address.is_loopback or address.is_link_local or address.is_unspecified
+    is_mapped = getattr(address, "ipv4_mapped", None) is not None
+    return not (is_local or is_mapped or address.is_multicast or address.is_reserved or "%" in text)
 
 
 def is_store_name(text: str) -> TypeGuard[StoreName]:

@@ -4,7 +4,10 @@ Nobody gives out addresses there. IPv6 needs none, and a guest names its own whe
 IPv4 it names its address when it looks for somebody, by ARP; one that asks for an address by DHCP gets one, if dnsmasq is
 installed, as it is where libvirt has networks of its own.
 
-Arguments: port, seconds, MACs. Exit code: 0 if one of them accepts a connection, CLOSED if not.
+That is for a guest that is ALONE. Among others that do their work it is QUIET: it takes no address that may be theirs and
+gives out none, so that only IPv6 is left.
+
+Arguments: port, seconds, ALONE or QUIET, MACs. Exit code: 0 if one of them accepts a connection, CLOSED if not.
 """
 
 import select
@@ -19,6 +22,9 @@ from typing import Final
 
 INTERFACE: Final = "neighbour"
 CLOSED: Final = 3
+ALONE, QUIET = "alone", "quiet"
+# Follows from its MAC, so that no guest has it.
+OWN_IPV6: Final = "fe80::76:6dff:fe70:6f6c/64"
 ARP, IPV6, ALL = 0x0806, 0x86DD, 0x0003
 PACKET_BYTES_MAX: Final = 65_536
 # "Which groups are you in?", and the option without which guests ignore it (RFC 2710).
@@ -36,16 +42,17 @@ DHCP: Final = (
 class Neighbour:
     """Looks for one open port."""
 
-    def __init__(self, port: int, macs: list[bytes]) -> None:
-        self.port = port
+    def __init__(self, port: int, macs: list[bytes], *, is_quiet: bool) -> None:
+        self.port, self.is_quiet = port, is_quiet
         self.given = {mac: bytes((192, 0, 2, 2 + 2 * n)) for n, mac in enumerate(macs[:GIVEN_MAX])}
         self.knocked: set[bytes] = set()
         self.waiting: list[socket.socket] = []
 
     def is_open(self, seconds: float) -> bool:
         """Return whether a guest accepts a connection in time."""
-        _ip("address", "add", OWN, "dev", INTERFACE)
-        _ip("address", "add", "fe80::1/64", "dev", INTERFACE, "nodad")
+        if not self.is_quiet:
+            _ip("address", "add", OWN, "dev", INTERFACE)
+        _ip("address", "add", OWN_IPV6, "dev", INTERFACE, "nodad")
         _ip("link", "set", INTERFACE, "allmulticast", "on", "up")
         wire = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ALL))
         wire.bind((INTERFACE, ALL))
@@ -68,7 +75,8 @@ class Neighbour:
 
     def knock(self, mac: bytes, address: bytes) -> None:
         """Begin a connection to this address of a guest."""
-        if len(address) not in {4, 16} or not any(address) or address in self.knocked:
+        lengths = {16} if self.is_quiet else {4, 16}
+        if len(address) not in lengths or not any(address) or address in self.knocked:
             return
         self.knocked.add(address)
         family = socket.AF_INET if len(address) == 4 else socket.AF_INET6
@@ -109,7 +117,7 @@ def _beside(address: bytes) -> bytes:
 @contextmanager
 def _dhcp(given: dict[bytes, bytes]) -> Iterator[None]:
     """Meanwhile, guests that ask for an address get this one."""
-    if not shutil.which("dnsmasq"):
+    if not (given and shutil.which("dnsmasq")):
         yield
         return
     hosts = (f"--dhcp-host={mac.hex(':')},{socket.inet_ntoa(each)}" for mac, each in given.items())
@@ -121,8 +129,8 @@ def _dhcp(given: dict[bytes, bytes]) -> Iterator[None]:
 
 
 if __name__ == "__main__":
-    guests = [bytes.fromhex(mac.replace(":", "")) for mac in sys.argv[3:]]
-    looking = Neighbour(int(sys.argv[1]), guests)
-    with _dhcp(looking.given):
+    guests = [bytes.fromhex(mac.replace(":", "")) for mac in sys.argv[4:]]
+    looking = Neighbour(int(sys.argv[1]), guests, is_quiet=sys.argv[3] == QUIET)
+    with _dhcp({} if looking.is_quiet else looking.given):
         found = looking.is_open(float(sys.argv[2]))
     sys.exit(0 if found else CLOSED)

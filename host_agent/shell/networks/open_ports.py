@@ -1,6 +1,7 @@
-"""Finds out whether a guest accepts TCP connections, in an internal network, where neither its host nor others reach it.
+"""Finds out whether a guest accepts TCP connections: at its addresses, or in an internal network, where nobody reaches it.
 
-Rule: only on bridges that vmpool has made for guests alone.
+Rules: the host becomes a guest's neighbour only on bridges that vmpool has made for guests alone. Nothing is sent through a
+connection, and nothing read.
 """
 
 import asyncio
@@ -11,8 +12,8 @@ import structlog
 
 from host_agent.shell.networks import neighbour
 from host_agent.shell.networks.bridges import is_internal
-from shared.protocol.measurements import LookForPort, PortSeen
-from shared.protocol.names import InterfaceName, is_interface_name
+from shared.protocol.measurements import ADDRESSES_MAX, LookForPort, PortSeen
+from shared.protocol.names import GuestAddress, InterfaceName, is_guest_address, is_interface_name
 
 # Less than a master waits for an answer.
 LOOK_S: Final = 2.0
@@ -30,9 +31,28 @@ log = structlog.get_logger(__name__)
 
 async def look_for_port(request: LookForPort) -> PortSeen:
     """Answer a master."""
+    addresses = filter(is_guest_address, request.addresses[:ADDRESSES_MAX])
+    async with asyncio.TaskGroup() as group:
+        beside = group.create_task(_look_as_neighbour(request))
+        tries = [group.create_task(_accepts(address, request.port)) for address in addresses]
+    is_open = beside.result().is_open or any(each.result() for each in tries)
+    return PortSeen(is_internal=beside.result().is_internal, is_open=is_open)
+
+
+async def _accepts(address: GuestAddress, port: int) -> bool:
+    try:
+        async with asyncio.timeout(LOOK_S):
+            _, writer = await asyncio.open_connection(address, port)
+    except (OSError, OverflowError):
+        return False
+    writer.close()
+    return True
+
+
+async def _look_as_neighbour(request: LookForPort) -> PortSeen:
     named = filter(is_interface_name, set(request.nics.values()))
     bridges = [bridge for bridge in named if is_internal(bridge)]
-    looks = (_is_open(bridge, sorted(request.nics), request.port) for bridge in sorted(bridges))
+    looks = (_is_open(bridge, request) for bridge in sorted(bridges))
     try:
         return PortSeen(is_internal=bool(bridges), is_open=any(await asyncio.gather(*looks)))
     except (OSError, TimeoutError) as error:
@@ -40,14 +60,16 @@ async def look_for_port(request: LookForPort) -> PortSeen:
         return PortSeen(is_internal=False)
 
 
-async def _is_open(bridge: InterfaceName, macs: list[str], port: int) -> bool:
-    """Return whether a guest with one of these MACs accepts a connection.
+async def _is_open(bridge: InterfaceName, request: LookForPort) -> bool:
+    """Return whether the guest accepts a connection on this bridge.
 
     Raises:
         OSError: there can be no neighbour.
         TimeoutError: it does not end.
     """
-    program = (sys.executable, "-I", "-S", neighbour.__file__, str(port), str(LOOK_S), *macs)
+    manner = neighbour.QUIET if request.is_in_service else neighbour.ALONE
+    arguments = (str(request.port), str(LOOK_S), manner, *sorted(request.nics))
+    program = (sys.executable, "-I", "-S", neighbour.__file__, *arguments)
     process = await asyncio.create_subprocess_exec(
         *("unshare", "--net", "sh", "-c", BESIDE, bridge, *program),
         stdin=asyncio.subprocess.DEVNULL,

@@ -95,6 +95,49 @@ async def test_a_guest_without_ipv6_is_seen_by_its_own_address_or_one_that_it_is
         assert not (await seen(bridge, 23)).is_open
 
 
+async def in_service(bridge: str, port: int, *addresses: str) -> bool:
+    asked = LookForPort(nics={MAC: bridge}, port=port, is_in_service=True, addresses=addresses)
+    return (await look_for_port(asked)).is_open
+
+
+@pytest.mark.usefixtures("machine")
+async def test_a_guest_in_service_is_seen_in_an_internal_network(bridge: str) -> None:
+    while not await in_service(bridge, 22):
+        pass
+    assert not await in_service(bridge, 23)
+
+
+@GIVES_ADDRESSES
+@pytest.mark.skipif(shutil.which("busybox") is None, reason="there is no busybox")
+async def test_a_guest_in_service_is_given_no_address(
+    bridge: str, machine: tuple[str, ...], tmp_path: Path
+) -> None:
+    with without_ipv6(machine, tmp_path, is_static=False):
+        assert not any([await in_service(bridge, 22) for _ in range(3)])
+        assert b"inet " not in output_of(*machine, "ip", "address", "show", "eth0")
+
+
+def output_of(*command: str) -> bytes:
+    return subprocess.run(command, check=True, capture_output=True).stdout
+
+
+async def test_a_guest_is_seen_at_its_address_where_its_host_reaches_that(
+    bridge: str, machine: tuple[str, ...]
+) -> None:
+    output_of("ip", "link", "set", "dev", f"{bridge}t", "nomaster")
+    output_of("ip", "address", "add", "198.18.77.1/30", "dev", f"{bridge}t")
+    output_of(*machine, "ip", "address", "add", "198.18.77.2/30", "dev", "eth0")
+    while not await in_service("none", 22, "198.18.77.2"):
+        pass
+    assert not await in_service("none", 23, "198.18.77.2")
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0", "::ffff:127.0.0.1", "localhost"])
+async def test_no_address_of_a_guest_leads_to_what_only_its_host_reaches(address: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as own:
+        assert not await in_service("none", own.getsockname()[1], address)
+
+
 async def test_nobody_looks_for_ports_in_other_networks() -> None:
     bridges = [name for _, name in socket.if_nameindex()]
     for bridge in (*bridges[:1], "none"):
