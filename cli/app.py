@@ -37,6 +37,7 @@ GROUPS: Final = {
     "host": "commands.host:app",
     "network": "commands.network:app",
     "group": "commands.group:app",
+    "schedule": "commands.schedule:app",
     "message": "commands.message:app",
     "task": "commands.task:app",
     "master": "commands.master:app",

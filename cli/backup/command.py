@@ -108,7 +108,7 @@ PortOption = Annotated[
     typer.Option(
         min=0,
         max=65_535,
-        help="Where the guest accepts connections when it has booted; else backup-port in the VM's other_config,"
+        help="Where the guest accepts connections when it has booted; else ready-port in the VM's other_config,"
         f" else {' or '.join(map(str, PORTS))}",
     ),
 ]

@@ -23,7 +23,7 @@ from client.output.progress import carry_out
 from client.output.render import Terminal
 from client.patience import is_away
 from client.pool_client import NULL, PoolClient
-from shared.protocol.settings import BACKUP_EXPECT, BACKUP_PORT
+from shared.protocol.settings import BACKUP_EXPECT, READY_PORT
 from shared.xenapi.vm_keys import BACKUP_CHECK
 
 # What a text console says when Linux has booted.
@@ -95,7 +95,7 @@ def expected_signs(config: dict[str, str], expected: str, port: int) -> tuple[An
     """
     import re2
 
-    text, own_port = expected or BACKUP_EXPECT.of(config), port or BACKUP_PORT.of(config)
+    text, own_port = expected or BACKUP_EXPECT.of(config), port or READY_PORT.of(config)
     # Whoever waits for a text of their own does not mean that the guest lets people log in.
     ports = (own_port,) if own_port else () if text else PORTS
     options = re2.Options()

@@ -74,7 +74,7 @@ FAMILIES: Final = {
     _NO_CLUSTER: ("cluster-*", "*-redo-log", "*-local-storage-caching"),
     _DIRECTORY: ("*-external-auth",),
     _ORDER: ("appliance-*",),
-    _BACKUPS: ("drtask-*", "vmss-*", "*-database-replication"),
+    _BACKUPS: ("drtask-*", "*-database-replication"),
     _RECORDED: ("*-data-source-*",),
 }
 

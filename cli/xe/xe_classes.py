@@ -19,6 +19,7 @@ LISTED: Final[dict[str, tuple[str, ...]]] = {
     "vm": ("uuid", "name-label", "power-state"),
     "snapshot": (*NAMES, "snapshot-of", "snapshot-time"),
     "pool": (*NAMES, "master", "default-sr"),
+    "vmss": (*NAMES, "enabled", "type", "retained-snapshots", "frequency", "schedule", "vms"),
     "task": (*NAMES, "status", "progress"),
     "sr": (*NAMES, SR_HOST, "type", "content-type"),
     "vdi": (*NAMES, "sr-uuid", "virtual-size", "sharable", "read-only"),

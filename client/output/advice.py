@@ -135,6 +135,8 @@ ADVICE: Final[dict[str, str]] = {
     "VM_HAS_VUSBS": "{1} has USB devices of its host, so it stays there: take them from it by VUSB.destroy.",
     "VM_REQUIRES_VUSB": "no host gives {1} its USB device {2}: is it plugged in, and PUSB.passthrough_enabled?",
     "VTPM_MAX_AMOUNT_REACHED": "the VM has a TPM already: it can have {1} at most.",
+    "VMSS_HAS_VM": "the schedule has VMs: `vmpool schedule remove VM` takes each out of it.",
+    "VM_ASSIGNED_TO_SNAPSHOT_SCHEDULE": "{1} has a snapshot schedule: `vmpool schedule remove {1}` ends that.",
     "VM_BAD_POWER_STATE": "{1} is {3}, and this needs it {2:or}.",
     "VM_BIOS_STRINGS_ALREADY_SET": "the VM has BIOS strings already, and keeps them.",
     "VM_HAS_NO_SUSPEND_VDI": "its saved memory cannot be read from that host: resume it where it was suspended, plug its"

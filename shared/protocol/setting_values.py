@@ -11,6 +11,8 @@ from datetime import datetime, time
 from difflib import get_close_matches
 from typing import Final, Generic, TypeVar
 
+from shared.protocol.recurrence import read_recurrence
+
 DIGITS_MAX: Final = 6
 # How like a setting's name a key must be to be taken for a slip of the keyboard.
 LIKE_MIN: Final = 0.9
@@ -126,3 +128,6 @@ def _window(text: str) -> tuple[datetime, datetime]:
 SHARE: Final = Values("a share, as 0.5", _share)
 WINDOW: Final = Values("START/END in ISO 8601, as 2026-12-24T22:00Z/2026-12-25T02:00Z", _window)
 TIME: Final = Values("a time, as 06:00", time.fromisoformat)
+RECURRENCE: Final = Values(
+    "a time in UTC, as 07:00, Mon-Fri 07:00 or Sat,Sun 22:30", read_recurrence
+)

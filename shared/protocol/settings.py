@@ -7,8 +7,9 @@ for copies in other pools are still keys of their own, in shared/xenapi/vm_keys.
 
 from typing import Final
 
-from shared.protocol.names import is_mail_address, is_server, is_uuid
+from shared.protocol.names import is_guest_address, is_mail_address, is_server, is_uuid
 from shared.protocol.setting_values import (
+    RECURRENCE,
     SHARE,
     TIME,
     WINDOW,
@@ -21,6 +22,7 @@ from shared.protocol.setting_values import (
 from shared.xenapi.vm_keys import BACKUP_CHECK, REPLICATES, STANDS_FOR
 
 PORT_MAX: Final = 65_535
+NEEDS_MAX: Final = 16
 
 
 def _parts(text: str) -> tuple[str, ...]:
@@ -32,6 +34,12 @@ def _addresses(text: str) -> tuple[str, ...]:
     if not all(map(is_mail_address, found)):
         raise ValueError(text)
     return found
+
+
+def _port(text: str) -> int:
+    if not 0 < int(text) <= PORT_MAX:
+        raise ValueError(text)
+    return int(text)
 
 
 # Whoever names an unknown host in `allowed-hosts` of a new VM does not mean that it may run anywhere.
@@ -75,6 +83,55 @@ ALLOWED_HOSTS: Final = Setting(
     values=_HOSTS,
     default=(),
     doc="the only hosts on which it may run; without it, all",
+)
+
+# --- when VMs start and stop
+
+START_AT: Final = Setting(
+    key="start-at",
+    classes=("VM",),
+    values=RECURRENCE,
+    default=None,
+    doc="when the pool starts it, if it is halted",
+)
+STOP_AT: Final = Setting(
+    key="stop-at",
+    classes=("VM",),
+    values=RECURRENCE,
+    default=None,
+    doc="when the pool shuts it down, if it runs",
+)
+NEEDS: Final = Setting(
+    key="needs",
+    classes=("VM",),
+    values=Values(
+        f"uuids of up to {NEEDS_MAX} VMs, separated by commas",
+        _parts,
+        can_be=lambda text: len(_parts(text)) <= NEEDS_MAX and all(map(is_uuid, _parts(text))),
+    ),
+    default=(),
+    doc="the pool starts it when these answer, and stops it before them",
+)
+READY_PORT: Final[Setting[int | None]] = Setting(
+    key="ready-port",
+    classes=("VM",),
+    values=Values("the number of a port", _port),
+    default=None,
+    doc="where it accepts connections when it has booted; else `needs` waits for its agent, and backups try 22 and 3389",
+)
+READY_ADDRESS: Final = Setting(
+    key="ready-address",
+    classes=("VM",),
+    values=text_that(is_guest_address, "an IP address"),
+    default="",
+    doc="where its host tries `ready-port` for VMs that need it; else at the addresses that its guest agent reports",
+)
+READY_WAIT: Final = Setting(
+    key="ready-wait-s",
+    classes=("VM",),
+    values=whole("seconds"),
+    default=300,
+    doc="how long after its start VMs that need it wait for its answer",
 )
 
 # --- replicas and backups
@@ -128,13 +185,6 @@ BACKUP_EXPECT: Final = Setting(
     values=_TEXT,
     default="",
     doc="what its text console says when it has booted, as a regular expression: so backups are checked; else `login:`",
-)
-BACKUP_PORT: Final[Setting[int | None]] = Setting(
-    key="backup-port",
-    classes=("VM",),
-    values=Values("the number of a port", int, can_be=lambda text: 0 < int(text) <= PORT_MAX),
-    default=None,
-    doc="where it accepts connections when it has booted; else 22 or 3389",
 )
 COUNTERPART: Final = Setting(
     key=STANDS_FOR,
@@ -254,8 +304,13 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     SUMMARY_AT,
     PREFERRED_HOSTS,
     ALLOWED_HOSTS,
+    START_AT,
+    STOP_AT,
+    NEEDS,
+    READY_PORT,
+    READY_ADDRESS,
+    READY_WAIT,
     BACKUP_EXPECT,
-    BACKUP_PORT,
     COUNTERPART,
     ALERT_SECRETS,
     BACKUPS_WITH_SECRETS,

@@ -149,6 +149,22 @@ class MessageClass(StrEnum):
     CERTIFICATE = "Certificate"
 
 
+class VmssType(StrEnum):
+    """vmss_type: what a snapshot schedule takes."""
+
+    SNAPSHOT = "snapshot"
+    CHECKPOINT = "checkpoint"
+    SNAPSHOT_WITH_QUIESCE = "snapshot_with_quiesce"
+
+
+class VmssFrequency(StrEnum):
+    """vmss_frequency: how often it does so."""
+
+    HOURLY = "hourly"
+    DAILY = "daily"
+    WEEKLY = "weekly"
+
+
 class PlacementPolicy(StrEnum):
     """placement_policy of a VM_group; XenServer knows `anti_affinity` and `normal`."""
 

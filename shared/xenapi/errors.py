@@ -355,6 +355,14 @@ class VmIsProtected(XenApiError):
     """VM_IS_PROTECTED [vm]: high availability keeps it running."""
 
 
+class VmAssignedToSnapshotSchedule(XenApiError):
+    """VM_ASSIGNED_TO_SNAPSHOT_SCHEDULE [vm, vmss]."""
+
+
+class VmssHasVm(XenApiError):
+    """VMSS_HAS_VM []."""
+
+
 class ProvisionOnlyAllowedOnTemplate(XenApiError):
     """PROVISION_ONLY_ALLOWED_ON_TEMPLATE []."""
 

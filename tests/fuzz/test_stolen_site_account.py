@@ -43,7 +43,7 @@ COPIED: Final = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f11"
 DISKS: Final = {"0": {"name": "root", "size": "4194304", "type": "system", "bootable": "true"}}
 CLASSES: Final = (
     *("VM", "VDI", "VBD", "VIF", "SR", "PBD", "host", "network", "pool", "subject", "VTPM"),
-    *("VM_group", "VM_backup", "Bond", "PIF", "VLAN"),
+    *("VM_group", "VMSS", "VM_backup", "Bond", "PIF", "VLAN"),
 )
 # What is done to replicas changes these of others: how full an SR is, and who uses it.
 MOVING: Final = (

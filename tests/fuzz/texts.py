@@ -62,6 +62,7 @@ RECORDS: Final[Mapping[str, Mapping[str, Any]]] = {
     "VBD": {**NEW_DRIVE, "VDI": NULL, "type": "CD", "mode": "RO", "empty": True},
     "VIF": {"device": "0", "MAC": "02:00:00:00:00:01"},
     "VM_group": {"name_label": "group", "placement": "normal"},
+    "VMSS": {"name_label": "schedule", "type": "snapshot", "frequency": "daily"},
 }
 NEW_SR: Final = {"content_type": "user", "shared": True}
 # Where hosts may be told any text: what writes these looks at each, or puts it where it can be nothing else.

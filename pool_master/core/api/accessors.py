@@ -12,6 +12,7 @@ from typing import Any, Final
 from pool_master.core.api.field_roles import with_roles
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.needs import assert_can_need
 from pool_master.core.schema.datamodel import (
     STRING,
     ClassModel,
@@ -37,7 +38,7 @@ from pool_master.core.schema.query_language import parse_query, text_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.table import Records, Table
 from shared.protocol.setting_values import meant_by
-from shared.protocol.settings import settings_of
+from shared.protocol.settings import NEEDS, settings_of
 from shared.xenapi.errors import HandleInvalid, InvalidValue, MapDuplicateKey, UuidInvalid
 from shared.xenapi.refs import is_null
 
@@ -280,6 +281,7 @@ def _setters(model: ClassModel, field: Field) -> list[Message]:
         if field.type.kind is Kind.MAP:
             _refuse_empty_key(field, request.value)
             _check_settings(model, field, held, request.value)
+            _check_needs(pool, model, field, request.self, request.value)
         is_named = field.type.kind is Kind.REF and field.name not in HINTS
         if is_named and not is_null(request.value):
             _assert_there(pool, field.type.name, request.value)
@@ -331,11 +333,19 @@ def _check_settings(
             raise InvalidValue(f"{field.name}:{key}", f"{value} ({why})")
 
 
+def _check_needs(
+    pool: Pool, model: ClassModel, field: Field, ref: str, given: Mapping[str, Any]
+) -> None:
+    if (model.name, field.name) == ("VM", "other_config") and given.get(NEEDS.key):
+        assert_can_need(pool, record_by_ref(pool, model, ref), given[NEEDS.key])
+
+
 def _map_writers(model: ClassModel, field: Field) -> list[Message]:
     def decide_add(pool: Pool, request: Implied, _context: Context) -> list[ev.Event]:
         held = _held(pool, model, field, request.self)
         _refuse_empty_key(field, (request.key,))
         _check_settings(model, field, held, {request.key: request.value})
+        _check_needs(pool, model, field, request.self, {request.key: request.value})
         if request.key in held:
             raise MapDuplicateKey(model.name, field.name, request.self, request.key)
         assert_storable({**held, request.key: request.value}, field.name)

@@ -49,5 +49,4 @@ EMPTY_CLASSES: Final = (
     ("VGPU", "A virtual GPU of a VM", _UUID),
     ("VGPU_type", "A kind of virtual GPU", _UUID),
     ("VM_appliance", "VMs that are started and shut down together", _NAMED),
-    ("VMSS", "A schedule of snapshots", _NAMED),
 )

@@ -1,7 +1,7 @@
 """Who may set single fields, and single keys of `other_config`, where that is not whoever sets the others of their class.
 
 Rules: as in XenServer, whoever uses VMs may sort them, by tags, folders and XenCenter's own fields. Who may not choose hosts
-for VMs does so by no field either.
+for VMs does so by no field either, and who may not set their `order` does not say which they need.
 """
 
 from collections.abc import Mapping
@@ -14,7 +14,7 @@ from pool_master.core.rules.roles import assert_role, role_for
 from pool_master.core.schema.datamodel import ClassModel, Field, Message
 from pool_master.core.schema.marshal import field_value
 from pool_master.core.state.pool import Pool
-from shared.protocol.settings import ALLOWED_HOSTS, PREFERRED_HOSTS
+from shared.protocol.settings import ALLOWED_HOSTS, NEEDS, PREFERRED_HOSTS, READY_ADDRESS
 from shared.xenapi.enums import Role
 
 _ROLES: Final = {"tags": Role.VM_OPERATOR, "affinity": Role.VM_POWER_ADMIN}
@@ -24,13 +24,14 @@ _CHOOSING_HOSTS: Final = {
     PREFERRED_HOSTS.key: Role.VM_POWER_ADMIN,
     ALLOWED_HOSTS.key: Role.VM_POWER_ADMIN,
 }
+_ORDERING: Final = {NEEDS.key: Role.POOL_OPERATOR, READY_ADDRESS.key: Role.POOL_OPERATOR}
 
 
 def with_roles(model: ClassModel, field: Field, message: Message) -> Message:
     """Return a message that follows from a field and changes it, with the roles that it needs."""
     if field.name != "other_config" or model.field("tags") is None:
         return replace(message, role=_ROLES.get(field.name, message.role))
-    keys = {**_SORTING, **(_CHOOSING_HOSTS if model.name == "VM" else {})}
+    keys = {**_SORTING, **(_CHOOSING_HOSTS | _ORDERING if model.name == "VM" else {})}
     decide = message.decide
     assert decide is not None
 

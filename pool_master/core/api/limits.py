@@ -12,6 +12,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.backup_events import VmBackupsSeen
+from pool_master.core.log.schedule_events import VmssCreated
 from pool_master.core.log.subject_events import SubjectCreated
 from pool_master.core.log.usb_events import VusbCreated
 from pool_master.core.log.vm_group_events import VmGroupCreated
@@ -43,6 +44,7 @@ MAKES: Final[Mapping[type[Any], str]] = {
     sev.VbdCreated: "VBD",
     SubjectCreated: "subject",
     VmGroupCreated: "VM_group",
+    VmssCreated: "VMSS",
     VmBackupsSeen: "VM_backup",
 }
 

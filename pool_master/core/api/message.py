@@ -30,6 +30,7 @@ _CLASSES: Final = {
     MessageClass.SR: "SR",
     MessageClass.POOL: "pool",
     MessageClass.VDI: "VDI",
+    MessageClass.VMSS: "VMSS",
 }
 _build = kept_record_builder(fields_of(Alert))
 Records = dict[str, dict[str, Any]]

@@ -142,9 +142,9 @@ MISSING: Final = (
         why="there are no blobs",
     ),
     Missing(
-        names={"VM": "set_appliance set_snapshot_schedule query_services"},
-        why="there are no appliances, schedules of snapshots and service VMs",
-        instead="`order` and `start_delay` of VMs; `vmpool backup` by a timer",
+        names={"VM": "set_appliance query_services"},
+        why="there are no appliances and service VMs",
+        instead="`order`, `start_delay` and `needs` of VMs",
     ),
     Missing(
         names={"VM": "set_suspend_VDI set_shadow_multiplier_live"},

@@ -8,6 +8,7 @@ from pool_master.core.log.events import (
     OperationAccepted,
     Recorded,
 )
+from pool_master.core.log.schedule_events import SnapshotRunAccepted
 from pool_master.core.log.storage_events import StorageOperationAccepted
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
@@ -23,6 +24,7 @@ Accepted = (
     | EjectionAccepted
     | StorageOperationAccepted
     | BackupWorkAccepted
+    | SnapshotRunAccepted
 )
 # New tasks are copied from this one, which is faster than creating them.
 _NEW_TASK = Task(ref=NULL_TASK, uuid="")

@@ -2,6 +2,7 @@
 
 from pool_master.core.apply.applies import applies
 from pool_master.core.log import events as ev
+from pool_master.core.log.live_events import VmAnswered
 from pool_master.core.rules.placement import cpu_used, note_load
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
@@ -33,6 +34,13 @@ def _(pool: Pool, event: ev.VmGuestSeen, recorded: ev.Recorded) -> Touched:
         last_updated=moment_from_us(recorded.time_us),
     )
     return touched + pool.put(metrics)
+
+
+@applies
+def _(pool: Pool, event: VmAnswered, _recorded: ev.Recorded) -> Touched:
+    if (vm := pool.vms.get(event.vm)) is not None:
+        pool.put(changed(vm, answered_incarnation=event.incarnation))
+    return []
 
 
 def expect_guest(pool: Pool, vm: Vm, recorded: ev.Recorded) -> tuple[Vm, Touched]:

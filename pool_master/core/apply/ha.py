@@ -76,11 +76,12 @@ def _put(pool: Pool, ref: PoolRef, **values: object) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: ev.VmRestartDue, _recorded: ev.Recorded) -> Touched:
+def _(pool: Pool, event: ev.VmRestartDue, recorded: ev.Recorded) -> Touched:
     if event.vm in pool.vms:
         pool.restarts[event.vm] = Restart(
             vm=event.vm,
             reason=event.reason,
+            due_at=moment_from_us(recorded.time_us),
             not_before=moment_from_us(event.not_before_us),
             host=event.host,
             is_owed=event.is_owed,

@@ -24,6 +24,7 @@ from pool_master.core.state.changed import changed
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool, Touched
+from pool_master.core.state.schedule import SnapshotRun
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import DeviceOperation, Operation, Task
 from shared.protocol.codec import moment_from_us
@@ -173,7 +174,7 @@ def _end_operation(
             return end_device_operation(pool, operation, event)
         case Evacuation():
             return end_evacuation(pool, operation)
-        case BackupWork() | Ejection():
+        case BackupWork() | Ejection() | SnapshotRun():
             return []
     assert_never(operation)
 

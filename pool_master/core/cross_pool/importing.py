@@ -35,10 +35,11 @@ from pool_master.core.vm.creation import (
     new_vm,
     without_memory,
 )
+from pool_master.core.vm.snapshot_schedules import set_snapshot_schedule
 from shared.protocol.names import is_uuid
 from shared.xenapi.enums import ImportMode, PowerState, Role
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan, InvalidValue
-from shared.xenapi.refs import VmGroupRef, derive
+from shared.xenapi.refs import NULL_VMSS, VmGroupRef, VmssRef, derive
 
 _WAYS: Final = {
     ImportMode.IMPORT: Way.SECOND,
@@ -53,6 +54,7 @@ class OldVm(NewVm, frozen=True, kw_only=True, omit_defaults=True, gc=False):
 
     uuid: str = ""
     groups: tuple[VmGroupRef, ...] = ()
+    snapshot_schedule: VmssRef = NULL_VMSS
 
 
 @call(command, role=Role.VM_ADMIN, result=created_vm)
@@ -83,6 +85,11 @@ def import_record(
     if fate_of("groups", way) is Fate.HERE:
         groups = tuple(group for group in args.groups if group in pool.vm_groups)
         draft.add(VmGrouped(vm=made.vm, groups=groups))
+    if (vmss := args.snapshot_schedule) in pool.snapshot_schedules:
+        if fate_of("snapshot_schedule", way) is Fate.HERE:
+            draft.add(*set_snapshot_schedule(draft.pool, draft.pool.vms[made.vm], vmss))
+        elif way is not Way.CHECK:
+            said.append("It came without its snapshot schedule.")
     for number, vbd in enumerate(VBDs):
         own = replace(context, command_id=f"{context.command_id}/VBD/{number}")
         draft.add(*create_vbd(draft.pool, own, changed(vbd, VM=made.vm)))

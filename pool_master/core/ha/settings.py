@@ -165,7 +165,7 @@ def set_start_delay(self: Vm, value: int) -> list[ev.Event]:
 
 @call(command, role=Role.POOL_OPERATOR, of="VM")
 def set_shutdown_delay(self: Vm, value: int) -> list[ev.Event]:
-    """Set this VM's shutdown delay in seconds; stored only. XenAPI reference 6.4."""
+    """Set this VM's shutdown delay in seconds, before VMs of the next order are stopped. XenAPI reference 6.4."""
     return _set_delay(self, "shutdown_delay", value)
 
 

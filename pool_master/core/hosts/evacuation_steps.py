@@ -31,13 +31,14 @@ from pool_master.core.hosts.power import accept_stop_after
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.defects import despite_defects, failed_by_defect
+from pool_master.core.rules.needs import StartOrder, start_order
 from pool_master.core.rules.words import listed
 from pool_master.core.state.changed import changed
 from pool_master.core.state.evacuation import Evacuation, LeavingBy
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.vm import Vm, start_order
+from pool_master.core.state.vm import Vm
 from pool_master.core.vm.migration import accept_migration
-from pool_master.core.vm.shutdown import shutdown
+from pool_master.core.vm.shutdown import TURN_S_MAX, shutdown
 from pool_master.core.vm.suspend import suspend
 from shared.xenapi.errors import HostOffline, OperationNotAllowed, TaskCancelled, XenApiError
 from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VmRef
@@ -46,8 +47,6 @@ from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VmRef
 QUICK_TRIES_MAX: Final = 3
 FIRST_PAUSE_S: Final = 15.0
 PAUSE_S_MAX: Final = 120.0
-# How long the next guests wait for one that is being stopped: a machine that shuts down does not wait for ever.
-TURN_S_MAX: Final = 180
 # How many VMs the task names.
 NAMED_MAX: Final = 5
 
@@ -112,8 +111,8 @@ def _begin_stops(draft: Draft, evacuation: Evacuation) -> None:
     pool, context = draft.pool, draft.context
     stopping = [x for x in pool.in_flight(Evacuation).values() if x.by is not LeavingBy.MIGRATE]
     guests = [(vm, each) for each in stopping for vm in guests_of(pool, each.host)]
-    last_first = sorted(guests, key=lambda guest: start_order(guest[0]), reverse=True)
-    for order, group in groupby(last_first, key=lambda guest: start_order(guest[0])):
+    last_first = sorted(guests, key=lambda guest: start_order(pool, guest[0]), reverse=True)
+    for order, group in groupby(last_first, key=lambda guest: start_order(pool, guest[0])):
         is_held = _has_just_stopped_later(pool, order, context)
         for vm, its in () if is_held else group:
             if _is_busy(pool, vm):
@@ -127,12 +126,12 @@ def _begin_stops(draft: Draft, evacuation: Evacuation) -> None:
             return
 
 
-def _has_just_stopped_later(pool: Pool, order: tuple[bool, int], context: Context) -> bool:
+def _has_just_stopped_later(pool: Pool, order: StartOrder, context: Context) -> bool:
     """Whether the `shutdown_delay` runs of a VM that starts after those of this order."""
     return any(
         away.place == NULL_HOST
         and ref in pool.vms
-        and start_order(pool.vms[ref]) > order
+        and start_order(pool, pool.vms[ref]) > order
         and context.now < away.left_at + timedelta(seconds=pool.vms[ref].config.shutdown_delay)
         for host in pool.hosts.values()
         for ref, away in host.away.items()

@@ -3,8 +3,8 @@
 Rules:
 - A VM that somebody has moved, started or stopped meanwhile stays as it is.
 - What hinders one is waited for, for an hour at most: storage may take longer to be there after a boot than the host.
-- Those that were shut down or suspended begin again in their `order`, as in recovery/restarts.py: who cannot start now holds
-  nobody up.
+- Those that were shut down or suspended begin again in their `order`, and once those that they need answer, as in
+  recovery/restarts.py: who cannot start now holds nobody up.
 """
 
 from collections import Counter
@@ -15,14 +15,16 @@ from functools import partial
 from itertools import groupby
 from typing import Final
 
+from pool_master.core.apply.host import RETURN_US_MAX
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.defects import despite_defects
+from pool_master.core.rules.needs import Awaited, StartOrder, awaited_by, start_order
 from pool_master.core.state.evacuation import Away
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.vm import Vm, start_order
+from pool_master.core.state.vm import Vm
 from pool_master.core.vm.boot import start_on
 from pool_master.core.vm.migration import accept_migration, check_destination
 from pool_master.core.vm.suspend import resume_on
@@ -33,6 +35,8 @@ from shared.xenapi.refs import NULL_HOST
 # Guests that come back to a host at once.
 RETURNS_MAX: Final = 10
 PAUSE_S: Final = 30.0
+# For this last part of the hour no VM waits for those that it needs.
+LAST_TRIES: Final = timedelta(minutes=10)
 
 
 def awaits_guests(pool: Pool) -> bool:
@@ -57,11 +61,29 @@ def decide_returns(pool: Pool, context: Context) -> list[ev.Event]:
             draft.add(ev.ReturnsEnded(host=host.ref, vms=ended))
         left += [(pool.vms[vm], host) for vm in host.away if vm not in ended]
     _begin_returns(draft, [each for each in left if not _was_stopped(*each)])
-    stopped = sorted(filter(lambda each: _was_stopped(*each), left), key=_order)
-    for order, group in groupby(stopped, key=_order):
-        if _has_just_started_before(pool, order, context) or _begin_returns(draft, list(group)):
+    place = partial(_order, pool)
+    stopped = sorted(filter(lambda each: _was_stopped(*each), left), key=place)
+    for order, group in groupby(stopped, key=place):
+        if _has_just_started_before(pool, order, context) or _begin_starts(draft, list(group)):
             break
     return draft.events
+
+
+def _begin_starts(draft: Draft, group: list[tuple[Vm, Host]]) -> bool:
+    """Bring back those that wait for no other VM; return whether later groups must wait for this one."""
+    waits = [_awaited(draft, vm, host) for vm, host in group]
+    free = [each for each, wait in zip(group, waits, strict=True) if wait is Awaited.NOTHING]
+    return _begin_returns(draft, free) or Awaited.ANSWER in waits
+
+
+def _awaited(draft: Draft, vm: Vm, host: Host) -> Awaited:
+    if vm.current_operations:
+        return Awaited.NOTHING
+    enabled_at = host.returns_until - timedelta(microseconds=RETURN_US_MAX)
+    # It starts without the others rather than not at all.
+    if draft.context.now + LAST_TRIES > host.returns_until:
+        return Awaited.NOTHING
+    return awaited_by(draft.pool, vm, since=enabled_at, now=draft.context.now)
 
 
 def _begin_returns(draft: Draft, left: list[tuple[Vm, Host]]) -> bool:
@@ -82,16 +104,16 @@ def _was_stopped(vm: Vm, host: Host) -> bool:
     return host.away[vm.ref].place == NULL_HOST
 
 
-def _order(each: tuple[Vm, Host]) -> tuple[bool, int]:
-    return start_order(each[0])
+def _order(pool: Pool, each: tuple[Vm, Host]) -> StartOrder:
+    return start_order(pool, each[0])
 
 
-def _has_just_started_before(pool: Pool, order: tuple[bool, int], context: Context) -> bool:
+def _has_just_started_before(pool: Pool, order: StartOrder, context: Context) -> bool:
     """Whether the `start_delay` runs of a VM that starts before those of this order."""
     return any(
         vm.resident_on != NULL_HOST
-        and start_order(vm) < order
         and context.now < vm.booted_at + timedelta(seconds=vm.config.start_delay)
+        and start_order(pool, vm) < order
         for vm in pool.vms.values()
     )
 

@@ -1,4 +1,4 @@
-"""Decides which VMs are restarted, and which of them now: by high availability, or because they start with their host.
+"""Decides which VMs are restarted, and which of them now: by high availability, with their host, or by their schedule.
 
 Everything is decided from the state, and remembered in the log: a new leader continues where the old one stopped.
 
@@ -7,7 +7,8 @@ Rules:
   pool waits for that host to return because too many were lost at once (ha/restart_throttle.py).
 - A protected VM is restarted whenever it is Halted and its user has not stopped it; a best-effort one only if its host
   was lost, and after all protected ones.
-- Lower `order` first, negative last, with `start_delay` before the next order.
+- Lower `order` first, negative last, with `start_delay` before the next order; each once those that it needs answer
+  (rules/needs.py).
 - A failed start is tried on a few other hosts at once, then after growing pauses, up to a limit: the cause may be the same
   on every host, and pass. A lack of memory does not count as a try.
 - All but best-effort VMs are tried for another day: after a power failure their storage may take longer.
@@ -39,6 +40,7 @@ from pool_master.core.recovery.crashes import crash_due
 from pool_master.core.recovery.reset import reset
 from pool_master.core.rules.defects import despite_defects
 from pool_master.core.rules.disks import attach_error
+from pool_master.core.rules.needs import Awaited, StartOrder, awaited_by, start_order
 from pool_master.core.rules.placement import (
     choose_among,
     choose_host,
@@ -50,12 +52,12 @@ from pool_master.core.rules.vm_operations import operation_error
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.restart import Restart
-from pool_master.core.state.vm import Vm, start_order
+from pool_master.core.state.vm import Vm
 from pool_master.core.vm.boot import start_again
 from pool_master.core.vm.replicas import failover_due
 from shared.protocol.codec import EPOCH
 from shared.protocol.messages import DomainChange, DomainChanged
-from shared.xenapi.enums import PowerState, VmOperation
+from shared.xenapi.enums import PowerState, TaskStatus, VmOperation
 from shared.xenapi.errors import HostIsLive, XenApiError
 from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
 
@@ -80,9 +82,14 @@ class RestartAttempt(Enum):
     """Whether a VM that is due for a restart can be started now."""
 
     BUSY = "it is being started, or was and its start_delay runs"
+    ANSWER = "one that it needs runs, and has not answered yet"
     LATER = "it was tried, and waits"
     NO_ROOM = "no host has room for it"
     READY = "it can be begun"
+
+
+# Later VMs do not wait for one that needs a VM which has yet to start: that may be among them.
+_WHILE: Final = {Awaited.ANSWER: RestartAttempt.ANSWER, Awaited.START: RestartAttempt.LATER}
 
 
 def decide_restarts(pool: Pool, context: Context) -> list[ev.Event]:
@@ -211,7 +218,10 @@ def _why_needless(pool: Pool, owed: Restart, vm: Vm | None, context: Context) ->
     if not (owed.is_owed or _is_restarted(pool, vm)):
         return "it no longer has to be restarted"
     if vm.power_state is PowerState.HALTED or vm.current_operations:
-        return ""
+        # What the pool owed is done. Had it ended the guest again, there would be a new restart.
+        task = pool.tasks.get(owed.task) if owed.is_owed and _is_down(vm) else None
+        is_done = task is not None and task.status is TaskStatus.SUCCESS
+        return "it was started, and has stopped since" if is_done else ""
     delay = timedelta(seconds=vm.config.start_delay)
     has_stayed = vm.power_state not in ALIVE or vm.booted_at + delay <= context.now
     return f"it is {vm.power_state}" if has_stayed else ""
@@ -259,8 +269,8 @@ def _starts_max(pool: Pool) -> int:
 def _by_order(pool: Pool, owed: list[Restart]) -> Iterator[list[Restart]]:
     """Yield the restarts in groups of equal `order`, lowest first and negative last; in each the biggest VM first."""
 
-    def order(restart: Restart) -> tuple[bool, int]:
-        return start_order(pool.vms[restart.vm])
+    def order(restart: Restart) -> StartOrder:
+        return start_order(pool, pool.vms[restart.vm])
 
     def size(restart: Restart) -> int:
         return -memory_needed(pool.vms[restart.vm])
@@ -319,7 +329,7 @@ class _Starts:
         if turn is RestartAttempt.READY and self._room > 0:
             self._room -= 1
             self._start(owed, host)
-        return turn in {RestartAttempt.BUSY, RestartAttempt.READY}
+        return turn in {RestartAttempt.BUSY, RestartAttempt.ANSWER, RestartAttempt.READY}
 
     def _turn(self, owed: Restart) -> tuple[RestartAttempt, HostRef]:
         pool, now = self._draft.pool, self._draft.context.now
@@ -328,6 +338,8 @@ class _Starts:
             return RestartAttempt.BUSY, NULL_HOST
         if now < owed.not_before or operation_error(vm, VmOperation.START) is not None:
             return RestartAttempt.LATER, NULL_HOST
+        if (waits := awaited_by(pool, vm, since=owed.due_at, now=now)) is not Awaited.NOTHING:
+            return _WHILE[waits], NULL_HOST
         fitting = possible_hosts(pool, vm)
         untried = [host for host in fitting if host not in owed.tried]
         if not fitting:
@@ -343,7 +355,9 @@ class _Starts:
             return
         vm = self._draft.pool.vms[owed.vm]
         reason = f"{owed.reason}{WAITING}{_obstacle(self._draft.pool, vm)}"
-        self._draft.add(ev.VmRestartDue(vm=vm.ref, reason=reason, host=owed.host))
+        self._draft.add(
+            ev.VmRestartDue(vm=vm.ref, reason=reason, host=owed.host, is_owed=owed.is_owed)
+        )
 
     def _is_exhausted(self, owed: Restart) -> bool:
         vm = self._draft.pool.vms[owed.vm]

@@ -15,7 +15,14 @@ from pool_master.core.state.alert import AlertRaised, alert_raised
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm, VmConfig, new_generation_id
-from shared.protocol.settings import ALLOWED_HOSTS, PREFERRED_HOSTS
+from shared.protocol.settings import (
+    ALLOWED_HOSTS,
+    NEEDS,
+    PREFERRED_HOSTS,
+    READY_ADDRESS,
+    START_AT,
+    STOP_AT,
+)
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import NULL_HOST, NULL_SR, derive
 from shared.xenapi.vm_keys import REPLICA_OF, REPLICATES
@@ -49,6 +56,9 @@ class Fate(StrEnum):
 MAC: Final = "VIF.MAC"
 PREFERRED: Final = f"other_config:{PREFERRED_HOSTS.key}"
 ALLOWED: Final = f"other_config:{ALLOWED_HOSTS.key}"
+ADDRESS: Final = f"other_config:{READY_ADDRESS.key}"
+START: Final = f"other_config:{START_AT.key}"
+STOP: Final = f"other_config:{STOP_AT.key}"
 # The columns are the ways, in their order. Clones are as XenAPI reference 1.2 has them. A running guest stays what it is. By
 # the generation id Windows domain controllers notice that time has gone back. A secret that two machines have is none; but
 # encrypted disks from a backup are of no use without their TPM.
@@ -59,6 +69,7 @@ TABLE: Final[Mapping[str, str]] = {
     MAC:                             "new   kept  kept  new   kept  kept  kept  kept",
     "platform:cloud-init":           "new   kept  kept  new   kept  kept  kept  kept",
     "generation_id":                 "new   kept  new   new   new   new   kept  kept",
+    ADDRESS:                         "none  kept  kept  none  kept  none  kept  kept",
     "VTPM":                          "none  kept  kept  kept  kept  kept  kept  kept",
     # Place: where it is in this pool.
     "affinity":                      "kept  kept  kept  here  here  here  here  none",
@@ -73,6 +84,10 @@ TABLE: Final[Mapping[str, str]] = {
     "order":                         "none  kept  kept  kept  kept  kept  kept  kept",
     "start_delay":                   "none  kept  kept  kept  kept  kept  kept  kept",
     "shutdown_delay":                "none  kept  kept  kept  kept  kept  kept  kept",
+    f"other_config:{NEEDS.key}":     "none  kept  own   kept  kept  none  kept  kept",
+    START:                           "none  kept  own   none  kept  none  kept  kept",
+    STOP:                            "none  kept  own   none  kept  none  kept  kept",
+    "snapshot_schedule":             "none  none  own   none  here  none  none  none",
     "blocked_operations":            "none  none  own   none  kept  none  kept  kept",
     "replication":                   "none  none  own   none  none  none  none  none",
     # History: what was, and what vmpool has noted about it.
@@ -85,6 +100,8 @@ TABLE: Final[Mapping[str, str]] = {
 MISSED: Final = {
     "ha_restart_priority": "protection by high availability",
     "other_config:auto_poweron": "start after a power failure",
+    START: "scheduled starts",
+    STOP: "scheduled stops",
     "groups": "VM groups",
     "affinity": "preferred host",
     PREFERRED: "preferred hosts",
@@ -121,13 +138,12 @@ def remade(
         fate = fate_of(part, way)
         if field not in VmConfig.__struct_fields__ or fate is Fate.KEPT:
             continue
-        if fate is Fate.OWN:
-            assert own is not None, "only a revert takes what the VM has now"
-            new = changed(new, **{field: getattr(own, field)})
-            continue
         held = getattr(new, field)
         value = held.get(key, "") if key else held
-        if fate is Fate.NEW:
+        if fate is Fate.OWN:
+            assert own is not None, "only a revert takes what the VM has now"
+            value = getattr(own, field).get(key, "") if key else getattr(own, field)
+        elif fate is Fate.NEW:
             value = _new(part, value, new.name_label, identity)
         elif fate is Fate.HERE:
             value = _if_here(part, value, pool)

@@ -18,6 +18,7 @@ from shared.xenapi.errors import (
     OtherOperationInProgress,
     ProvisionOnlyAllowedOnTemplate,
     RevertOnlyAllowedOnSnapshot,
+    VmAssignedToSnapshotSchedule,
     VmBadPowerState,
     VmHasVusbs,
     VmIsImmobile,
@@ -28,9 +29,11 @@ from shared.xenapi.errors import (
     VtpmMaxAmountReached,
     XenApiError,
 )
+from shared.xenapi.refs import NULL_VMSS
 
 _H, _P, _R, _S = PowerState.HALTED, PowerState.PAUSED, PowerState.RUNNING, PowerState.SUSPENDED
 _ALL: Final = (_H, _P, _R, _S)
+
 _Op = VmOperation
 
 # The order of the states is that in the error's text.
@@ -246,6 +249,8 @@ def _limit_error(vm: Vm, operation: VmOperation) -> XenApiError | None:
         return VmSnapshotWithQuiesceNotSupported(vm.ref)
     if vm.VUSBs and operation in _WITHOUT_VUSBS:
         return VmHasVusbs(vm.ref)
+    if operation is _Op.MAKE_INTO_TEMPLATE and vm.snapshot_schedule != NULL_VMSS:
+        return VmAssignedToSnapshotSchedule(vm.ref, vm.snapshot_schedule)
     if operation is _Op.CREATE_VTPM and vm.VTPMs:
         return VtpmMaxAmountReached(len(vm.VTPMs))
     return None

@@ -3,11 +3,17 @@
 from typing import Final
 
 from pool_master.core.state.network import BOND_OF, BOND_WITH, VLAN_OF, VLANS_ON
+from pool_master.core.state.schedule import SCHEDULED
 
 # For each class its fields that name other objects, by the reverse fields of those.
 BELONGS: Final[dict[str, dict[str, str]]] = {
     "task": {"task.subtasks": "subtask_of"},
-    "VM": {"VM.children": "parent", "VM.snapshots": "snapshot_of", "VM_group.VMs": "groups"},
+    "VM": {
+        "VM.children": "parent",
+        "VM.snapshots": "snapshot_of",
+        "VM_group.VMs": "groups",
+        SCHEDULED: "snapshot_schedule",
+    },
     "VIF": {"VM.VIFs": "config.VM", "network.VIFs": "config.network"},
     "PIF": {"network.PIFs": "network", "host.PIFs": "host"},
     "Bond": {BOND_OF: "master", BOND_WITH: "slaves"},
@@ -30,6 +36,7 @@ OUTLIVING: Final = frozenset(
         "VM.children",
         "VM.snapshots",
         "VM_group.VMs",
+        SCHEDULED,
         "task.subtasks",
     }
 )

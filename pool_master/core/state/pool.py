@@ -28,6 +28,7 @@ from pool_master.core.state.host import Host, HostCpu, HostMetrics
 from pool_master.core.state.network import Bond, Network, Pif, PifMetrics, Vif, Vlan
 from pool_master.core.state.pool_record import Certificate, PoolRecord
 from pool_master.core.state.restart import Restart
+from pool_master.core.state.schedule import PowerOrder, SnapshotRun, Vmss
 from pool_master.core.state.storage import Crashdump, Pbd, Sm, Sr, StorageOperationRecord, Vbd, Vdi
 from pool_master.core.state.subject import Subject
 from pool_master.core.state.table import WHOLE_MAX, Fork, Records, Table
@@ -67,6 +68,7 @@ from shared.xenapi.refs import (
     VmGuestMetricsRef,
     VmMetricsRef,
     VmRef,
+    VmssRef,
     VtpmRef,
     VusbRef,
 )
@@ -74,7 +76,7 @@ from shared.xenapi.refs import (
 # Operations in flight, by task, from acceptance to their one end.
 # HostsOperation: those that a host carries out, step by step; `reconciler.kinds` says how.
 HostsOperation = Operation | StorageOperationRecord | DeviceOperation
-AnyOperation = HostsOperation | Evacuation | BackupWork | Ejection
+AnyOperation = HostsOperation | Evacuation | BackupWork | Ejection | SnapshotRun
 Kind = TypeVar("Kind", bound=AnyOperation)
 
 # The classes and references of the objects that an event changed, created or deleted.
@@ -159,6 +161,7 @@ class Pool:
     alerts: Records[MessageRef, Alert] = attribute(default_factory=Table)
     vm_groups: Records[VmGroupRef, VmGroup] = attribute(default_factory=Table)
     vm_backups: Records[VmBackupRef, VmBackup] = attribute(default_factory=Table)
+    snapshot_schedules: Records[VmssRef, Vmss] = attribute(default_factory=Table)
     vtpms: Records[VtpmRef, Vtpm] = attribute(default_factory=Table)
     pusbs: Records[PusbRef, Pusb] = attribute(default_factory=Table)
     usb_groups: Records[UsbGroupRef, UsbGroup] = attribute(default_factory=Table)
@@ -182,6 +185,7 @@ class Pool:
     operations: Records[TaskRef, AnyOperation] = attribute(default_factory=Table)
     stale_domains: Records[str, StaleDomain] = attribute(default_factory=Table)
     restarts: Records[VmRef, Restart] = attribute(default_factory=Table)
+    power_orders: Records[VmRef, PowerOrder] = attribute(default_factory=Table)
     residents: Records[HostRef, tuple[VmRef, ...]] = attribute(default_factory=Table)
     uuids: Records[tuple[str, str], str] = attribute(default_factory=Table)
     stamps: Table[str, Stamp] = attribute(default_factory=Table)

@@ -12,12 +12,13 @@ class Restart(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A scheduled restart, with all that a new leader needs to continue it.
 
     `host` is where the failover plan places the VM; `tried` are the hosts on which it has failed since `tried_at`, `tries`
-    is the number of attempts. `is_owed`: the pool itself had ended the guest, so it starts again whatever its priority. A
-    record with `is_given_up` is kept, so that the restart is not scheduled again automatically.
+    is the number of attempts. `is_owed`: the pool itself had ended the guest, or its schedule says so: it starts whatever
+    its priority. A record with `is_given_up` is kept, so that the restart is not scheduled again automatically.
     """
 
     vm: VmRef
     reason: str
+    due_at: datetime = EPOCH
     not_before: datetime = EPOCH
     host: HostRef = NULL_HOST
     tries: int = 0

@@ -32,6 +32,7 @@ from pool_master.shell.hosts.link import HostLink
 from pool_master.shell.hosts.measurements import HostMeasurements
 from pool_master.shell.hosts.unknown_domains import UnknownDomains
 from pool_master.shell.leader.alert_settings import AlertSettings
+from pool_master.shell.leader.answers import ask_for_answers
 from pool_master.shell.leader.archiving import announce_archive, shorten_log
 from pool_master.shell.leader.backups import look_after_backups
 from pool_master.shell.leader.certificate import note_certificate
@@ -338,6 +339,7 @@ class Master:
         return [
             jobs.of(forget_tasks, writer),
             jobs.of(look_after_backups, writer, {}),
+            jobs.of(ask_for_answers, writer, hosts),
             jobs.of(note_certificate, writer, parts.certificate),
             jobs.of(report_foreign_records, parts.event_log, writer, self._follower.foreign),
             jobs.of(report_floods, writer, parts.flooding),

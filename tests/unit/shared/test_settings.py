@@ -67,6 +67,6 @@ def test_the_command_takes_settings_of_that_class_alone() -> None:
         "ha-storm-share": "1",
         "return-after-s": "",
     }
-    for word in ("backup-port=22", "return-after-s", "alert-secrets=x"):
+    for word in ("ready-port=22", "return-after-s", "alert-secrets=x"):
         with pytest.raises(Misused):
             read_words("pool", [word])

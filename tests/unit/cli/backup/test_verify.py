@@ -8,14 +8,14 @@ from cli.backup.verify import (
     expected_signs,
 )
 from client.errors import Misused
-from shared.protocol.settings import BACKUP_EXPECT, BACKUP_PORT
+from shared.protocol.settings import BACKUP_EXPECT, READY_PORT
 
 
 def test_a_guest_that_lets_people_log_in_has_booted_unless_its_vm_says_otherwise() -> None:
     pattern, ports = expected_signs({}, "", 0)
     assert pattern.search(b"Debian 12 db ttyS0\r\n\r\ndb login: ")
     assert ports == PORTS
-    own, ports = expected_signs({BACKUP_EXPECT.key: r"ready \d+", BACKUP_PORT.key: "5432"}, "", 0)
+    own, ports = expected_signs({BACKUP_EXPECT.key: r"ready \d+", READY_PORT.key: "5432"}, "", 0)
     assert own.search(b"up\nready 12")
     assert not own.search(b"db login: ")
     assert ports == (5432,)

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 import pytest
 
-from pool_master.core.hosts.evacuation_steps import TURN_S_MAX, decide_evacuations
+from pool_master.core.hosts.evacuation_steps import decide_evacuations
 from pool_master.core.hosts.returning import PAUSE_S, decide_returns
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -12,6 +12,7 @@ from pool_master.core.reconciler.commands import plan_all
 from pool_master.core.state.changed import changed
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.task import Operation
+from pool_master.core.vm.shutdown import TURN_S_MAX
 from shared.protocol.codec import moment_from_us
 from shared.protocol.messages import (
     CommandFailed,

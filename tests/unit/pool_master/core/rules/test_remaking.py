@@ -8,20 +8,34 @@ from hypothesis import given as given_any
 from hypothesis import settings
 from hypothesis import strategies as st
 
-from pool_master.core.log.events import VmDestroyed
+from pool_master.core.log.events import FieldSet, VmDestroyed
 from pool_master.core.log.network_events import NetworkCreated, VifCreated
+from pool_master.core.log.schedule_events import VmssCreated
 from pool_master.core.log.vm_group_events import VmGroupCreated
 from pool_master.core.rules.remaking import MAC, TABLE, Fate, Way, fate_of
 from pool_master.core.state.network import NetworkConfig, VifConfig
+from pool_master.core.state.schedule import VmssConfig
 from pool_master.core.state.vm import NO_GENERATION_ID
 from pool_master.core.state.vm_group import VmGroupConfig
-from shared.xenapi.refs import NULL, NetworkRef, VifRef, VmGroupRef, VmRef, derive, derive_ref
+from shared.xenapi.enums import VmssFrequency, VmssType
+from shared.xenapi.refs import (
+    NULL,
+    NetworkRef,
+    VifRef,
+    VmGroupRef,
+    VmRef,
+    VmssRef,
+    derive,
+    derive_ref,
+)
 from shared.xenapi.vm_keys import REPLICA_OF, REPLICATES
 from tests.support.facts import HOST, VM, VM_UUID, a_pool, host_uuid, vm_created
 from tests.support.spec import Example, given
 from tests.support.storage import SR, an_sr, record
 
 GROUP: Final = VmGroupRef("OpaqueRef:group")
+VMSS: Final = VmssRef("OpaqueRef:vmss")
+DAILY: Final = VmssConfig(type=VmssType.SNAPSHOT, frequency=VmssFrequency.DAILY)
 NETWORK: Final = NetworkRef("OpaqueRef:network")
 # What a VM can have, and what of it is set, key by key.
 VALUES: Final[dict[str, Any]] = {
@@ -36,6 +50,10 @@ VALUES: Final[dict[str, Any]] = {
     "order": 3,
     "start_delay": 4,
     "shutdown_delay": 5,
+    "other_config:needs": derive("db", "VM"),
+    "other_config:ready-address": "192.0.2.7",
+    "other_config:start-at": "07:00",
+    "other_config:stop-at": "19:00",
     "blocked_operations": {"clean_reboot": "not now"},
     "other_config:default_template": "true",
     f"other_config:{REPLICA_OF}": "rome",
@@ -66,6 +84,7 @@ def a_vm(parts: frozenset[str]) -> Example:
             VmGroupCreated(
                 group=GROUP, uuid=derive("g", "g"), config=VmGroupConfig(name_label="web")
             ),
+            VmssCreated(vmss=VMSS, uuid=derive("s", "s"), config=DAILY),
             vm_created(**changes),
             VifCreated(
                 vif=VifRef("OpaqueRef:vif"),
@@ -75,6 +94,7 @@ def a_vm(parts: frozenset[str]) -> Example:
         )
         .when_called("VM.set_groups", VM, [GROUP])
         .then_so()
+        .and_given(FieldSet(object_class="VM", ref=VM, field="snapshot_schedule", value=VMSS))
     )
 
 
@@ -179,3 +199,15 @@ def is_as_said(fate: Fate, part: str, old: Any, new: Any) -> bool:
 def test_every_way_is_taken() -> None:
     """Migration to another pool is in test_cross_pool.py, as it takes two logs."""
     assert {*WAYS} == {*Way} - {Way.LEAVES}
+
+
+def test_a_revert_leaves_the_times_that_the_vm_has_now_and_brings_back_other_keys() -> None:
+    example = a_vm(frozenset({"other_config:start-at", "other_config:mine"}))
+    _, snapshot = snapshotted(example)
+    example.when_called("VM.set_other_config", VM, {"stop-at": "20:00"}).then_so()
+    example.when_called("VM.revert", snapshot).then_so()
+    assert example.vm().config.other_config == {
+        "mac_seed": "seed",
+        "mine": "kept",
+        "stop-at": "20:00",
+    }

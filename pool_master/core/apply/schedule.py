@@ -1,0 +1,72 @@
+"""Applies events about scheduled snapshots, starts and stops."""
+
+from pool_master.core.apply.applies import applies
+from pool_master.core.apply.begun_task import begin_task
+from pool_master.core.log import schedule_events as cev
+from pool_master.core.log.events import Recorded
+from pool_master.core.state.changed import changed
+from pool_master.core.state.pool import Pool, Touched
+from pool_master.core.state.schedule import SnapshotRun, Vmss
+from shared.protocol.codec import moment_from_us
+
+
+@applies
+def _(pool: Pool, event: cev.VmssCreated, recorded: Recorded) -> Touched:
+    now = moment_from_us(recorded.time_us)
+    return pool.put(Vmss(ref=event.vmss, uuid=event.uuid, config=event.config, due=now))
+
+
+@applies
+def _(pool: Pool, event: cev.VmssRescheduled, recorded: Recorded) -> Touched:
+    vmss, now = pool.snapshot_schedules.get(event.vmss), moment_from_us(recorded.time_us)
+    return [] if vmss is None else pool.put(changed(vmss, config=event.config, due=now))
+
+
+@applies
+def _(pool: Pool, event: cev.VmssDestroyed, _recorded: Recorded) -> Touched:
+    return pool.drop("VMSS", event.vmss)
+
+
+@applies
+def _(pool: Pool, event: cev.SnapshotRunAccepted, recorded: Recorded) -> Touched:
+    now = moment_from_us(recorded.time_us)
+    pool.operations[event.task] = SnapshotRun(task=event.task, vmss=event.vmss, advanced_at=now)
+    touched = begin_task(pool, event, recorded, is_cancellable=True)
+    if (vmss := pool.snapshot_schedules.get(event.vmss)) is not None:
+        touched += pool.put(changed(vmss, due=max(vmss.due, event.due), last_run_time=now))
+    return touched
+
+
+@applies
+def _(pool: Pool, event: cev.SnapshotTurnAdvanced, _recorded: Recorded) -> Touched:
+    if isinstance(run := pool.operations.get(event.task), SnapshotRun):
+        pool.operations[event.task] = changed(run, turn=event.turn)
+    return []
+
+
+@applies
+def _(pool: Pool, event: cev.SnapshotTurnEnded, recorded: Recorded) -> Touched:
+    if isinstance(run := pool.operations.get(event.task), SnapshotRun):
+        pool.operations[event.task] = changed(
+            run,
+            turn=None,
+            done=(*run.done, event.vm),
+            error_info=run.error_info or event.error_info,
+            advanced_at=moment_from_us(recorded.time_us),
+        )
+    return []
+
+
+@applies
+def _(pool: Pool, event: cev.ScheduledSnapshotTaken, _recorded: Recorded) -> Touched:
+    snapshot = pool.vms.get(event.snapshot)
+    return [] if snapshot is None else pool.put(changed(snapshot, taken_by=event.vmss))
+
+
+@applies
+def _(pool: Pool, event: cev.PowerOrderAdvanced, _recorded: Recorded) -> Touched:
+    if event.order is None:
+        pool.power_orders.pop(event.vm, None)
+    else:
+        pool.power_orders[event.vm] = event.order
+    return []

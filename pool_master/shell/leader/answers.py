@@ -1,0 +1,66 @@
+"""Asks hosts whether the VMs that others need accept connections, as core/vm/answers.py says."""
+
+import asyncio
+from typing import Final
+
+from pool_master.core.log.context import Context
+from pool_master.core.log.events import Actor, ActorKind
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.vm import Vm
+from pool_master.core.vm.answers import decide_answers, question_about, unanswered
+from pool_master.shell.hosts.measurements import HostMeasurements
+from pool_master.shell.log.writer import Proposal, Writer
+from shared.process.jobs import periodic
+from shared.protocol.codec import DecodeError, decode, encode, moment_from_us
+from shared.protocol.measurements import PortSeen
+from shared.xenapi.errors import CannotContactHost, XenApiError
+
+LABEL: Final = "answers of VMs that others need"
+AT_ONCE_MAX: Final = 16
+
+
+@periodic(LABEL, every_s=2.0, foreseen=(XenApiError,))
+async def ask_for_answers(writer: Writer, hosts: HostMeasurements) -> None:
+    """Note which of them have answered, and tell people of those that have not in time."""
+    vms, places = unanswered(writer.pool, _context(writer)), asyncio.Semaphore(AT_ONCE_MAX)
+    if not vms:
+        return
+    answered: list[Vm] = []
+
+    async def ask(vm: Vm) -> None:
+        async with places:
+            if await _is_open(hosts, writer.pool, vm):
+                answered.append(vm)
+
+    async with asyncio.TaskGroup() as group:
+        for vm in vms:
+            group.create_task(ask(vm))
+    context = _context(writer)
+    if decide_answers(writer.pool, context, answered):
+        await writer.submit(
+            Proposal(
+                lambda pool: decide_answers(pool, context, answered),
+                context.actor,
+                context.command_id,
+                LABEL,
+            )
+        )
+
+
+async def _is_open(hosts: HostMeasurements, pool: Pool, vm: Vm) -> bool:
+    host = pool.hosts.get(vm.resident_on)
+    if host is None or (question := question_about(pool, vm)) is None:
+        return False
+    try:
+        return decode(await hosts.ask(host, encode(question)), PortSeen).is_open
+    except (CannotContactHost, DecodeError):
+        return False
+
+
+def _context(writer: Writer) -> Context:
+    return Context(
+        command_id=f"answers/{writer.term}/{writer.tail.position}",
+        now=moment_from_us(writer.now_us()),
+        actor=Actor(ActorKind.MASTER, writer.pool.master),
+        label=LABEL,
+    )

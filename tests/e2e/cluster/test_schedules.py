@@ -1,0 +1,98 @@
+"""Scheduled snapshots and starts with real processes and XenAPI's SDK: the next leader goes on, and does nothing twice."""
+
+import socket
+import time
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+
+from shared.protocol.names import is_guest_address
+from shared.xenapi.refs import NULL
+from tests.e2e.cluster.checks import assert_one_history, create
+from tests.support.cli import vmpool_on
+from tests.support.cluster import RunningCluster
+from tests.support.pool import until
+
+pytestmark = pytest.mark.nats
+
+
+def own_address() -> str:
+    """An address of this machine at which hosts would look for a guest."""
+    with socket.socket(type=socket.SOCK_DGRAM) as asking:
+        asking.connect_ex(("192.0.2.1", 9))  # Nothing is sent.
+        address = str(asking.getsockname()[0])
+    if not is_guest_address(address):
+        pytest.skip("this machine has no network")
+    return address
+
+
+def replace_leader(cluster: RunningCluster) -> None:
+    first = cluster.awaited_leader()
+    cluster.parts[first].kill()
+    cluster.awaited_leader()
+    cluster.parts[first].start()
+    until(lambda: first in cluster.standbys(), what="the old leader follows")
+
+
+def test_a_time_at_which_the_leader_dies_is_done_once(cluster: RunningCluster) -> None:
+    vm = create(cluster, "timed")
+    due = (datetime.now(UTC) + timedelta(seconds=75)).replace(second=0, microsecond=0)
+    record = {
+        "name_label": "hourly",
+        "name_description": "",
+        "enabled": True,
+        "type": "snapshot",
+        "retained_snapshots": "2",
+        "frequency": "hourly",
+        "schedule": {"min": str(due.minute)},
+    }
+    with cluster.session() as xenapi:
+        vmss = xenapi.VMSS.create(record)
+        xenapi.VM.set_snapshot_schedule(vm, vmss)
+        xenapi.VM.add_to_other_config(vm, "start-at", f"{due:%H:%M}")
+    until(lambda: time.time() > due.timestamp() - 1, what="it is nearly time", seconds_max=90)
+    replace_leader(cluster)
+
+    def state(xenapi: Any) -> tuple[str, int]:
+        return xenapi.VM.get_power_state(vm), len(xenapi.VM.get_snapshots(vm))
+
+    until(lambda: cluster.calling(state) == ("Running", 1), what="the next leader does both")
+    cluster.calling(lambda x: x.VM.hard_shutdown(vm))
+    replace_leader(cluster)
+    with cluster.session() as xenapi:
+        (first,) = xenapi.VM.get_snapshots(vm)
+        assert xenapi.VM.get_is_vmss_snapshot(first)
+        # By the end of these runs, this leader has looked at all times more than once.
+        assert xenapi.VMSS.snapshot_now(vmss) == ""
+        assert state(xenapi) == ("Halted", 2)
+        xenapi.VMSS.snapshot_now(vmss)
+        assert state(xenapi) == ("Halted", 2)
+        assert first not in xenapi.VM.get_snapshots(vm)
+        for snapshot in xenapi.VM.get_snapshots(vm):
+            xenapi.VM.destroy(snapshot)
+        xenapi.VM.set_snapshot_schedule(vm, NULL)
+        xenapi.VMSS.destroy(vmss)
+    assert_one_history(cluster)
+
+
+def test_a_vm_waits_for_the_port_of_the_one_that_it_needs_under_the_next_leader_too(
+    cluster: RunningCluster,
+) -> None:
+    app, db = create(cluster, "app"), create(cluster, "db")
+    with socket.socket() as service:
+        service.bind((own_address(), 0))
+        address, port = service.getsockname()
+        vmpool_on(cluster, "vm", "set", "app", "--needs", "db")
+        vmpool_on(cluster, "vm", "set", "db", f"ready-address={address}", f"ready-port={port}")
+        due = f"{datetime.now(UTC) + timedelta(seconds=10):%H:%M:%S}"
+        cluster.calling(lambda x: [x.VM.add_to_other_config(y, "start-at", due) for y in (app, db)])
+
+        def states(xenapi: Any) -> list[str]:
+            return [xenapi.VM.get_power_state(vm) for vm in (db, app)]
+
+        until(lambda: cluster.calling(states)[0] == "Running", what="db runs")
+        replace_leader(cluster)
+        assert cluster.calling(states) == ["Running", "Halted"]
+        service.listen()
+        until(lambda: cluster.calling(states)[1] == "Running", what="app runs")

@@ -1,0 +1,163 @@
+"""The pool starts a VM when those that it needs answer, and stops it before them."""
+
+from typing import Any, Final
+
+import pytest
+
+from pool_master.core.hosts.evacuation_steps import decide_evacuations
+from pool_master.core.hosts.returning import decide_returns
+from pool_master.core.log import events as ev
+from pool_master.core.log.ha_events import HostSilent
+from pool_master.core.recovery.restarts import decide_restarts
+from pool_master.core.state.evacuation import Evacuation
+from pool_master.core.vm.answers import SILENT, decide_answers, question_about
+from shared.protocol.measurements import LookForPort
+from shared.xenapi.refs import derive
+from tests.support.controllers import alerts, context_of, settle
+from tests.support.facts import HOST, HOST_2, a_pool, inventory, vm_created, vm_started
+from tests.support.spec import Example, given
+from tests.unit.pool_master.core.ha.test_auto_poweron import POOL_ON
+from tests.unit.pool_master.core.ha.test_restart import ENABLED, PROTECTED, started_there, vm_ref
+
+WAIT_S: Final = 300
+PORT: Final = {"ready-port": "5432"}
+
+
+def uuid(name: str) -> str:
+    return derive(name, "VM")
+
+
+def halted(name: str, *needs: str, keys: dict[str, str] | None = None, **config: Any) -> ev.Event:
+    other = {"auto_poweron": "true", "needs": ",".join(map(uuid, needs)), **(keys or {})}
+    return vm_created(vm_ref(name), uuid(name), name_label=name, other_config=other, **config)
+
+
+def runs(name: str, *needs: str, **config: Any) -> list[ev.Event]:
+    return [halted(name, *needs, **config), vm_started(vm_ref(name))]
+
+
+def after_power_failure(*facts: ev.Event) -> Example:
+    return given(*a_pool(1), POOL_ON, *facts).after(1_000).when_host_says(inventory(1)).then_so()
+
+
+def acting(example: Example) -> list[str]:
+    """Return the VMs that are being started or stopped, once the leader has done all that it can."""
+    settle(example, decide_restarts, decide_evacuations, decide_returns)
+    return sorted(x.config.name_label for x in example.guests.values() if x.current_operations)
+
+
+def starts(example: Example, name: str) -> None:
+    assert acting(example) == [name]
+    started_there(example, vm_ref(name))
+
+
+def agent_answers(example: Example, name: str) -> None:
+    example.record([ev.VmGuestSeen(vm=vm_ref(name), live=True)])
+
+
+def port_answers(example: Example, *names: str) -> None:
+    vms = [example.vm(vm_ref(name)) for name in names]
+    example.record(decide_answers(example.pool, context_of(example), vms))
+
+
+def test_a_vm_starts_when_the_guest_agent_of_the_one_that_it_needs_answers() -> None:
+    example = after_power_failure(*runs("app", "db"), *runs("db"))
+    starts(example, "db")
+    assert acting(example.after(WAIT_S - 1)) == []
+    agent_answers(example, "db")
+    assert acting(example) == ["app"]
+
+
+def test_one_that_names_a_port_answers_by_that_alone() -> None:
+    example = after_power_failure(*runs("app", "db"), *runs("db", keys=PORT))
+    starts(example, "db")
+    agent_answers(example, "db")
+    assert acting(example) == []
+    port_answers(example, "db")
+    assert acting(example) == ["app"]
+
+
+def test_the_answer_of_an_earlier_boot_does_not_count() -> None:
+    example = given(*a_pool(1), POOL_ON, *runs("app", "db"), *runs("db", keys=PORT))
+    earlier = example.vm(vm_ref("db"))
+    port_answers(example, "db")
+    example.after(1_000).when_host_says(inventory(1)).then_so()
+    starts(example, "db")
+    assert decide_answers(example.pool, context_of(example), [earlier]) == []
+    assert acting(example) == []
+
+
+def test_one_that_never_answers_is_waited_for_up_to_its_limit_and_people_are_told_once() -> None:
+    example = after_power_failure(*runs("app", "db"), *runs("db", keys={"ready-wait-s": "40"}))
+    starts(example, "db")
+    port_answers(example.after(39))
+    assert (acting(example), alerts(example, SILENT)) == ([], [])
+    port_answers(example.after(1))
+    assert decide_answers(example.pool, context_of(example), []) == []
+    assert (acting(example), len(alerts(example, SILENT))) == (["app"], 1)
+
+
+def test_a_chain_starts_link_by_link_however_long_each_takes_and_whatever_its_order() -> None:
+    chain = (*runs("app", "db", order=1), *runs("db", "nas", order=2), *runs("nas", order=3))
+    example = after_power_failure(*chain)
+    for name in ("nas", "db", "app"):
+        starts(example, name)
+        assert acting(example.after(WAIT_S - 1)) == []
+        example.after(1)
+
+
+def test_one_that_nobody_starts_or_that_is_gone_holds_nobody_up() -> None:
+    assert acting(after_power_failure(*runs("app", "db", "gone"), halted("db"))) == ["app"]
+
+
+def test_one_whose_host_is_still_away_is_waited_for_up_to_its_limit() -> None:
+    example = given(*a_pool(2), POOL_ON, *runs("app", "db"), halted("db"))
+    example.and_given(vm_started(vm_ref("db"), HOST_2), HostSilent(host=HOST_2, evidence="x"))
+    example.after(1_000).when_host_says(inventory(1)).then_so()
+    assert acting(example.after(WAIT_S - 1)) == []
+    assert acting(example.after(1)) == ["app"]
+
+
+def test_a_protected_vm_does_not_keep_the_unprotected_one_that_it_needs_from_starting() -> None:
+    example = after_power_failure(ENABLED, *runs("app", "db", **PROTECTED), *runs("db"))
+    starts(example, "db")
+    assert acting(example) == []
+    agent_answers(example, "db")
+    assert acting(example) == ["app"]
+
+
+def test_around_a_reboot_it_stops_first_and_starts_last() -> None:
+    example = given(*a_pool(1), *runs("db", order=2), *runs("app", "db", order=1))
+    example.when_called("host.shutdown", HOST, "shutdown").then_so()
+    for name in ("app", "db"):
+        assert acting(example) == [name]
+        (task,) = example.vm(vm_ref(name)).current_operations
+        example.record([ev.VmHalted(vm=vm_ref(name), reason="x"), ev.TaskSucceeded(task=task)])
+    acting(example)
+    (evacuation,) = example.pool.in_flight(Evacuation)
+    example.record([ev.TaskSucceeded(task=evacuation), ev.HostEnabled(host=HOST)])
+    starts(example, "db")
+    assert acting(example.after(WAIT_S - 1)) == []
+    agent_answers(example, "db")
+    assert acting(example) == ["app"]
+
+
+@pytest.mark.parametrize("needed", ["app", "db", "nas"])
+def test_a_circle_is_refused(needed: str) -> None:
+    example = given(*a_pool(1), halted("app", "db"), halted("db", "nas"), halted("nas"))
+    why = f"{uuid(needed)} (that would be a circle: it is this VM, or needs it)"
+    example.when_called("VM.remove_from_other_config", vm_ref("nas"), "needs").then_so()
+    for method, values in (("set", [{"needs": uuid(needed)}]), ("add_to", ["needs", uuid(needed)])):
+        refused = example.when_called(f"VM.{method}_other_config", vm_ref("nas"), *values)
+        refused.then_refused("INVALID_VALUE", "other_config:needs", why)
+
+
+def test_the_vms_of_a_circle_that_was_imported_wait_for_nothing() -> None:
+    assert acting(after_power_failure(*runs("a", "b"), *runs("b", "a"))) == ["a", "b"]
+
+
+def test_the_host_is_asked_for_the_address_that_the_vm_names() -> None:
+    example = given(*a_pool(1), *runs("db", keys={**PORT, "ready-address": "192.0.2.7"}))
+    assert question_about(example.pool, example.vm(vm_ref("db"))) == LookForPort(
+        nics={}, port=5432, is_in_service=True, addresses=("192.0.2.7",)
+    )

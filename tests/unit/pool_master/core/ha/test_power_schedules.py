@@ -1,0 +1,169 @@
+"""VMs start at their `start-at` and stop at their `stop-at`, once for each time. Examples begin on a Saturday at 12:00."""
+
+from typing import Any, Final
+
+import pytest
+
+from pool_master.core.log import events as ev
+from pool_master.core.recovery.power_schedules import FAILED, decide_power_orders
+from pool_master.core.recovery.restarts import decide_restarts
+from pool_master.core.state.replication import SiteReplication
+from shared.xenapi.enums import PowerState
+from shared.xenapi.vm_keys import REPLICA_OF
+from tests.support.controllers import alerts, settle
+from tests.support.facts import HOST, a_pool
+from tests.support.spec import Example, given
+from tests.unit.pool_master.core.ha.test_needs import agent_answers, halted, runs
+from tests.unit.pool_master.core.ha.test_restart import ENABLED, PROTECTED, started_there, vm_ref
+
+HOUR_S: Final = 3_600
+TIMES: Final = {"start-at": "13:00", "stop-at": "15:00"}
+APP: Final = vm_ref("app")
+
+
+def scheduled(*facts: ev.Event) -> Example:
+    example = given(*a_pool(1), *facts)
+    assert acting(example) == []
+    return example
+
+
+def acting(example: Example) -> list[str]:
+    settle(example, decide_power_orders, decide_restarts)
+    return sorted(
+        f"{operation} {vm.config.name_label}"
+        for vm in example.guests.values()
+        for operation in vm.current_operations.values()
+    )
+
+
+def stopped(example: Example, name: str) -> None:
+    (task,) = example.vm(vm_ref(name)).current_operations
+    example.record([ev.VmHalted(vm=vm_ref(name), reason="x"), ev.TaskSucceeded(task=task)])
+
+
+def test_a_vm_starts_and_stops_at_its_times_day_after_day() -> None:
+    example = scheduled(halted("app", keys=TIMES))
+    for _ in range(2):
+        assert acting(example.after(HOUR_S - 1)) == []
+        assert acting(example.after(1)) == ["start_on app"]
+        started_there(example, APP)
+        assert acting(example.after(2 * HOUR_S - 1)) == []
+        assert acting(example.after(1)) == ["shutdown app"]
+        stopped(example, "app")
+        assert acting(example) == []
+        example.after(21 * HOUR_S)
+    assert alerts(example, FAILED) == []
+
+
+def test_a_time_is_not_done_again_after_somebody_has_undone_it() -> None:
+    example = scheduled(halted("app", keys=TIMES))
+    acting(example.after(HOUR_S))
+    started_there(example, APP)  # No leader looks at it while it runs.
+    example.record([ev.VmHalted(vm=APP, reason="by its user")])
+    assert acting(example.after(60)) == []
+
+
+def test_neither_a_time_before_it_was_set_counts_nor_one_of_other_days() -> None:
+    example = scheduled(
+        halted("a", keys={"start-at": "11:59"}), halted("b", keys={"start-at": "Mon-Fri 13:00"})
+    )
+    assert acting(example.after(HOUR_S)) == []
+
+
+def test_a_time_without_a_leader_is_made_up_for_within_an_hour() -> None:
+    assert acting(scheduled(halted("app", keys=TIMES)).after(2 * HOUR_S)) == ["start_on app"]
+
+
+def test_later_it_is_left_out_and_people_are_told() -> None:
+    example = scheduled(halted("app", keys=TIMES))
+    assert acting(example.after(2 * HOUR_S + 1)) == []
+    assert alerts(example, FAILED) == [
+        "app was not started for 2024-04-20 13:00 UTC: no master led then."
+    ]
+
+
+def test_of_several_missed_times_only_the_last_counts() -> None:
+    example = scheduled(halted("app", keys={"start-at": "13:00", "stop-at": "13:10"}))
+    assert acting(example.after(1.5 * HOUR_S)) == []
+    assert alerts(example, FAILED) == []
+
+
+def test_a_start_waits_for_a_host_for_an_hour() -> None:
+    example = scheduled(ev.HostDisabled(host=HOST), halted("app", keys=TIMES))
+    assert acting(example.after(HOUR_S)) == []
+    assert acting(example.after(HOUR_S).and_given(ev.HostEnabled(host=HOST))) == ["start_on app"]
+
+
+def test_then_it_is_given_up_and_people_are_told_why() -> None:
+    example = scheduled(ev.HostDisabled(host=HOST), halted("app", keys=TIMES))
+    acting(example.after(HOUR_S))
+    acting(example.after(HOUR_S + 1))
+    (told,) = alerts(example, FAILED)
+    assert "NO_HOSTS_AVAILABLE" in told
+    assert acting(example.and_given(ev.HostEnabled(host=HOST))) == []
+
+
+def test_a_stop_ends_a_start_that_still_waits() -> None:
+    times = {"start-at": "13:00", "stop-at": "13:10"}
+    example = scheduled(ev.HostDisabled(host=HOST), halted("app", keys=times))
+    acting(example.after(HOUR_S))
+    acting(example.after(600))
+    assert acting(example.and_given(ev.HostEnabled(host=HOST))) == []
+
+
+def test_they_start_after_those_that_they_need_and_stop_before_them() -> None:
+    example = scheduled(
+        halted("app", "db", keys=TIMES, shutdown_delay=20), halted("db", keys=TIMES)
+    )
+    assert acting(example.after(HOUR_S)) == ["start_on db"]
+    started_there(example, vm_ref("db"))
+    assert acting(example) == []
+    agent_answers(example, "db")
+    assert acting(example) == ["start_on app"]
+    started_there(example, APP)
+    assert acting(example.after(2 * HOUR_S)) == ["shutdown app"]
+    stopped(example, "app")
+    assert acting(example.after(19)) == []
+    assert acting(example.after(1)) == ["shutdown db"]
+
+
+def test_high_availability_protects_it_from_its_start_to_its_stop() -> None:
+    example = scheduled(ENABLED, halted("app", keys=TIMES, **{**PROTECTED, "ha_always_run": False}))
+    acting(example.after(HOUR_S))
+    started_there(example, APP)
+    acting(example)
+    assert example.vm(APP).config.ha_always_run
+    acting(example.after(2 * HOUR_S))
+    stopped(example, "app")
+    assert acting(example) == []
+    assert example.vm(APP).power_state is PowerState.HALTED
+
+
+def test_what_is_blocked_is_not_done_and_people_are_told() -> None:
+    example = scheduled(
+        halted("a", keys={"start-at": "13:00"}, blocked_operations={"start": "no"}),
+        *runs("b", keys={"stop-at": "13:00"}, blocked_operations={"clean_shutdown": "no"}),
+    )
+    assert acting(example.after(HOUR_S)) == []
+    assert ["OPERATION_BLOCKED" in told for told in alerts(example, FAILED)] == [True, True]
+
+
+@pytest.mark.parametrize(
+    "kind", [{"keys": {**TIMES, REPLICA_OF: "rome"}}, {"keys": TIMES, "is_a_template": True}]
+)
+def test_no_template_is_started_and_no_replica_of_another_pools_vm(kind: dict[str, Any]) -> None:
+    example = scheduled(halted("app", **kind))
+    assert (acting(example.after(HOUR_S)), len(example.pool.restarts)) == ([], 0)
+
+
+def test_nothing_is_left_of_the_times_of_a_vm_that_is_gone() -> None:
+    example = scheduled(halted("app", keys=TIMES)).and_given(ev.VmDestroyed(vm=APP))
+    assert (acting(example), len(example.pool.power_orders)) == ([], 0)
+
+
+def test_one_that_another_pool_has_taken_over_is_not_started_here_too() -> None:
+    order = SiteReplication(pool="rome", runs_there=True)
+    example = scheduled(
+        halted("app", keys=TIMES), ev.VmSiteReplicationAdvanced(vm=APP, replication=order)
+    )
+    assert (acting(example.after(HOUR_S)), len(alerts(example, FAILED))) == ([], 1)

@@ -1,0 +1,200 @@
+"""VMSS: snapshots at set times, of which the old ones are deleted. Examples begin on a Saturday at 12:00."""
+
+from typing import Any, Final
+
+import pytest
+
+from pool_master.core.log import events as ev
+from pool_master.core.state.schedule import SnapshotRun
+from pool_master.core.state.storage import StorageOperationRecord
+from pool_master.core.state.vm import Vm
+from pool_master.core.vm.snapshot_runs import BUSY_MAX, FAILED, MISSED, decide_snapshots
+from shared.protocol.messages import CommandFailed, CommandSucceeded
+from shared.xenapi.enums import TaskStatus, VmOperation
+from shared.xenapi.refs import NULL, VmRef, VmssRef, derive_ref
+from tests.support.controllers import alerts, settle
+from tests.support.facts import OTHER_VM, VM, accepted, task
+from tests.support.spec import Example
+from tests.support.storage import a_disk, disk_seen, record, storage_seen
+
+HOUR_S: Final = 3_600
+VMSS: Final = VmssRef(derive_ref("c1", "VMSS"))
+HOURLY: Final[dict[str, Any]] = {
+    "name_label": "often",
+    "type": "snapshot",
+    "frequency": "hourly",
+    "retained_snapshots": "2",
+}
+
+
+def scheduled(**changes: Any) -> Example:
+    """A halted VM with a disk, and its schedule."""
+    example = a_disk(hosts=1).when_called("VMSS.create", HOURLY | changes).then_so()
+    return example.when_called("VM.set_snapshot_schedule", VM, VMSS).then_so()
+
+
+def work(example: Example, fails_with: str = "") -> None:
+    """The leader and the host do all that there is to do."""
+    settle(example, decide_snapshots)
+    while under_way := [*example.pool.in_flight(StorageOperationRecord).values()]:
+        it = under_way[0]
+        about: Any = {"command_id": it.command_id, "task": it.task, "vm_uuid": "", "incarnation": 0}
+        seen = storage_seen(*(disk_seen(new.uuid) for new in it.new_disks))
+        failed = CommandFailed(**about, code=fails_with)
+        example.when_host_says(
+            failed if fails_with else CommandSucceeded(**about, storage=seen)
+        ).then_so()
+        settle(example, decide_snapshots)
+
+
+def snapshots(example: Example, vm: VmRef = VM) -> list[Vm]:
+    return [example.vm(VmRef(ref)) for ref in example.pool.linked("VM.snapshots", vm)]
+
+
+def names(example: Example, vm: VmRef = VM) -> list[str]:
+    found = (each.config.name_label for each in snapshots(example, vm))
+    return [name.replace("often 2024-04-", "").removesuffix(" UTC") for name in found]
+
+
+def hours(example: Example, count: int) -> None:
+    for _ in range(count):
+        work(example.after(HOUR_S))
+
+
+def test_one_snapshot_is_taken_for_each_time() -> None:
+    example = scheduled()
+    work(example.after(HOUR_S - 1))
+    assert names(example) == []
+    work(example.after(1))
+    work(example.after(60))
+    assert names(example) == ["20 13:00"]
+    assert record(example, "VM", snapshots(example)[0].ref)["is_vmss_snapshot"] is True
+    assert example.pool.in_flight(SnapshotRun) == {}
+
+
+def test_a_weekly_schedule_runs_on_its_days() -> None:
+    example = scheduled(frequency="weekly", schedule={"days": "Monday", "hour": "3"})
+    hours(example, 72)
+    assert names(example) == ["22 03:00"]
+
+
+def test_old_snapshots_go_with_their_disks() -> None:
+    example = scheduled()
+    hours(example, 4)
+    assert names(example) == ["20 15:00", "20 16:00"]
+    assert sum(vdi.is_a_snapshot for vdi in example.pool.vdis.values()) == 2
+
+
+def test_it_deletes_none_of_people_none_of_another_schedule_and_none_that_is_blocked() -> None:
+    example = scheduled(retained_snapshots="1")
+    example.when_called("VM.snapshot", VM, "mine", []).then_so()
+    work(example)
+    hours(example, 1)
+    example.when_called("VMSS.create", HOURLY | {"retained_snapshots": "1"}).then_so()
+    (other,) = (ref for ref in example.pool.snapshot_schedules if ref != VMSS)
+    example.when_called("VM.set_snapshot_schedule", VM, other).then_so()
+    hours(example, 1)
+    pinned = snapshots(example)[-1].ref
+    example.when_called("VM.add_to_blocked_operations", pinned, "destroy", "keep").then_so()
+    hours(example, 2)
+    assert names(example) == ["mine", "20 13:00", "20 14:00", "20 16:00"]
+    assert alerts(example, FAILED) == []
+
+
+def test_a_failure_deletes_nothing_is_told_and_does_not_keep_other_vms_from_their_turn() -> None:
+    example = scheduled()
+    hours(example, 2)
+    example.when_called("VMSS.set_retained_snapshots", VMSS, "1").then_so()
+    example.when_called("VM.set_snapshot_schedule", OTHER_VM, VMSS).then_so()
+    work(example.after(HOUR_S), fails_with="SR_FULL")
+    assert (names(example), names(example, OTHER_VM)) == (["20 13:00", "20 14:00"], ["20 15:00"])
+    assert alerts(example, FAILED) == ["Schedule often: no snapshot of vm was taken: SR_FULL"]
+
+
+def test_times_without_a_leader_are_made_up_for_by_one_run_and_people_are_told() -> None:
+    example = scheduled()
+    work(example.after(5.5 * HOUR_S))
+    assert (names(example), len(alerts(example, MISSED))) == (["20 17:30"], 1)
+
+
+def test_times_at_which_it_was_disabled_are_not() -> None:
+    example = scheduled(enabled=False)
+    hours(example, 2)
+    work(example.after(60).when_called("VMSS.set_enabled", VMSS, True).then_so())
+    assert (names(example), alerts(example, MISSED)) == ([], [])
+
+
+@pytest.mark.parametrize("is_in_time", [True, False])
+def test_a_busy_vm_is_waited_for_up_to_a_limit(is_in_time: bool) -> None:
+    example = scheduled().and_given(accepted(VmOperation.START, 90))
+    hours(example, 1)
+    work(example.after(BUSY_MAX.total_seconds() - (60 if is_in_time else 0)))
+    work(example.and_given(ev.TaskFailed(task=task(90), error_info=("INTERNAL_ERROR",))))
+    assert (len(names(example)), len(alerts(example, FAILED))) == (is_in_time, not is_in_time)
+
+
+def test_snapshot_now_ends_when_they_are_taken_and_leaves_the_times_as_they_are() -> None:
+    example = scheduled().after(60).when_called("VMSS.snapshot_now", VMSS).then_so()
+    again = example.when_called("VMSS.snapshot_now", VMSS).refusal
+    assert again is not None
+    assert again.code == "OTHER_OPERATION_IN_PROGRESS"
+    work(example)
+    assert example.pool.tasks[task(3)].status is TaskStatus.SUCCESS
+    hours(example, 1)
+    assert names(example) == ["20 12:01", "20 13:01"]
+
+
+def test_a_run_that_is_cancelled_begins_with_no_further_vm() -> None:
+    example = scheduled().when_called("VMSS.snapshot_now", VMSS).then_so()
+    example.when_called("VM.set_snapshot_schedule", OTHER_VM, VMSS).then_so()
+    settle(example, decide_snapshots)
+    work(example.when_called("task.cancel", task(3)).then_so())
+    assert (len(names(example)), names(example, OTHER_VM)) == (1, [])
+    assert example.pool.tasks[task(3)].status is TaskStatus.CANCELLED
+
+
+def test_a_schedule_is_destroyed_only_without_vms_and_its_snapshots_stay() -> None:
+    example = scheduled()
+    hours(example, 1)
+    example.when_called("VMSS.destroy", VMSS).then_refused("VMSS_HAS_VM")
+    example.when_called("VM.set_snapshot_schedule", VM, NULL).then_so()
+    hours(example.when_called("VMSS.destroy", VMSS).then_so(), 3)
+    assert names(example) == ["20 13:00"]
+
+
+def test_templates_have_no_schedule() -> None:
+    example = scheduled()
+    refused = example.when_called("VM.set_is_a_template", VM, True)
+    refused.then_refused("VM_ASSIGNED_TO_SNAPSHOT_SCHEDULE", VM, VMSS)
+    example.when_called("VM.set_is_a_template", OTHER_VM, True).then_so()
+    assert example.when_called("VM.set_snapshot_schedule", OTHER_VM, VMSS).refusal is not None
+
+
+def test_another_frequency_gets_the_keys_that_it_needs() -> None:
+    example = scheduled(schedule={"min": "15"})
+    example.when_called("VMSS.set_frequency", VMSS, "weekly").then_so()
+    example.when_called("VMSS.remove_from_schedule", VMSS, "days").then_so()
+    example.when_called("VMSS.add_to_schedule", VMSS, "days", "friday,Monday").then_so()
+    wanted = {"hour": "0", "min": "15", "days": "Monday,Friday"}
+    assert record(example, "VMSS", VMSS)["schedule"] == wanted
+
+
+@pytest.mark.parametrize(
+    ("method", "values", "code"),
+    [
+        ("set_schedule", [{"hour": "24"}], "INVALID_VALUE"),
+        ("set_schedule", [{"days": ""}], "INVALID_VALUE"),
+        ("add_to_schedule", ["second", "1"], "INVALID_VALUE"),
+        ("add_to_schedule", ["min", "1"], "MAP_DUPLICATE_KEY"),
+        ("set_retained_snapshots", ["0"], "INVALID_VALUE"),
+        ("set_retained_snapshots", ["11"], "INVALID_VALUE"),
+        ("set_type", ["snapshot_with_quiesce"], "VALUE_NOT_SUPPORTED"),
+        ("create", [HOURLY | {"schedule": {"min": "60"}}], "INVALID_VALUE"),
+        ("create", [HOURLY | {"type": "snapshot_with_quiesce"}], "VALUE_NOT_SUPPORTED"),
+    ],
+)
+def test_what_cannot_be_is_refused(method: str, values: list[Any], code: str) -> None:
+    own = [] if method == "create" else [VMSS]
+    refusal = scheduled().when_called(f"VMSS.{method}", *own, *values).refusal
+    assert refusal is not None
+    assert refusal.code == code
