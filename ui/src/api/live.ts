@@ -7,7 +7,7 @@ import { callAs, callUntil, connection, Failure, findLeader, pause, RETRY_MS, Un
 
 /** What the picture of the pool needs, and what is asked for only once somebody opens a VM. */
 const PICTURE: ClassName[] = ["pool", "host", "host_metrics", "vm", "task", "message"];
-const DEVICES: ClassName[] = ["console", "vm_guest_metrics", "sr", "pbd", "vdi", "vbd", "vif", "network", "pif", "subject", "vm_backup", "vm_group"];
+const DEVICES: ClassName[] = ["console", "vm_guest_metrics", "sr", "pbd", "vdi", "vbd", "vif", "network", "pif", "subject", "vm_backup", "vm_group", "vmss"];
 
 /** Changes whenever a guest is busier than before, which nobody needs to know at once. */
 const FIGURES: ClassName[] = ["vm_metrics"];

@@ -56,6 +56,7 @@ export function cureOf(alert: Alert): Cure {
   if (host) return cureAt(host, alert);
   const vm = cls === "VM" && [...records.vm.value.values()].find((vm) => vm.uuid === uuid);
   if (vm) return { label: "Go to the VM", to: linkTo({ vm: uuid, tab: VM_TABS[name] }) };
+  if (cls === "VMSS") return about ? { label: "Go to the VM", to: linkTo({ vm: about }) } : { label: "Go to the schedules", to: linkTo({ view: "vms" }) };
   if (cls === "SR") return { label: "Go to the storage", to: linkTo({ view: "storage", sr: uuid }) };
   return { label: "Go to the pool", to: linkTo({ view: "pool" }) };
 }

@@ -149,7 +149,7 @@ function placeInAddress(): Place {
 
 export function nameOf(ref: Ref): string {
   // Those with few objects first: who has found a name needs not know of changes in the others.
-  for (const table of [records.host, records.pool, records.sr, records.network, records.vm, records.vdi, records.vm_group]) {
+  for (const table of [records.host, records.pool, records.sr, records.network, records.vm, records.vdi, records.vm_group, records.vmss]) {
     const name = table.value.get(ref)?.name_label;
     if (name) return name;
   }

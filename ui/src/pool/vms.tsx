@@ -14,6 +14,7 @@ import { ColumnChoice, COLUMNS, layout, sorted, width } from "./columns";
 import { Groups } from "./groups";
 import { FirstSteps, PowerState } from "./hosts";
 import { tagged, Tags } from "./tags";
+import { Schedules } from "./schedules";
 import { Templates } from "./templates";
 import { found } from "./search";
 import { activityOf, change, guests, linkTo, openVm, place } from "./view";
@@ -40,6 +41,7 @@ export function VmTable() {
       </div>
       <div class="hosts kept">
         <Groups />
+        <Schedules />
         <Templates />
       </div>
     </div>

@@ -1,0 +1,116 @@
+"""Schedules and what a VM needs, by `vmpool`, `xe` and the page; snapshots of a real guest."""
+
+from typing import Any
+
+import pytest
+
+from shared.xenapi.refs import NULL
+from tests.e2e.conftest import MakeVm
+from tests.e2e.sdk.test_disk_transfers import attach, new_disk
+from tests.support.browser import needs_browser, open_view, region
+from tests.support.cli import made, refusal, told, vmpool, xe_on
+from tests.support.pool import RunningPool, until
+
+
+@pytest.mark.parametrize("kind", ["--no-memory", "--memory"])
+def test_of_a_running_guest_only_the_last_snapshots_and_their_disks_are_left(
+    embedded_pool: RunningPool, kind: str
+) -> None:
+    pool = embedded_pool
+    uuid = made(pool, "busy")
+    with pool.session() as xenapi:
+        vm, before = xenapi.VM.get_by_uuid(uuid), {*xenapi.VDI.get_all()}
+        disk = new_disk(xenapi)
+        attach(xenapi, vm, disk, 5)
+        xenapi.VM.start(vm, False, False)
+        vmpool(pool, "schedule", "create", "often", "--time", "Sat,Sun 02:30", "--keep", "2")
+        vmpool(pool, "schedule", "set", "often", kind, "--disable")
+        vmpool(pool, "schedule", "add", "often", "busy")
+        assert "Sat,Sun 02:30 (disabled)" in vmpool(pool, "schedule", "list").stdout
+        for _ in range(4):
+            vmpool(pool, "schedule", "run", "often")
+        assert len(xenapi.VM.get_snapshots(vm)) == len(xenapi.VDI.get_snapshots(disk)) == 2
+
+        def memories() -> int:
+            disks = xenapi.VDI.get_all_records().items()
+            return sum(x["type"] == "suspend" for ref, x in disks if ref not in before)
+
+        until(lambda: memories() == (2 if kind == "--memory" else 0), what="old memory is gone")
+        vmpool(pool, "schedule", "destroy", "often")
+        xenapi.VM.hard_shutdown(vm)
+        for each in (*xenapi.VM.get_snapshots(vm), vm):
+            xenapi.VM.destroy(each)
+
+
+def test_xe_has_xenservers_commands(pool: RunningPool, xenapi: Any, make_vm: MakeVm) -> None:
+    vm = xenapi.VM.get_uuid(make_vm("by xe"))
+    with xe_on(pool) as xe:
+        vmss = xe("vmss-create name-label=x type=snapshot frequency=daily schedule:hour=3")
+        xe(f"vmss-param-set uuid={vmss} schedule:min=15 retained-snapshots=1 enabled=false")
+        xe(f"vm-param-set uuid={vm} snapshot-schedule={vmss}")
+        assert xe(f"vmss-param-get uuid={vmss} param-name=VMs") == vm
+        assert "hour: 3; min: 15" in xe("vmss-list")
+        xe(f"vmss-snapshot-now uuid={vmss}")
+        kept = xe(f"snapshot-list snapshot-of={vm} is-vmss-snapshot=true --minimal")
+        xe(f"snapshot-param-set uuid={kept} blocked-operations:destroy=keep")
+        xe(f"vmss-snapshot-now uuid={vmss}")
+        xe(f"snapshot-param-remove uuid={kept} param-name=blocked-operations param-key=destroy")
+        assert "vmpool schedule remove" in refusal(pool, "vmss-destroy", f"uuid={vmss}")
+        vmpool(pool, "schedule", "remove", vm)
+        xe(f"vmss-destroy uuid={vmss}")
+        for each in xe(f"snapshot-list snapshot-of={vm} --minimal").split(","):
+            xe(f"snapshot-destroy uuid={each}")
+
+
+def test_a_vm_keeps_what_it_needs_when_a_circle_is_refused(
+    pool: RunningPool, xenapi: Any, make_vm: MakeVm
+) -> None:
+    _, middle, _ = (make_vm(name) for name in ("front", "middle", "back"))
+    vmpool(pool, "vm", "set", "front", "--needs", "middle")
+    (back,) = told(pool, "vm", "set", "middle", "--needs", "back")["needs"]
+    assert "circle" in refusal(pool, "vm", "set", "middle", "--needs", "front")
+    assert xenapi.VM.get_other_config(middle)["needs"] == back
+
+
+@needs_browser
+def test_the_page_makes_a_schedule_and_gives_it_to_a_vm(
+    page: Any, xenapi: Any, make_vm: MakeVm
+) -> None:
+    vm, db = make_vm("office"), make_vm("its database")
+    open_view(page, "VMs")
+    card = region(page, "Snapshot schedules")
+    card.get_by_role("button", name="Add a schedule…").click()
+    card.get_by_label("Name").fill("workdays")
+    card.get_by_label("Time, UTC").fill("21:05")
+    for day in ("Wed", "Thu", "Fri", "Sat", "Sun"):
+        card.get_by_label(day).uncheck()
+    card.get_by_role("button", name="Save").click()
+    card.get_by_text("Monday, Tuesday at 21:05 UTC, keeps 7").wait_for()
+    card.get_by_role("button", name="Change…").click()
+    card.get_by_label("Each hour").check()
+    card.get_by_label("Enabled").uncheck()
+    card.get_by_role("button", name="Save").click()
+    card.get_by_text("each hour at :05, keeps 7; disabled").wait_for()
+
+    page.get_by_role("link", name="office").first.click()
+    page.get_by_role("button", name="Schedule", exact=True).click()
+    form = page.get_by_role("form", name="Schedule of office")
+    form.get_by_label("Shut down at").fill("at dusk")
+    form.get_by_label("Snapshot schedule").select_option(index=1)
+    form.get_by_label("Needs").select_option(label="its database")
+    form.get_by_role("button", name="Save").click()
+    form.get_by_role("alert").filter(has_text="Mon-Fri 07:00").wait_for()
+    form.get_by_label("Shut down at").fill("Mon-Fri 19:00")
+    form.get_by_role("button", name="Save").click()
+    page.get_by_text("workdays: each hour").wait_for()
+    held = xenapi.VM.get_other_config(vm)
+    assert (held["stop-at"], held["needs"]) == ("Mon-Fri 19:00", xenapi.VM.get_uuid(db))
+
+    page.keyboard.press("Escape")
+    card.get_by_role("button", name="Run now").click()
+    (snapshot,) = until(lambda: xenapi.VM.get_snapshots(vm), what="it has a snapshot")
+    card.get_by_role("button", name="Remove").click()
+    page.get_by_role("dialog").get_by_role("button", name="Remove").click()
+    until(lambda: not xenapi.VMSS.get_by_name_label("workdays"), what="the schedule is gone")
+    assert xenapi.VM.get_snapshot_schedule(vm) == NULL
+    xenapi.VM.destroy(snapshot)
