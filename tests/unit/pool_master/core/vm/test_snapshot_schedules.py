@@ -12,7 +12,7 @@ from pool_master.core.vm.snapshot_runs import BUSY_MAX, FAILED, MISSED, decide_s
 from shared.protocol.messages import CommandFailed, CommandSucceeded
 from shared.xenapi.enums import TaskStatus, VmOperation
 from shared.xenapi.refs import NULL, VmRef, VmssRef, derive_ref
-from tests.support.controllers import alerts, settle
+from tests.support.controllers import ROUNDS_MAX, alerts, settle
 from tests.support.facts import OTHER_VM, VM, accepted, task
 from tests.support.spec import Example
 from tests.support.storage import a_disk, disk_seen, record, storage_seen
@@ -36,8 +36,10 @@ def scheduled(**changes: Any) -> Example:
 def work(example: Example, fails_with: str = "") -> None:
     """The leader and the host do all that there is to do."""
     settle(example, decide_snapshots)
-    while under_way := [*example.pool.in_flight(StorageOperationRecord).values()]:
-        it = under_way[0]
+    for _ in range(ROUNDS_MAX):
+        it = next(iter(example.pool.in_flight(StorageOperationRecord).values()), None)
+        if it is None:
+            return
         about: Any = {"command_id": it.command_id, "task": it.task, "vm_uuid": "", "incarnation": 0}
         seen = storage_seen(*(disk_seen(new.uuid) for new in it.new_disks))
         failed = CommandFailed(**about, code=fails_with)
@@ -45,6 +47,7 @@ def work(example: Example, fails_with: str = "") -> None:
             failed if fails_with else CommandSucceeded(**about, storage=seen)
         ).then_so()
         settle(example, decide_snapshots)
+    raise AssertionError("it never ends")
 
 
 def snapshots(example: Example, vm: VmRef = VM) -> list[Vm]:
