@@ -57,8 +57,8 @@ function Row({ vmss }: { vmss: Vmss }) {
         <Allowed to="VMSS.destroy">
           <div class="actions">
             <button disabled={!!past.value || vms.length === 0} onClick={() => void run(`Snapshots of ${name}`, "VMSS.snapshot_now", vmss.ref)}>Run now</button>
-            <Changeable label="Change" to="VMSS.set_schedule">{(end, cancel) => <Form held={vmss} end={end}>{cancel}</Form>}</Changeable>
             <button class="harsh" disabled={!!past.value} onClick={() => void attempt(`Remove the schedule ${name}`, remove())}>Remove</button>
+            <Changeable label="Change" to="VMSS.set_schedule">{(end, cancel) => <Form held={vmss} end={end}>{cancel}</Form>}</Changeable>
           </div>
         </Allowed>
       </div>

@@ -11,8 +11,8 @@ import { guests, namesIn } from "../pool/view";
 
 /** Settings of shared/protocol/settings.py that are typed in: key, label, example. */
 const TIMES = [
-  ["start-at", "Start at, UTC", "Mon-Fri 07:00"],
-  ["stop-at", "Shut down at, UTC", "19:00"],
+  ["start-at", "Start at, UTC", "never; or such as Mon-Fri 07:00"],
+  ["stop-at", "Shut down at, UTC", "never; or such as 19:00"],
 ] as const;
 const ANSWER = [
   ["ready-port", "It answers at port", "by its guest agent"],
