@@ -80,8 +80,10 @@ def without_ipv6(machine: tuple[str, ...], folder: Path, *, is_static: bool) -> 
         )
         command = ["busybox", "ping", "10.1.2.1"]
     with subprocess.Popen((*machine, *command), stdout=subprocess.DEVNULL) as asking:
-        yield
-        asking.kill()
+        try:
+            yield
+        finally:
+            asking.kill()
 
 
 @pytest.mark.skipif(shutil.which("busybox") is None, reason="there is no busybox")
