@@ -30,6 +30,7 @@ from tests.support.storage import (
 from tests.test_named_commands import named, wrong
 from tests.unit.pool_master.core.ha.test_restart import ENABLED, PROTECTED
 from tests.unit.pool_master.core.vm.test_disk_migration import THERE, apart
+from tests.unit.pool_master.core.vm.test_snapshot_schedules import VMSS, scheduled
 
 LIBRARY = SrRef(derive_ref("library", "SR"))
 CD: dict[str, Any] = {"userdevice": "3", "type": VbdType.CD, "mode": VbdMode.RO}
@@ -173,6 +174,20 @@ CASES = (
         named="vmpool vm migrate --storage",
         cure=("VM.migrate_send", VM, {"host": HOST_2}, True, {VDI: THERE}, {}, {}),
         is_instead=True,
+    ),
+    Case(
+        facts=tuple(each.event for each in scheduled().log),
+        refused=("VMSS.destroy", VMSS),
+        code="VMSS_HAS_VM",
+        named="vmpool schedule remove",
+        cure=("VM.set_snapshot_schedule", VM, NULL),
+    ),
+    Case(
+        facts=tuple(each.event for each in scheduled().log),
+        refused=("VM.set_is_a_template", VM, True),
+        code="VM_ASSIGNED_TO_SNAPSHOT_SCHEDULE",
+        named="vmpool schedule remove",
+        cure=("VM.set_snapshot_schedule", VM, NULL),
     ),
 )
 # Each has a test of its own below.
