@@ -9,6 +9,7 @@ from typing import Final
 
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.disks import layers_of, vbds_of_vdi
+from pool_master.core.rules.sr_types import type_of
 from pool_master.core.schema.datamodel import STRING, map_of, query, set_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, Vdi
@@ -23,8 +24,8 @@ SHARED: Final = "images that several VMs share"
 def get_usage(pool: Pool, self: Sr) -> list[dict[str, str]]:
     """vmpool's own: what fills the SR, the largest first: of each VM the bytes that its `disks` and its `snapshots` take.
 
-    Each has the `name_label` and the reference `VM`, which is null for a disk that no VM has, and for images that several
-    VMs share; these have `is_shared`.
+    Each has the `name_label` and the reference `VM`, which is null for a disk that no VM has, and for ISOs and images that
+    several VMs share; these have `is_shared`.
     """
     needs: defaultdict[VdiRef, set[Need]] = defaultdict(set)
     for vdi in pool.vdis.values():
@@ -44,7 +45,7 @@ def get_usage(pool: Pool, self: Sr) -> list[dict[str, str]]:
             "name_label": name,
             "disks": str(disks),
             "snapshots": str(snapshots),
-            **({"is_shared": "true"} if name == SHARED else {}),
+            **({"is_shared": "true"} if name == SHARED or type_of(self).has_isos else {}),
         }
         for (vm, name), (disks, snapshots) in found
     ]
@@ -66,6 +67,8 @@ def _needs_of(pool: Pool, vdi: Vdi) -> set[Need]:
 
 
 def _owner_of(pool: Pool, vdi: Vdi, vms: set[VmRef]) -> tuple[VmRef, str]:
+    if type_of(pool.srs[vdi.config.SR]).has_isos:
+        return NULL_VM, vdi.location
     if len(vms) > 1:
         return NULL_VM, SHARED
     for vm in vms:

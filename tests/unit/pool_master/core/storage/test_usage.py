@@ -66,3 +66,8 @@ def test_what_a_running_guest_has_written_is_known_without_a_scan() -> None:
     assert usage(example) == [(VM, GIB, 0)]
     assert example.pool.srs[SR].physical_utilisation == 9 * GIB
     example.when_host_says(said(9 * GIB + 4096, GIB + 4096)).then()
+
+
+def test_an_iso_is_of_no_vm_that_has_it_in_its_drive() -> None:
+    example = given(*a_pool(1), *an_sr(1, type="iso"), vdi_created(), *running(), vbd_created())
+    assert usage(example, own=5) == [(NULL, 5, 0)]
