@@ -66,6 +66,7 @@ from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.watchdog import Watchdog
 from host_agent.shell.qemu.processes import guest_images, guest_mounts
 from host_agent.shell.questions import answering
+from host_agent.shell.reports.storage_watch import GuestFiles
 from host_agent.shell.storage.probe import probe_storage
 from host_agent.shell.storage.shares import Shares
 from host_agent.shell.transfers.nbd_exports import nbd_exports
@@ -89,6 +90,7 @@ AUTO: Final = "auto"
 JOURNAL: Final = "journal.sqlite"
 INSTALLED: Final = Path("/var/lib/vmpool/agent")
 WATCHDOG_DEVICE: Final = Path("/dev/watchdog")
+GUEST_FILES: Final = GuestFiles(guest_mounts, guest_images)
 
 log = structlog.get_logger(__name__)
 
@@ -198,8 +200,7 @@ async def assembled(
             watchdog=watchdog,
             wall_clock=lambda: time.time_ns() // 1_000,
             metrics=metrics,
-            mounts=guest_mounts if config.hypervisor_uri.startswith(QEMU) else None,
-            in_use=guest_images,
+            guest_files=GUEST_FILES if config.hypervisor_uri.startswith(QEMU) else None,
             power=backends.power,
             shares=Shares(folder / "shares.json", config.storage_share),
             notes=notes_of(config),

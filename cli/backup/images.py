@@ -15,9 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from client.errors import Failed
-from host_agent.shell.images.qemu_img import CHECK_S_MAX
 from host_agent.shell.ports.storage import ImagePlace
-from shared.process.confined import start_confined
+from shared.process.confined import CHECK_S_MAX, start_confined
 
 QEMU_IMG: Final = "qemu-img"
 _LEAKS: Final = 3  # the exit code of its check

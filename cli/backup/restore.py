@@ -5,7 +5,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from cli.backup.image_content import chunks_of
 from cli.backup.images import assert_whole, place_of
 from cli.backup.store import Backup, Disk, Store
 from cli.disks.contents import IMPORT_PATH, let_hold, shown, unless_it_fails
@@ -107,6 +106,9 @@ def _import(
     marks: dict[str, str],
 ) -> str:
     """Return a new disk with the content of a backed-up one."""
+    # Only here: it brings the event loop along, which other commands would wait for.
+    from cli.backup.image_content import chunks_of
+
     if not image.exists():
         raise Failed(f"{image} is missing")
     assert_whole(image)

@@ -41,7 +41,7 @@ from host_agent.shell.reports.configured_storage import StorageSettings
 from host_agent.shell.reports.guest_watch import GuestWatch
 from host_agent.shell.reports.inventory import ReportedVms, take_inventory
 from host_agent.shell.reports.reporter import Reporter
-from host_agent.shell.reports.storage_watch import Mounts, StorageWatch
+from host_agent.shell.reports.storage_watch import GuestFiles, StorageWatch
 from host_agent.shell.reports.usage_watch import watch_usage
 from host_agent.shell.storage.isos import IsoLibraries
 from host_agent.shell.storage.shares import Shares
@@ -87,8 +87,8 @@ log = structlog.get_logger(__name__)
 class Agent:
     """One host's agent.
 
-    Durations use the running loop's clock; `wall_clock` (microseconds) is only for the reports' time stamps. `mounts`
-    returns where guests have files, and `in_use` which; None where these are not real.
+    Durations use the running loop's clock; `wall_clock` (microseconds) is only for the reports' time stamps. `guest_files`
+    is None where guests have no real ones.
     `has_old_journal`: the next agent needs a new one.
     """
 
@@ -106,8 +106,7 @@ class Agent:
         watchdog: Watchdog,
         wall_clock: Callable[[], int],
         metrics: Metrics | None = None,
-        mounts: Callable[[], Mounts] | None = None,
-        in_use: Callable[[], list[Path]] | None = None,
+        guest_files: GuestFiles | None = None,
         images: Images = QEMU_IMAGES,
         files: ReceivedFiles | None = None,
         libraries: IsoLibraries | None = None,
@@ -127,8 +126,7 @@ class Agent:
         self._term_of_inventory, self._replied_at = 0, -1.0
         self._stopping, self._progressed = anyio.Event(), Notifier()
         self._progress: dict[str, tuple[HostCommand, float]] = {}
-        self._machine, self.metrics = machine, metrics or Metrics()
-        self._mounts, self._in_use = mounts, in_use
+        self._machine, self._guest_files, self.metrics = machine, guest_files, metrics or Metrics()
         self.defects = Defects(self._note_defect, fatal=FATAL, foreseen=FORESEEN)
         self._untold, self._defect_noted = list[CommandFailed](), Notifier()
         self._reporter = Reporter(
@@ -206,10 +204,10 @@ class Agent:
         self._may_stop.set()
 
     def _storage_watches(self) -> list[Callable[[], Awaitable[None]]]:
-        if self._mounts is None or self._in_use is None:
+        files, report = self._guest_files, self._reporter.report
+        if files is None:
             return []
-        report = self._reporter.report
-        return [StorageWatch(self._mounts, report).run, partial(watch_usage, self._in_use, report)]
+        return [StorageWatch(files.mounts, report).run, partial(watch_usage, files.images, report)]
 
     async def _let_guests_leave(self) -> None:
         """If the machine is being stopped, have the pool empty it first, for as long as that can hear it."""

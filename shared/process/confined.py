@@ -44,6 +44,8 @@ _OWN: Final = (
 _DEVICES: Final = Path("/dev")
 # qemu-img takes half a GiB for the tables of 16 TiB.
 MEMORY_BYTES_MAX: Final = 4 << 30
+# Of a processor, for the check of an image. Whole images take minutes; one that was made to would take days.
+CHECK_S_MAX: Final = 1_800
 # Half-way to the first process that the kernel would end.
 _EXPENDABLE: Final = "500"
 # After the program that has started it, which may have a lease to renew.

@@ -19,7 +19,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from host_agent.shell.ports.storage import KEY_ID, TLS_ID, TLS_OPTION, ImagePlace, Work, full
-from shared.process.confined import start_confined
+from shared.process.confined import CHECK_S_MAX, start_confined
 from shared.protocol.sr_places import RbdAccess, host_and_port
 from shared.protocol.storage import DiskOrder, StorageConfig
 from shared.xenapi.errors import SrBackendFailure
@@ -27,8 +27,6 @@ from shared.xenapi.errors import SrBackendFailure
 NO_SPACE: Final = "No space left on device"
 PROGRESS: Final = re.compile(rb"\(\s*(\d+\.\d+)/100%\)")
 LOOK_PAUSE_S: Final = 0.2
-# Of a processor. Whole images take minutes; one that was made to would take days.
-CHECK_S_MAX: Final = 1_800
 _CEPH_PORT: Final = "6789"
 # Finds the options of a disk in an SR.
 ImageOf = Callable[[StorageConfig, str, str, tuple[str, ...]], Awaitable[ImagePlace]]

@@ -7,8 +7,9 @@ file system is not looked at again before the last look has ended: there are no 
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from threading import Thread
-from typing import Final
+from typing import Final, NamedTuple
 
 import anyio
 
@@ -20,6 +21,13 @@ STALLED_S: Final = 10.0
 
 # By VM: the file systems with its files, each with one of these files.
 Mounts = Mapping[str, Mapping[str, str]]
+
+
+class GuestFiles(NamedTuple):
+    """What finds out on which file systems running guests have files, and which images."""
+
+    mounts: Callable[[], Mounts]
+    images: Callable[[], list[Path]]
 
 
 class StorageWatch:
