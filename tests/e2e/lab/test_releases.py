@@ -104,8 +104,10 @@ def test_a_machine_goes_to_the_next_release_by_apt_while_its_guest_runs_on(tmp_p
         second.install_packages(f"/srv/{packages['trixie'].name}", by="full-upgrade")
         second.shut_down()
         second.boot()
-        until(lambda: live(machines) == 3, what="it is back", seconds_max=START_S_MAX)
-        first.vmpool("host", "enable", second.name)
+        # After so short a time the pool has not missed it, and waits for the end of its shutdown.
+        enable = partial(first.run, "host", "enable", second.name)
+        until(lambda: enable().returncode == 0, what="it is back", seconds_max=AGAIN_S_MAX)
+        until(lambda: live(machines) == 3, what="all hosts live", seconds_max=START_S_MAX)
 
         assert "debian13" in second.command("dpkg-query", "--show", "vmpool")
         until(partial(are_complete, machines), what="three copies", seconds_max=START_S_MAX)
