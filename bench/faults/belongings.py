@@ -28,5 +28,7 @@ def back_up(call: Call, vm: str) -> list[str]:
     """Leave what two backups leave of a running VM: the last snapshot, and of the first only what had changed."""
     first, second = (call("VM.snapshot", vm, f"backup {number}") for number in (1, 2))
     (vbd,) = call("VM.get_VBDs", first)
-    call("VDI.data_destroy", call("VBD.get_VDI", vbd))
+    disk = call("VBD.get_VDI", vbd)
+    call("VBD.destroy", vbd)
+    call("VDI.data_destroy", disk)
     return [first, second]
