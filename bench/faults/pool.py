@@ -94,7 +94,9 @@ class PoolUnderTest:
         self.cluster.start()
         self._supervisor.start()
         self.guests.start()
-        asyncio.run_coroutine_threadsafe(self.stores.keep(), self.world.loop)
+        keeping = asyncio.run_coroutine_threadsafe(self.stores.keep(), self.world.loop)
+        # So that its error is printed: else no store would be mended, without a word.
+        keeping.add_done_callback(lambda ended: ended.cancelled() or ended.result())
         backups = self._protect()
         count, vms_max = self._sizes.clients, self._sizes.vms
         spared = (*self.protected.values(), *backups)

@@ -11,12 +11,12 @@ from bench.faults.damages import DAMAGES, TOPICS
 from bench.faults.machines import number_of
 from client.settings import Target
 from machine.config.machine_files import CA_FILE
-from machine.config.one_machine import MASTER_PROGRAM, NATS_SERVER
 from machine.log_store.files import StoreFiles
 from machine.log_store.keeper import Mending, StoreKeeper
 from machine.log_store.own_store import create_message
 from machine.log_store.refill import ASIDE, Refill
 from machine.log_store.restore import CopyRestore, last_copied
+from machine.system.programs import MASTER, NATS
 from shared.messaging.nats_bus import NatsKeyValue, connecting
 from shared.messaging.stores import MENDING
 from tests.support.cluster import HOST, PASSWORD, USER, RunningCluster
@@ -139,7 +139,7 @@ class _Programs:
 
     def __init__(self, stores: Stores, number: int) -> None:
         self._stores = stores
-        self._parts = {NATS_SERVER: f"nats{number}", MASTER_PROGRAM: f"master{number}"}
+        self._parts = {NATS: f"nats{number}", MASTER: f"master{number}"}
 
     async def stop(self, name: str) -> None:
         await asyncio.to_thread(self._stores.change, self._stores.stop, self._parts[name])
