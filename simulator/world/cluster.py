@@ -406,7 +406,9 @@ class Cluster:
                 self.ended_by_disk.append(process)
                 # There may be space again: a master that cannot give up its leadership takes long to end.
                 nodes: list[MasterHost | Host] = [*self.masters, *self.hosts]
-                self.start_again(next(node for node in nodes if node.process is process))
+                # Not that of a copied machine.
+                for node in [node for node in nodes if node.process is process]:
+                    self.start_again(node)
             elif error is not None:
                 self.defects.append(f"{process.name} died of {error!r}")
             else:
@@ -419,10 +421,10 @@ class Cluster:
         if node.disk.fullness or node.process not in self.ended_by_disk:
             return
         self.ended_by_disk.remove(node.process)
-        if isinstance(node, Host):
-            self.start_agent(node)
-        else:
+        if not isinstance(node, Host):
             self.start_master(node)
+        elif not node.is_shutting_down:
+            self.start_agent(node)
 
     def kill_master(self, node: MasterHost, *, loses_records: int = 0) -> None:
         if node.process is not None:
@@ -454,7 +456,9 @@ class Cluster:
     def shut_down(self, host: Host) -> None:
         """Shut a host down in order: it is off once its agent has ended."""
         process, host.is_shutting_down = host.process, True
-        if process is not None and host.agent is not None:
+        if process is not None and process.is_dead:
+            self.cut_power(host)
+        elif process is not None and host.agent is not None:
             process.on_death.append(lambda: self.cut_power(host))
             process.call(host.agent.stop)
 
