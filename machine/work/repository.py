@@ -25,6 +25,9 @@ APT_S_MAX: Final = 900.0
 REFUSED: Final = {
     "NO_PUBKEY": "its list is signed by a key that this machine does not know",
     "BADSIG": "its list was changed after it had been signed",
+    # The same by sqv, with which apt checks from Debian 13 on.
+    "Missing key": "its list is signed by a key that this machine does not know",
+    "has been manipulated": "its list was changed after it had been signed",
     "is expired": "its list is out of date: an old one is served, or the publisher has not renewed it",
     "not valid yet": "its list is from the future: is the clock of this machine right?",
     "Hash Sum mismatch": "it serves a file that was changed after the list had been signed",

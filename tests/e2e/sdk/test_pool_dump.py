@@ -23,7 +23,10 @@ def test_the_pools_own_state_is_for_pool_admins_and_without_keys(
 
     with tarfile.open(fileobj=io.BytesIO(dump)) as archive:
         assert archive.getnames() == ["manifest.json", "log.sqlite"]
-        archive.extractall(tmp_path)
+        for name in archive.getnames():
+            content = archive.extractfile(name)
+            assert content is not None
+            (tmp_path / name).write_bytes(content.read())
     manifest = json.loads((tmp_path / "manifest.json").read_text())
     with sqlite3.connect(tmp_path / "log.sqlite") as log:
         (tables,) = log.execute("SELECT count(*) FROM sqlite_master").fetchone()

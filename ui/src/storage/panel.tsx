@@ -13,7 +13,7 @@ import { Story } from "../history/story";
 import { AskWhy } from "../history/why";
 import { Panel, type Tab } from "../panel";
 import { isNamed } from "../pool/search";
-import { byName, formatBytes, go, hosts, linkTo, namesIn, pool } from "../pool/view";
+import { byName, formatBytes, go, hosts, linkTo, namesIn, place, pool } from "../pool/view";
 import { rename } from "../rename";
 import { DiskActions, holdersOf, remove } from "./disk";
 import { Fullness, isIsoLibrary } from "./srs";
@@ -89,7 +89,8 @@ async function forget(sr: Sr): Promise<void> {
   try {
     for (const pbd of pbds) await runTask("PBD.unplug", pbd.ref);
     await runTask("SR.forget", sr.ref);
-    go({});
+    // Not the panel that somebody has opened meanwhile.
+    if (place.peek().sr === sr.uuid) go({});
   } catch (error) {
     report(`Disconnect ${sr.name_label}`, error);
   }
