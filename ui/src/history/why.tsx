@@ -30,7 +30,10 @@ export function Why({ of, shown, only = [""], isOpen }: Properties) {
   const moment = place.value.moment ?? "";
 
   useEffect(() => {
-    void callAt<Told[]>(moment, "event.get_reasons", of).then((found) => (all.value = found), () => undefined); // the header says that the pool does not answer
+    // An earlier answer may come after a later one.
+    let isNewest = true;
+    void callAt<Told[]>(moment, "event.get_reasons", of).then((found) => isNewest && (all.value = found), () => undefined); // the header says that the pool does not answer
+    return () => void (isNewest = false);
   }, [of, moment, shown]);
 
   if (isOpen && reasons?.length === 0) return <p class="detail">It has changed meanwhile.</p>;

@@ -30,7 +30,7 @@ export function Protection() {
         {guests.value.length - others.length} of {guests.value.length} {guests.value.length === 1 ? "VM is" : "VMs are"} protected.
       </p>
       <p class="detail">{stateOf(pool.value)}</p>
-      <Why of={ref} shown={`${isOn} ${ha_overcommitted} ${ha_paused_until}`} only={["High availability"]} />
+      <Why of={ref} shown={`${isOn} ${ha_overcommitted} ${ha_paused_until} ${hosts.value.map(({ live, enabled }) => live && enabled).join()}`} only={["High availability"]} />
       <Allowed to="pool.enable_ha">
         <div class="actions">
           {isOn ? (
