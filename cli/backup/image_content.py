@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, closing, contextmanager
 from dataclasses import dataclass
+from typing import Final
 
 from cli.disks.input_file import read_once
 from client.errors import Failed
@@ -19,6 +20,9 @@ from host_agent.shell.images.nbd import PIECE_BYTES, NbdImage, ThreadImage
 from host_agent.shell.ports.storage import ImagePlace, Work
 from shared.xenapi.chunks import HEAD, LAST
 from shared.xenapi.errors import SrBackendFailure
+
+# Whoever can write to the backups chooses the size. The list of so many blocks takes 1 GiB.
+RESTORED_BYTES_MAX: Final = 64 << 40
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +56,10 @@ def chunks_of(place: ImagePlace) -> Iterator[Content]:
 async def _opened(stack: AsyncExitStack, place: ImagePlace) -> tuple[NbdImage, Blocks]:
     try:
         image = await stack.enter_async_context(QEMU_IMAGES.opened(place, writes=False))
+        if image.size > RESTORED_BYTES_MAX:
+            raise Failed(
+                f"the backup says that its disk has {image.size} bytes: 64 TiB are the most"
+            )
         blocks = Blocks(image.size)
         await QEMU_IMAGES.add_blocks(blocks, place, None, Work(lambda _share: None, lambda: False))
     except SrBackendFailure as error:

@@ -217,3 +217,12 @@ def test_an_image_that_is_cut_off_is_not_restored_wherever_it_is_in_its_chain(
     os.truncate(chain[cut], 1 << 20)
     with pytest.raises(Failed, match=f"{chain[cut]} is damaged"):
         assert_whole(chain[1])
+
+
+def test_the_size_that_an_image_names_takes_nobodys_memory(tmp_path: Path) -> None:
+    image = tmp_path / "backup/disk.qcow2"
+    image.parent.mkdir()
+    create = ["qemu-img", "create", "-q", "-f", "qcow2", "-o", "cluster_size=2M"]
+    subprocess.run([*create, image, "1E"], check=True)
+    with pytest.raises(Failed, match="says that its disk has"), chunks_of(place_of(image)):
+        pass
