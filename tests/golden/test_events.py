@@ -42,7 +42,7 @@ def decoded(plain: list[Any]) -> Recorded:
     return first
 
 
-def test_every_kind_of_event_is_in_the_union_of_all() -> None:
+def test_every_kind_of_event_is_in_the_list_of_all() -> None:
     assert set(Event.__subclasses__()) == set(EVENT_TYPES.values())
 
 

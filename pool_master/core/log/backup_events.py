@@ -1,4 +1,4 @@
-"""Events of backups: members of the union in events.py, under the same rules."""
+"""Events of backups, under the rules of events.py."""
 
 from datetime import datetime
 from typing import Any
@@ -49,6 +49,3 @@ class VmBackupsSeen(Event, frozen=True, kw_only=True):
     schedule: str = ""
     name_label: str = ""
     backups: dict[str, BackupState] = field(default_factory=_empty)
-
-
-BackupEvent = BackupsScheduled | BackupWorkAccepted | VmBackupsSeen

@@ -1,4 +1,4 @@
-"""The event that records access to a guest's console; member of the union in events.py."""
+"""The event that records access to a guest's console, under the rules of events.py."""
 
 from pool_master.core.schema.event import Event
 from shared.xenapi.enums import ConsoleProtocol

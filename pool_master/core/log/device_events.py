@@ -1,4 +1,4 @@
-"""The event that begins an operation on a device; member of the union in events.py, under the same rules."""
+"""The event that begins an operation on a device, under the rules of events.py."""
 
 from pool_master.core.schema.event import Event
 from shared.xenapi.refs import NULL_VDI, HostRef, TaskRef, VdiRef, VmRef

@@ -1,4 +1,4 @@
-"""Events of high availability: members of the union in events.py, under its rules."""
+"""Events of high availability, under the rules of events.py."""
 
 from msgspec import field
 
@@ -116,21 +116,3 @@ class VmRestartGivenUp(Event, frozen=True, kw_only=True):
 
     vm: VmRef
     error_info: tuple[str, ...]
-
-
-HaEvent = (
-    HaEnabled
-    | HaDisabled
-    | HaRestartsHeld
-    | HaPaused
-    | FailoverPlanned
-    | HostSilent
-    | HostDeathConfirmed
-    | HostsAwaited
-    | HostWatchdogSeen
-    | GuestsUnbound
-    | VmRestartDue
-    | VmRestartTried
-    | VmRestartEnded
-    | VmRestartGivenUp
-)

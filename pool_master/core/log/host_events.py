@@ -1,4 +1,4 @@
-"""Events of hosts: members of the union in events.py."""
+"""Events of hosts, under the rules of events.py."""
 
 from msgspec import field
 
@@ -136,21 +136,3 @@ class StaleDomainKept(Event, frozen=True, kw_only=True):
     vm_uuid: str
     incarnation: int
     error_info: tuple[str, ...]
-
-
-HostEvent = (
-    HostJoined
-    | HostForgotten
-    | HostDescribed
-    | HostAgentStarted
-    | HostCameAlive
-    | HostLost
-    | HostConfirmed
-    | HostEnabled
-    | HostDisabled
-    | HostReportsSeen
-    | HostMemorySeen
-    | StaleDomainFound
-    | StaleDomainDropped
-    | StaleDomainKept
-)

@@ -1,4 +1,4 @@
-"""Events of networks: members of the union in events.py, under the same rules."""
+"""Events of networks, under the rules of events.py."""
 
 from pool_master.core.schema.event import Event
 from pool_master.core.state.network import MTU_DEFAULT, NetworkConfig, Uplink, VifConfig
@@ -115,20 +115,3 @@ class VifUnplugged(Event, frozen=True, kw_only=True):
     """The running guest no longer has the interface."""
 
     vif: VifRef
-
-
-NetworkEvent = (
-    NetworkCreated
-    | NetworkDestroyed
-    | NetworkUplinkSet
-    | PifIntroduced
-    | PifUnplugged
-    | PifForgotten
-    | VlanCreated
-    | BondCreated
-    | VifCreated
-    | VifDestroyed
-    | VifMoved
-    | VifPlugged
-    | VifUnplugged
-)

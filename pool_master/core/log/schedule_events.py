@@ -1,4 +1,4 @@
-"""Events of scheduled snapshots, starts and stops: members of the union in events.py, under the same rules."""
+"""Events of scheduled snapshots, starts and stops, under the rules of events.py."""
 
 from datetime import datetime
 
@@ -67,15 +67,3 @@ class PowerOrderAdvanced(Event, frozen=True, kw_only=True):
 
     vm: VmRef
     order: PowerOrder | None = None
-
-
-ScheduleEvent = (
-    VmssCreated
-    | VmssRescheduled
-    | VmssDestroyed
-    | SnapshotRunAccepted
-    | SnapshotTurnAdvanced
-    | SnapshotTurnEnded
-    | ScheduledSnapshotTaken
-    | PowerOrderAdvanced
-)

@@ -1,4 +1,4 @@
-"""Events of storage: members of the union in events.py, under the same rules."""
+"""Events of storage, under the rules of events.py."""
 
 from msgspec import field
 
@@ -251,33 +251,3 @@ class StorageOperationAdvanced(Event, frozen=True, kw_only=True):
     step: int
     vdi: VdiRef
     host: HostRef = NULL_HOST
-
-
-StorageEvent = (
-    SrCreated
-    | SrForgotten
-    | SrMeasured
-    | SrPromised
-    | PbdCreated
-    | PbdDestroyed
-    | PbdAttached
-    | PbdDetached
-    | VdiCreated
-    | VdiRebased
-    | VdiMeasured
-    | VdiReplaced
-    | VdiMoved
-    | VdisExchanged
-    | VdiDestroyed
-    | VdiForgotten
-    | CrashdumpCreated
-    | CrashdumpFailed
-    | VbdCreated
-    | VbdDestroyed
-    | VbdPlugged
-    | VbdUnplugged
-    | VbdInserted
-    | VbdEjected
-    | StorageOperationAccepted
-    | StorageOperationAdvanced
-)

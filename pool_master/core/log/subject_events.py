@@ -1,4 +1,4 @@
-"""Events of subjects and sign-ins: members of the union in events.py, under the same rules.
+"""Events of subjects and sign-ins, under the rules of events.py.
 
 A `credential` is the hash of a password or token. It is in the log, but never in what readers of the log are told
 (`without_secrets` in codec.py).
@@ -64,11 +64,3 @@ class SignInRefused(Event, frozen=True, kw_only=True):
 
 
 SignInEvent = SignedIn | SignInRefused
-SubjectEvent = (
-    SubjectCreated
-    | SubjectDestroyed
-    | SubjectRolesSet
-    | SubjectScopeSet
-    | SubjectPasswordSet
-    | SignInEvent
-)

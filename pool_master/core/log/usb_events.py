@@ -1,4 +1,4 @@
-"""Events of USB devices of VMs: members of the union in events.py. Those of hosts are in HostDescribed."""
+"""Events of USB devices of VMs, under the rules of events.py. Those of hosts are in HostDescribed."""
 
 from msgspec import field
 
@@ -26,6 +26,3 @@ class VusbUnplugged(Event, frozen=True, kw_only=True):
     """The running guest has the device no longer; the next one gets it again."""
 
     vusb: VusbRef
-
-
-UsbEvent = VusbCreated | VusbDestroyed | VusbUnplugged

@@ -1,4 +1,4 @@
-"""Events of VM groups: members of the union in events.py, under the same rules."""
+"""Events of VM groups, under the rules of events.py."""
 
 from pool_master.core.schema.event import Event
 from pool_master.core.state.vm_group import VmGroupConfig
@@ -24,6 +24,3 @@ class VmGrouped(Event, frozen=True, kw_only=True):
 
     vm: VmRef
     groups: tuple[VmGroupRef, ...] = ()
-
-
-VmGroupEvent = VmGroupCreated | VmGroupDestroyed | VmGrouped

@@ -1,7 +1,5 @@
-"""Events of VTPMs: members of the union in events.py, under the same rules."""
+"""Events of VTPMs, under the rules of events.py."""
 
-from pool_master.core.log.usb_events import UsbEvent
-from pool_master.core.log.vm_group_events import VmGroupEvent
 from pool_master.core.schema.event import Event
 from shared.xenapi.refs import HostRef, VmRef, VtpmRef
 
@@ -20,8 +18,3 @@ class VtpmDestroyed(Event, frozen=True, kw_only=True):
 
     vtpm: VtpmRef
     host: HostRef
-
-
-VtpmEvent = VtpmCreated | VtpmDestroyed
-# Events about what belongs to VMs, except their life cycle.
-BesideVmEvent = VmGroupEvent | VtpmEvent | UsbEvent

@@ -4,4 +4,4 @@ from msgspec import Struct
 
 
 class Event(Struct, frozen=True, omit_defaults=True, gc=False):
-    """A fact of the log. Each kind is a subclass, a member of the union `AnyEvent`, and has a function that `applies` it."""
+    """A fact of the log. Each kind is a subclass, and has a function that `applies` it."""

@@ -86,6 +86,3 @@ def alert_raised(
         body=body,
         about=about,
     )
-
-
-AlertEvent = AlertRaised | AlertsDismissed | AlertsDue | AlertsSent
