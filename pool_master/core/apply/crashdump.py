@@ -5,14 +5,13 @@ from pool_master.core.log.events import Recorded
 from pool_master.core.log.storage_events import CrashdumpCreated, CrashdumpFailed
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
-from pool_master.core.state.storage import Crashdump
+from pool_master.core.state.storage import Crashdump, Vdi
 from shared.xenapi.refs import NULL_VM
 
 
 @applies
-def _(pool: Pool, event: CrashdumpCreated, _recorded: Recorded) -> Touched:
-    vdi = pool.vdis.get(event.vdi)
-    if vdi is None or event.vm not in pool.vms:
+def _(pool: Pool, event: CrashdumpCreated, _recorded: Recorded, vdi: Vdi) -> Touched:
+    if event.vm not in pool.vms:
         return []
     # Its VDI becomes an ordinary disk.
     pool.put(changed(vdi, image_of=NULL_VM))

@@ -2,12 +2,13 @@
 
 from datetime import datetime
 
-from pool_master.core.apply.applies import applies
+from pool_master.core.apply.applies import applies, applies_shapeless
 from pool_master.core.apply.begun_task import begin_task
 from pool_master.core.log import events as ev
 from pool_master.core.state.changed import changed
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Away, Evacuation, Setback
+from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.task import Operation
 from shared.protocol.codec import moment_from_us
@@ -106,11 +107,8 @@ def _note_failed_return(pool: Pool, operation: Operation, recorded: ev.Recorded)
         pool.put(changed(host, away={**host.away, operation.vm: failed}))
 
 
-@applies
-def _(pool: Pool, event: ev.ReturnsEnded, _recorded: ev.Recorded) -> Touched:
-    host = pool.hosts.get(event.host)
-    if host is None:
-        return []
+@applies_shapeless
+def _(pool: Pool, event: ev.ReturnsEnded, _recorded: ev.Recorded, host: Host) -> Touched:
     away = {vm: place for vm, place in host.away.items() if vm not in event.vms}
     return pool.put(changed(host, away=away))
 

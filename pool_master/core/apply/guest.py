@@ -1,6 +1,6 @@
 """Applies reports of the agents in guests: VM_guest_metrics exist as long as the guest, empty until the first report."""
 
-from pool_master.core.apply.applies import applies
+from pool_master.core.apply.applies import applies_shapeless
 from pool_master.core.log import events as ev
 from pool_master.core.log.live_events import VmAnswered
 from pool_master.core.rules.placement import cpu_used, note_load
@@ -13,12 +13,9 @@ from shared.xenapi.refs import NULL, VmGuestMetricsRef, derive, derive_ref
 _PURPOSE = "VM_guest_metrics"
 
 
-@applies
-def _(pool: Pool, event: ev.VmGuestSeen, recorded: ev.Recorded) -> Touched:
+@applies_shapeless
+def _(pool: Pool, event: ev.VmGuestSeen, recorded: ev.Recorded, vm: Vm) -> Touched:
     """Update the VM's guest metrics."""
-    vm = pool.vms.get(event.vm)
-    if vm is None:
-        return []
     touched: Touched = []
     if vm.guest_metrics not in pool.vm_guest_metrics:
         vm, touched = expect_guest(pool, vm, recorded)
@@ -36,10 +33,9 @@ def _(pool: Pool, event: ev.VmGuestSeen, recorded: ev.Recorded) -> Touched:
     return touched + pool.put(metrics)
 
 
-@applies
-def _(pool: Pool, event: VmAnswered, _recorded: ev.Recorded) -> Touched:
-    if (vm := pool.vms.get(event.vm)) is not None:
-        pool.put(changed(vm, answered_incarnation=event.incarnation))
+@applies_shapeless
+def _(pool: Pool, event: VmAnswered, _recorded: ev.Recorded, vm: Vm) -> Touched:
+    pool.put(changed(vm, answered_incarnation=event.incarnation))
     return []
 
 
@@ -53,12 +49,11 @@ def expect_guest(pool: Pool, vm: Vm, recorded: ev.Recorded) -> tuple[Vm, Touched
     return changed(vm, guest_metrics=ref), pool.put(metrics)
 
 
-@applies
-def _(pool: Pool, event: ev.VmLoadSeen, recorded: ev.Recorded) -> Touched:
+@applies_shapeless
+def _(pool: Pool, event: ev.VmLoadSeen, recorded: ev.Recorded, vm: Vm) -> Touched:
     """Record the VM's CPU load, as measured by its host."""
-    vm = pool.vms.get(event.vm)
-    metrics = None if vm is None else pool.vm_metrics.get(vm.metrics)
-    if vm is None or metrics is None:
+    metrics = pool.vm_metrics.get(vm.metrics)
+    if metrics is None:
         return []
     now, before = moment_from_us(recorded.time_us), cpu_used(pool, vm)
     touched = pool.put(changed(metrics, load=event.vcpus, last_updated=now))

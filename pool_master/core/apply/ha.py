@@ -3,13 +3,15 @@ hosts must remove, and about the restoration of a whole pool from a backup."""
 
 from typing import Final
 
-from pool_master.core.apply.applies import applies
+from pool_master.core.apply.applies import applies, applies_shapeless
 from pool_master.core.apply.host import left_to, note_confirmed
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HaPaused, HostsAwaited
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state.changed import changed
+from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool, StaleDomain, Touched, stale_key
+from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.restart import Restart
 from shared.protocol.codec import EPOCH, moment_from_us
 from shared.protocol.unbound import EVERY
@@ -21,13 +23,13 @@ KEPT_TRIES: Final = 5
 INCARNATIONS_SKIPPED: Final = 1_000_000
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: ev.HaEnabled, _recorded: ev.Recorded) -> Touched:
     configuration = event.configuration or EMPTY_MAP
     return _put(pool, event.pool, ha_enabled=True, ha_configuration=configuration)
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: ev.HaDisabled, _recorded: ev.Recorded) -> Touched:
     if event.pool in pool.pools:
         for restart in [x for x in pool.restarts.values() if not x.is_owed]:
@@ -45,23 +47,23 @@ def _(pool: Pool, event: ev.HaDisabled, _recorded: ev.Recorded) -> Touched:
     )
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: ev.HaRestartsHeld, _recorded: ev.Recorded) -> Touched:
     return _put(pool, event.pool, ha_restarts_held_until=moment_from_us(event.until_us))
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: HaPaused, _recorded: ev.Recorded) -> Touched:
     until = moment_from_us(event.until_us)
     return _put(pool, event.pool, ha_paused_until=until, is_pause_ending=event.is_ending)
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: HostsAwaited, _recorded: ev.Recorded) -> Touched:
     return _put(pool, event.pool, ha_awaited_hosts=event.hosts)
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: ev.FailoverPlanned, _recorded: ev.Recorded) -> Touched:
     plan_exists_for, is_overcommitted = event.plan_exists_for, event.is_overcommitted
     return _put(
@@ -75,7 +77,7 @@ def _put(pool: Pool, ref: PoolRef, **values: object) -> Touched:
     return [] if record is None else pool.put(changed(record, **values))
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: ev.VmRestartDue, recorded: ev.Recorded) -> Touched:
     if event.vm in pool.vms:
         pool.restarts[event.vm] = Restart(
@@ -89,7 +91,7 @@ def _(pool: Pool, event: ev.VmRestartDue, recorded: ev.Recorded) -> Touched:
     return []
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: ev.VmRestartTried, recorded: ev.Recorded) -> Touched:
     if (due := pool.restarts.get(event.vm)) is not None:
         pool.restarts[event.vm] = changed(
@@ -102,13 +104,13 @@ def _(pool: Pool, event: ev.VmRestartTried, recorded: ev.Recorded) -> Touched:
     return []
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: ev.VmRestartEnded, _recorded: ev.Recorded) -> Touched:
     pool.restarts.pop(event.vm, None)
     return []
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: ev.VmRestartGivenUp, _recorded: ev.Recorded) -> Touched:
     if (due := pool.restarts.get(event.vm)) is not None:
         pool.restarts[event.vm] = changed(due, is_given_up=True)
@@ -116,19 +118,14 @@ def _(pool: Pool, event: ev.VmRestartGivenUp, _recorded: ev.Recorded) -> Touched
 
 
 @applies
-def _(pool: Pool, event: ev.HostConfirmed, _recorded: ev.Recorded) -> Touched:
-    host = pool.hosts.get(event.host)
-    if host is None:
-        return []
+def _(pool: Pool, event: ev.HostConfirmed, _recorded: ev.Recorded, host: Host) -> Touched:
     pool.put(changed(host, lost_count=event.lost_count))
     return note_confirmed(pool, host.ref)
 
 
 @applies
-def _(pool: Pool, event: ev.PoolRestored, _recorded: ev.Recorded) -> Touched:
+def _(pool: Pool, event: ev.PoolRestored, _recorded: ev.Recorded, record: PoolRecord) -> Touched:
     """Take back what a backup says of the present of its hosts."""
-    if (record := pool.pools.get(event.pool)) is None:
-        return []
     hosts = [pool.hosts[ref] for ref in event.hosts if ref in pool.hosts]
     touched = pool.put(changed(record, unconfirmed_hosts=tuple(host.ref for host in hosts)))
     pool.stale_domains.clear()
@@ -142,14 +139,14 @@ def _(pool: Pool, event: ev.PoolRestored, _recorded: ev.Recorded) -> Touched:
     return touched
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: ev.StaleDomainFound, recorded: ev.Recorded) -> Touched:
     stale = StaleDomain(event.host, event.vm_uuid, event.incarnation, found=recorded.sequence)
     pool.stale_domains[stale.key] = stale
     return []
 
 
-@applies
+@applies_shapeless
 def _(
     pool: Pool, event: ev.StaleDomainDropped | ev.StaleDomainKept, recorded: ev.Recorded
 ) -> Touched:

@@ -2,7 +2,7 @@
 
 from typing import Any, Final
 
-from pool_master.core.apply.applies import applies
+from pool_master.core.apply.applies import applies, applies_shapeless
 from pool_master.core.apply.begun_task import move_task
 from pool_master.core.apply.control_domain import (
     add_control_domain,
@@ -73,10 +73,7 @@ def _(pool: Pool, event: ev.HostJoined, _recorded: ev.Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: ev.HostForgotten, _recorded: ev.Recorded) -> Touched:
-    gone = pool.hosts.get(event.host)
-    if gone is None:
-        return []
+def _(pool: Pool, event: ev.HostForgotten, _recorded: ev.Recorded, gone: Host) -> Touched:
     touched = forget_usb_devices(pool, gone.ref)
     touched += pool.drop("host", gone.ref) + drop_control_domain(pool, gone.ref)
     pool.residents.pop(gone.ref, None)
@@ -93,10 +90,10 @@ def _(pool: Pool, event: ev.HostForgotten, _recorded: ev.Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: ev.HostEnabled | ev.HostDisabled, recorded: ev.Recorded) -> Touched:
-    host, is_enabled = pool.hosts.get(event.host), isinstance(event, ev.HostEnabled)
-    if host is None:
-        return []
+def _(
+    pool: Pool, event: ev.HostEnabled | ev.HostDisabled, recorded: ev.Recorded, host: Host
+) -> Touched:
+    is_enabled = isinstance(event, ev.HostEnabled)
     until_boot = isinstance(event, ev.HostDisabled) and event.until_boot
     disabled = changed(host, enabled=is_enabled, is_disabled_until_boot=until_boot)
     returns_until = moment_from_us(recorded.time_us + RETURN_US_MAX)
@@ -138,19 +135,14 @@ def _recall(pool: Pool, uuid: str) -> int:
     return record.forgotten_hosts[uuid]
 
 
-@applies
-def _(pool: Pool, event: ev.HostReportsSeen, _recorded: ev.Recorded) -> Touched:
-    host = pool.hosts.get(event.host)
-    if host is not None:
-        pool.put(changed(host, journal=event.journal, report_sequence=event.sequence))
+@applies_shapeless
+def _(pool: Pool, event: ev.HostReportsSeen, _recorded: ev.Recorded, host: Host) -> Touched:
+    pool.put(changed(host, journal=event.journal, report_sequence=event.sequence))
     return []
 
 
-@applies
-def _(pool: Pool, event: ev.HostAgentStarted, recorded: ev.Recorded) -> Touched:
-    host = pool.hosts.get(event.host)
-    if host is None:
-        return []
+@applies_shapeless
+def _(pool: Pool, event: ev.HostAgentStarted, recorded: ev.Recorded, host: Host) -> Touched:
     is_same = event.journal == host.journal
     is_other = not is_same and host.journal != ""
     past = (*host.past_journals, host.journal) if is_other else host.past_journals
@@ -171,20 +163,14 @@ def _xenserver_time(time_s: int) -> str:
     return f"{time_s}."
 
 
-@applies
-def _(pool: Pool, event: ev.HostMemorySeen, recorded: ev.Recorded) -> Touched:
-    host = pool.hosts.get(event.host)
-    if host is None:
-        return []
+@applies_shapeless
+def _(pool: Pool, event: ev.HostMemorySeen, recorded: ev.Recorded, host: Host) -> Touched:
     metrics, now = pool.host_metrics[host.metrics], moment_from_us(recorded.time_us)
     return pool.put(changed(metrics, memory_free=event.memory_free, last_updated=now))
 
 
 @applies
-def _(pool: Pool, event: ev.HostDescribed, recorded: ev.Recorded) -> Touched:
-    host = pool.hosts.get(event.host)
-    if host is None:
-        return []
+def _(pool: Pool, event: ev.HostDescribed, recorded: ev.Recorded, host: Host) -> Touched:
     has_same_cpus = (event.cpu_count, event.cpu_info) == (
         pool.host_metrics[host.metrics].cpu_count,
         host.cpu_info,
@@ -233,12 +219,12 @@ def _(pool: Pool, event: ev.HostDescribed, recorded: ev.Recorded) -> Touched:
 
 @applies
 def _(
-    pool: Pool, event: ev.HostCameAlive | ev.HostLost | HostSilent, recorded: ev.Recorded
+    pool: Pool,
+    event: ev.HostCameAlive | ev.HostLost | HostSilent,
+    recorded: ev.Recorded,
+    host: Host,
 ) -> Touched:
     """Record that a host is live, lost, or unreachable while it may still run its guests."""
-    host = pool.hosts.get(event.host)
-    if host is None:
-        return []
     survivors = event.survivors if isinstance(event, ev.HostLost) else ()
     # Nothing of a host that is lost with all its guests may run on: if it does all the same, the host must stop it.
     is_dead = isinstance(event, ev.HostLost) and not survivors
@@ -283,27 +269,22 @@ def left_to(pool: Pool, host: HostRef) -> Touched:
     return touched
 
 
-@applies
-def _(pool: Pool, event: HostDeathConfirmed, _recorded: ev.Recorded) -> Touched:
-    host = pool.hosts.get(event.host)
-    if host is not None:
-        pool.put(changed(host, lost_by_silence_at=EPOCH))
+@applies_shapeless
+def _(pool: Pool, event: HostDeathConfirmed, _recorded: ev.Recorded, host: Host) -> Touched:
+    pool.put(changed(host, lost_by_silence_at=EPOCH))
+    return []
+
+
+@applies_shapeless
+def _(pool: Pool, event: GuestsUnbound, _recorded: ev.Recorded, host: Host) -> Touched:
+    kept = (vm for vm in host.unbound if vm not in event.removed)
+    pool.put(changed(host, unbound=tuple(dict.fromkeys((*kept, *event.added)))))
     return []
 
 
 @applies
-def _(pool: Pool, event: GuestsUnbound, _recorded: ev.Recorded) -> Touched:
-    host = pool.hosts.get(event.host)
-    if host is not None:
-        kept = (vm for vm in host.unbound if vm not in event.removed)
-        pool.put(changed(host, unbound=tuple(dict.fromkeys((*kept, *event.added)))))
-    return []
-
-
-@applies
-def _(pool: Pool, event: HostWatchdogSeen, _recorded: ev.Recorded) -> Touched:
-    host = pool.hosts.get(event.host)
-    return [] if host is None else pool.put(changed(host, has_watchdog=event.has_watchdog))
+def _(pool: Pool, event: HostWatchdogSeen, _recorded: ev.Recorded, host: Host) -> Touched:
+    return pool.put(changed(host, has_watchdog=event.has_watchdog))
 
 
 @applies

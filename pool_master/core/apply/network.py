@@ -17,9 +17,8 @@ def _(pool: Pool, event: nev.NetworkCreated, _recorded: Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: nev.NetworkUplinkSet, _recorded: Recorded) -> Touched:
-    network = pool.networks.get(event.network)
-    return [] if network is None else pool.put(changed(network, uplink=event.uplink))
+def _(pool: Pool, event: nev.NetworkUplinkSet, _recorded: Recorded, network: Network) -> Touched:
+    return pool.put(changed(network, uplink=event.uplink))
 
 
 @applies
@@ -71,9 +70,8 @@ def _(pool: Pool, event: nev.PifIntroduced, recorded: Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: nev.PifUnplugged, _recorded: Recorded) -> Touched:
-    pif = pool.pifs.get(event.pif)
-    return [] if pif is None else pool.put(changed(pif, currently_attached=False))
+def _(pool: Pool, event: nev.PifUnplugged, _recorded: Recorded, pif: Pif) -> Touched:
+    return pool.put(changed(pif, currently_attached=False))
 
 
 @applies
@@ -126,17 +124,17 @@ def _(pool: Pool, event: nev.VifDestroyed, _recorded: Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: nev.VifMoved, _recorded: Recorded) -> Touched:
-    vif = pool.vifs.get(event.vif)
-    if vif is None or event.network not in pool.networks:
+def _(pool: Pool, event: nev.VifMoved, _recorded: Recorded, vif: Vif) -> Touched:
+    if event.network not in pool.networks:
         return []
     return pool.put(changed(vif, config=changed(vif.config, network=event.network)))
 
 
 @applies
-def _(pool: Pool, event: nev.VifPlugged | nev.VifUnplugged, _recorded: Recorded) -> Touched:
-    vif, is_attached = pool.vifs.get(event.vif), isinstance(event, nev.VifPlugged)
-    return [] if vif is None else pool.put(changed(vif, currently_attached=is_attached))
+def _(
+    pool: Pool, event: nev.VifPlugged | nev.VifUnplugged, _recorded: Recorded, vif: Vif
+) -> Touched:
+    return pool.put(changed(vif, currently_attached=isinstance(event, nev.VifPlugged)))
 
 
 def show_nics(pool: Pool, vm: VmRef, macs: tuple[str, ...]) -> Touched:

@@ -26,29 +26,24 @@ COMING = "VDI.drives"
 
 
 @applies
-def _(pool: Pool, event: sev.VbdPlugged, _recorded: Recorded) -> Touched:
-    vbd = pool.vbds.get(event.vbd)
-    if vbd is None:
-        return []
+def _(pool: Pool, event: sev.VbdPlugged, _recorded: Recorded, vbd: Vbd) -> Touched:
     touched = pool.put(changed(vbd, currently_attached=True, device=event.device))
     write_to(pool, vbd)
     return touched + touched_by_disk(pool, vbd.config.VDI)
 
 
 @applies
-def _(pool: Pool, event: sev.VbdUnplugged, _recorded: Recorded) -> Touched:
-    vbd = pool.vbds.get(event.vbd)
-    if vbd is None:
-        return []
+def _(pool: Pool, event: sev.VbdUnplugged, _recorded: Recorded, vbd: Vbd) -> Touched:
     touched = pool.put(changed(vbd, currently_attached=False, device=""))
     return touched + touched_by_disk(pool, vbd.config.VDI)
 
 
 @applies
-def _(pool: Pool, event: sev.VbdInserted | sev.VbdEjected, _recorded: Recorded) -> Touched:
-    vbd = pool.vbds.get(event.vbd)
+def _(
+    pool: Pool, event: sev.VbdInserted | sev.VbdEjected, _recorded: Recorded, vbd: Vbd
+) -> Touched:
     vdi = event.vdi if isinstance(event, sev.VbdInserted) else NULL_VDI
-    return [] if vbd is None else _insert(pool, vbd, vdi)
+    return _insert(pool, vbd, vdi)
 
 
 def write_to(pool: Pool, vbd: Vbd) -> None:

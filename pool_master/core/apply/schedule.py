@@ -1,12 +1,13 @@
 """Applies events about scheduled snapshots, starts and stops."""
 
-from pool_master.core.apply.applies import applies
+from pool_master.core.apply.applies import applies, applies_shapeless
 from pool_master.core.apply.begun_task import begin_task
 from pool_master.core.log import schedule_events as cev
 from pool_master.core.log.events import Recorded
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.schedule import SnapshotRun, Vmss
+from pool_master.core.state.vm import Vm
 from shared.protocol.codec import moment_from_us
 
 
@@ -17,9 +18,8 @@ def _(pool: Pool, event: cev.VmssCreated, recorded: Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: cev.VmssRescheduled, recorded: Recorded) -> Touched:
-    vmss, now = pool.snapshot_schedules.get(event.vmss), moment_from_us(recorded.time_us)
-    return [] if vmss is None else pool.put(changed(vmss, config=event.config, due=now))
+def _(pool: Pool, event: cev.VmssRescheduled, recorded: Recorded, vmss: Vmss) -> Touched:
+    return pool.put(changed(vmss, config=event.config, due=moment_from_us(recorded.time_us)))
 
 
 @applies
@@ -27,7 +27,7 @@ def _(pool: Pool, event: cev.VmssDestroyed, _recorded: Recorded) -> Touched:
     return pool.drop("VMSS", event.vmss)
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: cev.SnapshotRunAccepted, recorded: Recorded) -> Touched:
     now = moment_from_us(recorded.time_us)
     pool.operations[event.task] = SnapshotRun(task=event.task, vmss=event.vmss, advanced_at=now)
@@ -37,14 +37,14 @@ def _(pool: Pool, event: cev.SnapshotRunAccepted, recorded: Recorded) -> Touched
     return touched
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: cev.SnapshotTurnAdvanced, _recorded: Recorded) -> Touched:
     if isinstance(run := pool.operations.get(event.task), SnapshotRun):
         pool.operations[event.task] = changed(run, turn=event.turn)
     return []
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: cev.SnapshotTurnEnded, recorded: Recorded) -> Touched:
     if isinstance(run := pool.operations.get(event.task), SnapshotRun):
         pool.operations[event.task] = changed(
@@ -58,12 +58,11 @@ def _(pool: Pool, event: cev.SnapshotTurnEnded, recorded: Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: cev.ScheduledSnapshotTaken, _recorded: Recorded) -> Touched:
-    snapshot = pool.vms.get(event.snapshot)
-    return [] if snapshot is None else pool.put(changed(snapshot, taken_by=event.vmss))
+def _(pool: Pool, event: cev.ScheduledSnapshotTaken, _recorded: Recorded, snapshot: Vm) -> Touched:
+    return pool.put(changed(snapshot, taken_by=event.vmss))
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: cev.PowerOrderAdvanced, _recorded: Recorded) -> Touched:
     if event.order is None:
         pool.power_orders.pop(event.vm, None)

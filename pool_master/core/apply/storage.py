@@ -37,19 +37,13 @@ def _(pool: Pool, event: ev.SrCreated, _recorded: Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: ev.SrMeasured, _recorded: Recorded) -> Touched:
-    sr = pool.srs.get(event.sr)
-    if sr is None:
-        return []
+def _(pool: Pool, event: ev.SrMeasured, _recorded: Recorded, sr: Sr) -> Touched:
     size, used = event.physical_size, event.physical_utilisation
     return pool.put(changed(sr, physical_size=size, physical_utilisation=used))
 
 
 @applies
-def _(pool: Pool, event: ev.SrPromised, _recorded: Recorded) -> Touched:
-    sr = pool.srs.get(event.sr)
-    if sr is None:
-        return []
+def _(pool: Pool, event: ev.SrPromised, _recorded: Recorded, sr: Sr) -> Touched:
     over = [] if event.is_overcommitted else list(alerts_of(pool, OVERCOMMITTED, sr.uuid))
     touched = [touched for alert in over for touched in pool.drop("message", alert.ref)]
     return touched + pool.put(changed(sr, is_overcommitted=event.is_overcommitted))
@@ -94,10 +88,8 @@ def _(pool: Pool, event: ev.PbdDestroyed, _recorded: Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: ev.PbdAttached | ev.PbdDetached, _recorded: Recorded) -> Touched:
-    pbd, is_attached = pool.pbds.get(event.pbd), isinstance(event, ev.PbdAttached)
-    if pbd is None:
-        return []
+def _(pool: Pool, event: ev.PbdAttached | ev.PbdDetached, _recorded: Recorded, pbd: Pbd) -> Touched:
+    is_attached = isinstance(event, ev.PbdAttached)
     touched = pool.put(changed(pbd, currently_attached=is_attached))
     if is_attached and (sr := pool.srs.get(pbd.SR)):
         touched += works_now(pool, pbd.host, NO_STORAGE, sr.uuid, sr.name_label)
@@ -135,10 +127,7 @@ def _(pool: Pool, event: ev.VdiReplaced, _recorded: Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: ev.VdiRebased, _recorded: Recorded) -> Touched:
-    vdi = pool.vdis.get(event.vdi)
-    if vdi is None:
-        return []
+def _(pool: Pool, event: ev.VdiRebased, _recorded: Recorded, vdi: Vdi) -> Touched:
     if event.location:
         note_gone(pool, vdi.config.SR, event.location)
     rebased = changed(
@@ -151,10 +140,7 @@ def _(pool: Pool, event: ev.VdiRebased, _recorded: Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: ev.VdiMeasured, _recorded: Recorded) -> Touched:
-    vdi = pool.vdis.get(event.vdi)
-    if vdi is None:
-        return []
+def _(pool: Pool, event: ev.VdiMeasured, _recorded: Recorded, vdi: Vdi) -> Touched:
     is_same = vdi.config.virtual_size == event.virtual_size
     measured = changed(
         vdi,

@@ -1,6 +1,6 @@
 """Applies events about subjects; sign-ins change nothing."""
 
-from pool_master.core.apply.applies import applies
+from pool_master.core.apply.applies import applies, applies_shapeless
 from pool_master.core.log import subject_events as sev
 from pool_master.core.log.events import Recorded
 from pool_master.core.state.changed import changed
@@ -29,23 +29,20 @@ def _(pool: Pool, event: sev.SubjectDestroyed, _recorded: Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: sev.SubjectRolesSet, _recorded: Recorded) -> Touched:
-    subject = pool.subjects.get(event.subject)
-    return [] if subject is None else pool.put(changed(subject, roles=event.roles))
+def _(pool: Pool, event: sev.SubjectRolesSet, _recorded: Recorded, subject: Subject) -> Touched:
+    return pool.put(changed(subject, roles=event.roles))
 
 
 @applies
-def _(pool: Pool, event: sev.SubjectScopeSet, _recorded: Recorded) -> Touched:
-    subject = pool.subjects.get(event.subject)
-    return [] if subject is None else pool.put(changed(subject, scope=event.scope))
+def _(pool: Pool, event: sev.SubjectScopeSet, _recorded: Recorded, subject: Subject) -> Touched:
+    return pool.put(changed(subject, scope=event.scope))
 
 
 @applies
-def _(pool: Pool, event: sev.SubjectPasswordSet, _recorded: Recorded) -> Touched:
-    subject = pool.subjects.get(event.subject)
-    return [] if subject is None else pool.put(changed(subject, credential=event.credential))
+def _(pool: Pool, event: sev.SubjectPasswordSet, _recorded: Recorded, subject: Subject) -> Touched:
+    return pool.put(changed(subject, credential=event.credential))
 
 
-@applies
+@applies_shapeless
 def _(_pool: Pool, _event: sev.SignInEvent, _recorded: Recorded) -> Touched:
     return []

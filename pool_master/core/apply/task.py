@@ -2,7 +2,7 @@
 
 from typing import assert_never
 
-from pool_master.core.apply.applies import applies
+from pool_master.core.apply.applies import applies_shapeless
 from pool_master.core.apply.begun_task import begin_task, move_task
 from pool_master.core.apply.evacuation import begin_part, end_evacuation, end_part
 from pool_master.core.apply.plugging import end_device_operation
@@ -39,7 +39,7 @@ from shared.xenapi.refs import (
 CANCELLABLE = frozenset(those(Trait.CANCELLABLE))
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: ev.OperationAdvanced, _recorded: ev.Recorded) -> Touched:
     old = pool.operations.get(event.task)
     if not isinstance(old, Operation):
@@ -56,10 +56,9 @@ def _(pool: Pool, event: ev.OperationAdvanced, _recorded: ev.Recorded) -> Touche
     return touched if vm is None else touched + put_vm(pool, reserving(pool, vm))
 
 
-@applies
-def _(pool: Pool, event: ev.OperationProgressed, _recorded: ev.Recorded) -> Touched:
-    task = pool.tasks.get(event.task)
-    if task is None or task.is_finished:
+@applies_shapeless
+def _(pool: Pool, event: ev.OperationProgressed, _recorded: ev.Recorded, task: Task) -> Touched:
+    if task.is_finished:
         return []
     remark = task.name_description if event.remark is None else event.remark
     return pool.put(changed(task, progress=event.progress, name_description=remark))
@@ -71,7 +70,7 @@ _NEW_OPERATION = Operation(
 )
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: ev.OperationAccepted, recorded: ev.Recorded) -> Touched:
     is_cancellable = event.operation in CANCELLABLE
     subtask_of = event.subtask_of
@@ -122,17 +121,16 @@ def _held(operation: Operation) -> Touched:
     return [("VDI", ref) for ref in vdis_held(operation)]
 
 
-@applies
-def _(pool: Pool, event: ev.CancelRequested, _recorded: ev.Recorded) -> Touched:
-    task = pool.tasks.get(event.task)
-    if task is None or task.is_finished:
+@applies_shapeless
+def _(pool: Pool, event: ev.CancelRequested, _recorded: ev.Recorded, task: Task) -> Touched:
+    if task.is_finished:
         return []
     if (running := pool.operations.get(task.ref)) is not None:
         pool.operations[task.ref] = changed(running, is_cancelling=True)
     return pool.put(changed(task, status=TaskStatus.CANCELLING, is_cancellable=False))
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: ev.TaskSucceeded | ev.TaskFailed, recorded: ev.Recorded) -> Touched:
     task = pool.tasks.get(event.task)
     if task is None or task.is_finished:
@@ -203,7 +201,7 @@ def _end_on_vm(
     return [*_held(operation), *put_vm(pool, vm)]
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: ev.TaskCreated, recorded: ev.Recorded) -> Touched:
     task = Task(
         ref=event.task,
@@ -221,11 +219,8 @@ def _(pool: Pool, event: ev.TaskCreated, recorded: ev.Recorded) -> Touched:
     return pool.put(task)
 
 
-@applies
-def _(pool: Pool, event: ev.TaskUpdated, _recorded: ev.Recorded) -> Touched:
-    task = pool.tasks.get(event.task)
-    if task is None:
-        return []
+@applies_shapeless
+def _(pool: Pool, event: ev.TaskUpdated, _recorded: ev.Recorded, task: Task) -> Touched:
     updated = changed(
         task,
         progress=task.progress if event.progress is None else event.progress,
@@ -237,7 +232,7 @@ def _(pool: Pool, event: ev.TaskUpdated, _recorded: ev.Recorded) -> Touched:
     return pool.put(updated)
 
 
-@applies
+@applies_shapeless
 def _(pool: Pool, event: ev.TaskDestroyed, _recorded: ev.Recorded) -> Touched:
     gone = pool.tasks.get(event.task)
     if gone is None or gone.subtask_of == NULL_TASK:

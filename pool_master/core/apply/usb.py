@@ -59,9 +59,8 @@ def _add(pool: Pool, host: HostRef, identity: str, device: UsbDevice) -> Touched
 
 
 @applies
-def _(pool: Pool, event: uev.VusbCreated, _recorded: Recorded) -> Touched:
-    vm = pool.vms.get(event.vm)
-    if vm is None or event.usb_group not in pool.usb_groups:
+def _(pool: Pool, event: uev.VusbCreated, _recorded: Recorded, vm: Vm) -> Touched:
+    if event.usb_group not in pool.usb_groups:
         return []
     made = Vusb(
         ref=event.vusb,
@@ -79,9 +78,8 @@ def _(pool: Pool, event: uev.VusbDestroyed, _recorded: Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: uev.VusbUnplugged, _recorded: Recorded) -> Touched:
-    vusb = pool.vusbs.get(event.vusb)
-    return [] if vusb is None else pool.put(changed(vusb, currently_attached=False))
+def _(pool: Pool, event: uev.VusbUnplugged, _recorded: Recorded, vusb: Vusb) -> Touched:
+    return pool.put(changed(vusb, currently_attached=False))
 
 
 def drop_vusb(pool: Pool, ref: VusbRef) -> Touched:

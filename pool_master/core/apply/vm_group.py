@@ -6,6 +6,7 @@ from pool_master.core.log.events import Recorded
 from pool_master.core.rules.affinity import MEMBERS
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
+from pool_master.core.state.vm import Vm
 from pool_master.core.state.vm_group import VmGroup
 from shared.xenapi.refs import NULL_HOST, VmRef
 
@@ -25,8 +26,7 @@ def _(pool: Pool, event: gev.VmGroupDestroyed, _recorded: Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: gev.VmGrouped, _recorded: Recorded) -> Touched:
-    vm = pool.vms.get(event.vm)
+def _(pool: Pool, event: gev.VmGrouped, _recorded: Recorded, vm: Vm) -> Touched:
     there = tuple(group for group in event.groups if group in pool.vm_groups)
     # A wish that is younger than the user's last word on the VM's host counts more.
-    return [] if vm is None else pool.put(changed(vm, groups=there, chosen_host=NULL_HOST))
+    return pool.put(changed(vm, groups=there, chosen_host=NULL_HOST))

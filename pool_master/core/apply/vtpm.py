@@ -12,19 +12,13 @@ from shared.xenapi.refs import VtpmRef
 
 
 @applies
-def _(pool: Pool, event: vev.VtpmCreated, _recorded: Recorded) -> Touched:
-    vm = pool.vms.get(event.vm)
-    if vm is None:
-        return []
+def _(pool: Pool, event: vev.VtpmCreated, _recorded: Recorded, vm: Vm) -> Touched:
     made = Vtpm(ref=event.vtpm, uuid=event.uuid, VM=event.vm, is_unique=event.is_unique)
     return [*pool.put(made), *_had(pool, vm, (made.ref,))]
 
 
 @applies
-def _(pool: Pool, event: vev.VtpmDestroyed, recorded: Recorded) -> Touched:
-    gone = pool.vtpms.get(event.vtpm)
-    if gone is None:
-        return []
+def _(pool: Pool, event: vev.VtpmDestroyed, recorded: Recorded, gone: Vtpm) -> Touched:
     vm = pool.vms.get(gone.VM)
     if vm is None:
         return pool.drop("VTPM", gone.ref)
