@@ -15,6 +15,7 @@ from pool_master.core.schema.datamodel import (
     EMPTY_MAP,
     ClassModel,
     Field,
+    StringMap,
     derived,
     fields_of,
     inert,
@@ -48,8 +49,6 @@ from shared.xenapi.refs import (
     VbdRef,
     VdiRef,
 )
-
-StringMap = dict[str, str]
 
 SR_FIELDS: Final[tuple[Field, ...]] = (
     *fields_of(Sr),

@@ -22,6 +22,7 @@ from pool_master.core.rules.vm_operations import operation_error
 from pool_master.core.schema.datamodel import (
     EMPTY_MAP,
     STRING,
+    StringMap,
     map_of,
     operation,
     secret_call,
@@ -58,7 +59,6 @@ from shared.xenapi.refs import (
     derive_ref,
 )
 
-StringMap = dict[str, str]
 # The keys of what host.migrate_receive returns, beside HOST.
 TICKET: Final = "ticket"
 MASTERS: Final = "masters"

@@ -12,7 +12,7 @@ from pool_master.core.rules.usb import (
     told,
     unplug_error,
 )
-from pool_master.core.schema.datamodel import EMPTY_MAP, command, operation
+from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, command, operation
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import DeviceOperation
@@ -27,8 +27,6 @@ from shared.xenapi.errors import (
     UsbGroupConflict,
 )
 from shared.xenapi.refs import VusbRef, derive, derive_ref
-
-StringMap = dict[str, str]
 
 
 @call(command, of="PUSB", role=Role.POOL_ADMIN)

@@ -1,20 +1,13 @@
 """Events of backups, under the rules of events.py."""
 
 from datetime import datetime
-from typing import Any
 
-from msgspec import field
-
-from pool_master.core.schema.datamodel import EMPTY_MAP
+from pool_master.core.schema.datamodel import NO_ENTRIES
 from pool_master.core.schema.event import Event
 from pool_master.core.state.backup import BackupAction, BackupSchedule
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import BackupState
 from shared.xenapi.refs import NULL_HOST, NULL_NETWORK, NULL_SR, HostRef, NetworkRef, SrRef, TaskRef
-
-
-def _empty() -> dict[Any, Any]:
-    return EMPTY_MAP
 
 
 class BackupsScheduled(Event, frozen=True, kw_only=True):
@@ -48,4 +41,4 @@ class VmBackupsSeen(Event, frozen=True, kw_only=True):
     uuid: str
     schedule: str = ""
     name_label: str = ""
-    backups: dict[str, BackupState] = field(default_factory=_empty)
+    backups: dict[str, BackupState] = NO_ENTRIES

@@ -2,10 +2,9 @@
 
 from msgspec import field
 
+from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.schema.event import Event
 from shared.xenapi.refs import NULL_HOST, HostRef, PoolRef, TaskRef, VmRef
-
-StringMap = dict[str, str]
 
 
 class HaEnabled(Event, frozen=True, kw_only=True):

@@ -2,12 +2,11 @@
 
 from msgspec import field
 
+from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.schema.event import Event
 from shared.protocol.machine import Machine
 from shared.protocol.usb import UsbDevice
 from shared.xenapi.refs import HostRef, VmRef
-
-StringMap = dict[str, str]
 
 
 class HostJoined(Event, frozen=True, kw_only=True):

@@ -2,6 +2,7 @@
 
 from msgspec import field
 
+from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.schema.event import Event
 from pool_master.core.state.arguments import StorageArguments
 from pool_master.core.state.storage import NewDisk, StorageTask, VbdConfig, VdiConfig
@@ -18,8 +19,6 @@ from shared.xenapi.refs import (
     VdiRef,
     VmRef,
 )
-
-StringMap = dict[str, str]
 
 
 class SrCreated(Event, frozen=True, kw_only=True):

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
+from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, Sr
 from shared.protocol.names import is_device, is_folder, is_server, is_share, is_store_name, is_uuid
@@ -22,7 +23,6 @@ from shared.protocol.sr_places import (
 from shared.xenapi.errors import InvalidValue, SrOperationNotSupported, SrUnknownDriver
 from shared.xenapi.refs import SrRef
 
-StringMap = dict[str, str]
 QCOW2, RAW = "qcow2", "raw"
 _CONFIG: Final = "device_config:"
 # XenServer's keys for how a share is mounted.

@@ -15,6 +15,7 @@ from datetime import datetime
 from enum import StrEnum
 from typing import Annotated, Any, Final, Union, cast, get_args, get_origin, get_type_hints
 
+import msgspec
 from msgspec import NODEFAULT, Struct, structs
 
 from pool_master.core.schema.sizes import OBJECT_BYTES_MAX, OBJECTS_MAX
@@ -22,6 +23,10 @@ from shared.xenapi import refs
 from shared.xenapi.enums import Role, VbdOperation, VifOperation, VmOperation
 
 EMPTY_MAP: Final[dict[Any, Any]] = {}  # shared by all records: never written to
+# Makes that the default of an attribute of a record.
+NO_ENTRIES: Final[Any] = msgspec.field(default_factory=lambda: EMPTY_MAP)
+
+StringMap = dict[str, str]
 
 
 class Qualifier(StrEnum):

@@ -5,6 +5,7 @@ Rule: they are parts of events, so the same is true of them (I20).
 
 from msgspec import Struct, field
 
+from pool_master.core.schema.datamodel import StringMap
 from shared.protocol.certificate import HostsAuthority
 from shared.protocol.migration import MigrateDomain
 from shared.xenapi.enums import OnCrashBehaviour, VmOperation, VmTrigger
@@ -18,8 +19,6 @@ from shared.xenapi.refs import (
     VifRef,
     VmRef,
 )
-
-StringMap = dict[str, str]
 
 
 class Arguments(

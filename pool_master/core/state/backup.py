@@ -8,9 +8,9 @@ from datetime import datetime
 from enum import StrEnum
 from typing import Annotated, ClassVar
 
-from msgspec import Struct, field
+from msgspec import Struct
 
-from pool_master.core.schema.datamodel import EMPTY_MAP, runtime
+from pool_master.core.schema.datamodel import NO_ENTRIES, runtime
 from shared.xenapi.enums import BackupState
 from shared.xenapi.refs import (
     NULL_HOST,
@@ -22,10 +22,6 @@ from shared.xenapi.refs import (
     TaskRef,
     VmBackupRef,
 )
-
-
-def _empty() -> dict[str, BackupState]:
-    return EMPTY_MAP
 
 
 class BackupSchedule(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -68,7 +64,7 @@ class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     backups: Annotated[
         dict[str, BackupState],
         runtime("when each backup was made (UTC), and whether a copy of the VM has booted from it"),
-    ] = field(default_factory=_empty)
+    ] = NO_ENTRIES
 
 
 class BackupAction(StrEnum):

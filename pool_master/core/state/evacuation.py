@@ -2,18 +2,13 @@
 
 from datetime import datetime
 from enum import StrEnum
-from typing import Any
 
-from msgspec import Struct, field
+from msgspec import Struct
 
-from pool_master.core.schema.datamodel import EMPTY_MAP
+from pool_master.core.schema.datamodel import NO_ENTRIES
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import HostOperation
 from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VmRef
-
-
-def _empty() -> dict[Any, Any]:
-    return EMPTY_MAP
 
 
 class LeavingBy(StrEnum):
@@ -58,8 +53,8 @@ class Evacuation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     host: HostRef
     batch_size: int
     guests: tuple[VmRef, ...] = ()
-    moves: dict[TaskRef, VmRef] = field(default_factory=_empty)
-    setbacks: dict[VmRef, Setback] = field(default_factory=_empty)
+    moves: dict[TaskRef, VmRef] = NO_ENTRIES
+    setbacks: dict[VmRef, Setback] = NO_ENTRIES
     is_cancelling: bool = False
     by: LeavingBy = LeavingBy.MIGRATE
     then: HostOperation | None = None

@@ -5,7 +5,15 @@ from typing import Annotated, Final
 
 from msgspec import Struct, field
 
-from pool_master.core.schema.datamodel import EMPTY_MAP, constructor, inert, runtime, rw
+from pool_master.core.schema.datamodel import (
+    EMPTY_MAP,
+    NO_ENTRIES,
+    StringMap,
+    constructor,
+    inert,
+    runtime,
+    rw,
+)
 from pool_master.core.state.evacuation import Away
 from shared.protocol.codec import EPOCH
 from shared.protocol.machine import Machine
@@ -21,12 +29,6 @@ from shared.xenapi.refs import (
     SrRef,
     VmRef,
 )
-
-StringMap = dict[str, str]
-
-
-def _empty() -> StringMap:
-    return EMPTY_MAP
 
 
 class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -58,7 +60,7 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     boot_id: str = ""
     boot_time_s: int = 0
     machine: Machine = Machine()
-    free_interfaces: StringMap = field(default_factory=_empty)
+    free_interfaces: StringMap = NO_ENTRIES
     usb_devices: tuple[UsbDevice, ...] = ()
     is_disabled_until_boot: bool = False
     lost_count: int = 0
@@ -81,17 +83,11 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     has_watchdog: Annotated[
         bool, runtime("vmpool's own: a watchdog kills its guests should its agent freeze")
     ] = True
-    software_version: Annotated[StringMap, constructor("version strings")] = field(
-        default_factory=_empty
-    )
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    software_version: Annotated[StringMap, constructor("version strings")] = NO_ENTRIES
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     capabilities: Annotated[tuple[str, ...], constructor("what the hypervisor can do")] = ()
-    cpu_info: Annotated[StringMap, runtime("details about the physical CPUs")] = field(
-        default_factory=_empty
-    )
-    bios_strings: Annotated[StringMap, runtime("BIOS strings")] = field(default_factory=_empty)
+    cpu_info: Annotated[StringMap, runtime("details about the physical CPUs")] = NO_ENTRIES
+    bios_strings: Annotated[StringMap, runtime("BIOS strings")] = NO_ENTRIES
     hostname: Annotated[str, rw("the hostname of this host")] = ""
     address: Annotated[str, rw("the address by which this host can be contacted")] = ""
     metrics: Annotated[HostMetricsRef, runtime("metrics associated with this host")] = (
@@ -99,11 +95,9 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     )
     suspend_image_sr: Annotated[SrRef, rw("the SR for suspend images")] = NULL_SR
     crash_dump_sr: Annotated[SrRef, rw("the SR for crash dumps")] = NULL_SR
-    logging: Annotated[StringMap, rw("logging configuration")] = field(default_factory=_empty)
+    logging: Annotated[StringMap, rw("logging configuration")] = NO_ENTRIES
     tags: Annotated[tuple[str, ...], rw("user-specified tags for categorization purposes")] = ()
-    guest_VCPUs_params: Annotated[StringMap, rw("VCPU params for the guests")] = field(
-        default_factory=_empty
-    )
+    guest_VCPUs_params: Annotated[StringMap, rw("VCPU params for the guests")] = NO_ENTRIES
 
     @property
     def is_stopped_in_order(self) -> bool:
@@ -127,9 +121,7 @@ class HostMetrics(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
     memory_free: Annotated[int, runtime("free host memory (bytes), as last reported")] = 0
     live: Annotated[bool, runtime("pool master thinks this host is live")] = False
     last_updated: Annotated[datetime, runtime("time of the last update")] = EPOCH
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
 
 
 class HostCpu(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -139,9 +131,7 @@ class HostCpu(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     host: Annotated[HostRef, runtime("the host the CPU is in")]
     number: Annotated[int, runtime("the number of the physical CPU within the host")]
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
 
 
 # The values allowed for VM.hardware_platform_version. They change nothing here; higher ones are undefined.

@@ -6,11 +6,19 @@ that no host has is internal: the host that runs its VMs creates the bridge.
 """
 
 from datetime import datetime
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
-from msgspec import Struct, field
+from msgspec import Struct
 
-from pool_master.core.schema.datamodel import EMPTY_MAP, constructor, inert, runtime, rw
+from pool_master.core.schema.datamodel import (
+    EMPTY_MAP,
+    NO_ENTRIES,
+    StringMap,
+    constructor,
+    inert,
+    runtime,
+    rw,
+)
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import (
     BondMode,
@@ -33,8 +41,6 @@ from shared.xenapi.refs import (
     VmRef,
 )
 
-StringMap = dict[str, str]
-
 MTU_DEFAULT: Final = 1500
 # The kinds of links from a PIF to the VLANs on it, and to that by which it is one itself.
 VLANS_ON: Final = "PIF.VLAN_slave_of"
@@ -46,19 +52,13 @@ BOND_WITH: Final = "PIF.bond_slave_of"
 BOND_OF: Final = "PIF.bond_master_of"
 
 
-def _empty() -> dict[Any, Any]:
-    return EMPTY_MAP
-
-
 class NetworkConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The user's settings of a network."""
 
     name_label: Annotated[str, rw("a human-readable name")] = ""
     name_description: Annotated[str, rw("a notes field")] = ""
     MTU: Annotated[int, rw("MTU in octets")] = MTU_DEFAULT
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     bridge: Annotated[str, constructor("name of the bridge on every host that has the network")] = (
         ""
     )
@@ -105,13 +105,9 @@ class VifConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     VM: Annotated[VmRef, constructor("virtual machine to which this vif is connected")]
     MAC: Annotated[str, constructor("ethernet MAC address, as exposed to guest")] = ""
     MTU: Annotated[int, constructor("MTU in octets; the network's counts")] = MTU_DEFAULT
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     qos_algorithm_type: Annotated[str, rw("QoS algorithm to use; stored only")] = ""
-    qos_algorithm_params: Annotated[StringMap, rw("parameters of it; stored only")] = field(
-        default_factory=_empty
-    )
+    qos_algorithm_params: Annotated[StringMap, rw("parameters of it; stored only")] = NO_ENTRIES
     locking_mode: Annotated[
         VifLockingMode,
         constructor("unlocked: all passes; locked: only what is allowed; disabled: nothing"),
@@ -161,9 +157,7 @@ class Pif(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     )
     IP: Annotated[str, runtime("the host's IPv4 address there")] = ""
     netmask: Annotated[str, runtime("the netmask of that address")] = ""
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
 
 
 class Vlan(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -174,9 +168,7 @@ class Vlan(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     tagged_PIF: Annotated[PifRef, constructor("interface on which traffic is tagged")]
     untagged_PIF: Annotated[PifRef, runtime("interface on which traffic is untagged")]
     tag: Annotated[int, constructor("VLAN tag in use")] = -1
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
 
 
 class Bond(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -187,9 +179,7 @@ class Bond(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     master: Annotated[PifRef, constructor("the bonded interface")]
     slaves: Annotated[tuple[PifRef, ...], runtime("the interfaces which are part of this bond")]
     mode: Annotated[BondMode, runtime("the algorithm used to distribute traffic")]
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
 
 
 INERT_BOND_FIELDS: Final = (
@@ -208,9 +198,7 @@ class PifMetrics(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     speed: Annotated[int, runtime("speed of the link in Mbit/s; 0: not known")] = 0
     duplex: Annotated[bool, runtime("full duplex capability of the link")] = False
     last_updated: Annotated[datetime, runtime("time of the last change")] = EPOCH
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
 
 
 INERT_PIF_METRICS_FIELDS: Final = (

@@ -5,7 +5,15 @@ from typing import Annotated, Final
 
 from msgspec import Struct, field
 
-from pool_master.core.schema.datamodel import EMPTY_MAP, constructor, inert, runtime, rw
+from pool_master.core.schema.datamodel import (
+    EMPTY_MAP,
+    NO_ENTRIES,
+    StringMap,
+    constructor,
+    inert,
+    runtime,
+    rw,
+)
 from pool_master.core.state.backup import Scheduled
 from shared.protocol.codec import EPOCH
 from shared.xenapi.refs import (
@@ -19,12 +27,6 @@ from shared.xenapi.refs import (
     SrRef,
     VdiRef,
 )
-
-StringMap = dict[str, str]
-
-
-def _empty() -> StringMap:
-    return EMPTY_MAP
 
 
 class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -53,14 +55,10 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     default_SR: Annotated[SrRef, rw("default SR for VDIs")] = NULL_SR
     suspend_image_SR: Annotated[SrRef, rw("the SR for suspend images")] = NULL_SR
     crash_dump_SR: Annotated[SrRef, rw("the SR for crash dumps")] = NULL_SR
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     tags: Annotated[tuple[str, ...], rw("user-specified tags for categorization purposes")] = ()
-    gui_config: Annotated[StringMap, rw("gui-specific configuration")] = field(
-        default_factory=_empty
-    )
-    health_check_config: Annotated[StringMap, rw("stored only")] = field(default_factory=_empty)
+    gui_config: Annotated[StringMap, rw("gui-specific configuration")] = NO_ENTRIES
+    health_check_config: Annotated[StringMap, rw("stored only")] = NO_ENTRIES
     ha_allow_overcommit: Annotated[bool, rw("allow operations that break the failover plan")] = (
         False
     )
@@ -70,9 +68,7 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     is_psr_pending: Annotated[bool, rw("stored only")] = False
     migration_compression: Annotated[bool, rw("compress migration streams by default")] = False
     ha_enabled: Annotated[bool, runtime("true if HA is enabled on the pool")] = False
-    ha_configuration: Annotated[StringMap, runtime("the HA configuration in use")] = field(
-        default_factory=_empty
-    )
+    ha_configuration: Annotated[StringMap, runtime("the HA configuration in use")] = NO_ENTRIES
     ha_host_failures_to_tolerate: Annotated[
         int, runtime("host failures to tolerate before the pool is declared to be overcommitted")
     ] = 0

@@ -6,11 +6,17 @@ of the Pool. The user's settings of a disk or device are in VdiConfig and VbdCon
 
 from datetime import datetime
 from enum import StrEnum
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, ClassVar
 
-from msgspec import Struct, field
+from msgspec import Struct
 
-from pool_master.core.schema.datamodel import EMPTY_MAP, constructor, runtime, rw
+from pool_master.core.schema.datamodel import (
+    NO_ENTRIES,
+    StringMap,
+    constructor,
+    runtime,
+    rw,
+)
 from pool_master.core.state import arguments as args
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import OnBoot, StorageOperation, VbdMode, VbdType, VdiOperation, VdiType
@@ -29,12 +35,6 @@ from shared.xenapi.refs import (
     VmRef,
 )
 
-StringMap = dict[str, str]
-
-
-def _empty() -> dict[Any, Any]:
-    return EMPTY_MAP
-
 
 class Sr(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """SR: a storage repository, which holds disks.
@@ -49,19 +49,15 @@ class Sr(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     name_description: Annotated[str, constructor("a notes field")] = ""
     current_operations: Annotated[
         dict[TaskRef, StorageOperation], runtime("what is being done to it, by task")
-    ] = field(default_factory=_empty)
+    ] = NO_ENTRIES
     physical_utilisation: Annotated[int, runtime("bytes that are taken")] = 0
     physical_size: Annotated[int, constructor("bytes that there are")] = 0
     type: Annotated[str, constructor("type of the storage repository")] = ""
     content_type: Annotated[str, constructor("the type of the SR's content")] = ""
     shared: Annotated[bool, runtime("whether several hosts can use it at once")] = False
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     tags: Annotated[tuple[str, ...], rw("user-specified tags for categorization purposes")] = ()
-    sm_config: Annotated[StringMap, rw("data that the storage itself keeps")] = field(
-        default_factory=_empty
-    )
+    sm_config: Annotated[StringMap, rw("data that the storage itself keeps")] = NO_ENTRIES
 
 
 class Sm(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -70,9 +66,7 @@ class Sm(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     ref: SmRef
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     type: Annotated[str, runtime("SR.type")]
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
 
 
 class PbdConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -81,7 +75,7 @@ class PbdConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     host: HostRef
     SR: SrRef
     device_config: StringMap
-    other_config: StringMap = field(default_factory=_empty)
+    other_config: StringMap = NO_ENTRIES
 
 
 class Pbd(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -99,9 +93,7 @@ class Pbd(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     SR: Annotated[SrRef, constructor("the SR")]
     device_config: Annotated[StringMap, constructor("how the host reaches it")]
     currently_attached: Annotated[bool, runtime("whether the host can use the SR")] = False
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
 
 
 class VdiConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -112,17 +104,11 @@ class VdiConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     type: Annotated[VdiType, constructor("what it is used for")] = VdiType.USER
     sharable: Annotated[bool, constructor("whether several VMs may write to it at once")] = False
     read_only: Annotated[bool, constructor("whether nobody may write to it")] = False
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     name_label: Annotated[str, constructor("a human-readable name")] = ""
     name_description: Annotated[str, constructor("a notes field")] = ""
-    xenstore_data: Annotated[StringMap, rw("data for the guest; stored only")] = field(
-        default_factory=_empty
-    )
-    sm_config: Annotated[StringMap, rw("type raw or qcow2; else stored only")] = field(
-        default_factory=_empty
-    )
+    xenstore_data: Annotated[StringMap, rw("data for the guest; stored only")] = NO_ENTRIES
+    sm_config: Annotated[StringMap, rw("type raw or qcow2; else stored only")] = NO_ENTRIES
     tags: Annotated[tuple[str, ...], rw("user-specified tags for categorization purposes")] = ()
 
 
@@ -146,7 +132,7 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     current_operations: Annotated[
         dict[TaskRef, VdiOperation], runtime("what is being done to it, by task")
-    ] = field(default_factory=_empty)
+    ] = NO_ENTRIES
     physical_utilisation: Annotated[int, runtime("bytes that it takes in its SR")] = 0
     location: Annotated[str, runtime("its name within the SR")] = ""
     managed: Annotated[bool, runtime("false: only there because others are built on it")] = True
@@ -175,11 +161,9 @@ class VbdConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     mode: Annotated[VbdMode, constructor("how it is mounted: RO or RW")]
     type: Annotated[VbdType, rw("how the guest sees it: CD, Disk or Floppy")]
     empty: Annotated[bool, constructor("whether there is no disk in the drive")]
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     qos_algorithm_type: Annotated[str, rw("stored only")] = ""
-    qos_algorithm_params: Annotated[StringMap, rw("stored only")] = field(default_factory=_empty)
+    qos_algorithm_params: Annotated[StringMap, rw("stored only")] = NO_ENTRIES
     unpluggable: Annotated[bool, rw("true if it supports hot-unplug")] = True
 
 
@@ -203,9 +187,7 @@ class Crashdump(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     VM: Annotated[VmRef, constructor("the virtual machine")]
     VDI: Annotated[VdiRef, constructor("the virtual disk that has it")]
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
 
 
 class StorageTask(StrEnum):

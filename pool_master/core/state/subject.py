@@ -3,9 +3,9 @@
 from enum import StrEnum
 from typing import Annotated
 
-from msgspec import Struct, field
+from msgspec import Struct
 
-from pool_master.core.schema.datamodel import EMPTY_MAP, constructor, runtime, rw
+from pool_master.core.schema.datamodel import NO_ENTRIES, constructor, runtime, rw
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import SubjectRef
 
@@ -38,17 +38,11 @@ class Grant(Struct, frozen=True, omit_defaults=True, gc=False):
     scope: tuple[str, ...] = ()
 
 
-def _empty() -> dict[str, str]:
-    return EMPTY_MAP
-
-
 class SubjectConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """What `subject.create` takes."""
 
     subject_identifier: Annotated[str, constructor("the name to log in with, or a group's name")]
-    other_config: Annotated[dict[str, str], rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[dict[str, str], rw("additional configuration")] = NO_ENTRIES
 
 
 class Subject(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

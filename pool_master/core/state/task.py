@@ -3,9 +3,9 @@
 from datetime import datetime
 from typing import Annotated, Any, ClassVar, Final
 
-from msgspec import Struct, field
+from msgspec import Struct
 
-from pool_master.core.schema.datamodel import EMPTY_MAP, inert, runtime, rw
+from pool_master.core.schema.datamodel import NO_ENTRIES, StringMap, inert, runtime, rw
 from pool_master.core.state import arguments as args
 from pool_master.core.state.subject import Actor, ActorKind, Grant
 from shared.protocol.codec import EPOCH
@@ -21,14 +21,8 @@ from shared.xenapi.refs import (
     VmRef,
 )
 
-StringMap = dict[str, str]
-
 NOBODY: Final = Actor(ActorKind.MASTER, "")
 FINISHED: Final = frozenset({TaskStatus.SUCCESS, TaskStatus.FAILURE, TaskStatus.CANCELLED})
-
-
-def _empty() -> StringMap:
-    return EMPTY_MAP
 
 
 class Task(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -61,9 +55,7 @@ class Task(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     type: Annotated[str, runtime("the type of the result")] = "<none/>"
     result: Annotated[str, runtime("the result, as an XML-RPC value")] = ""
     error_info: Annotated[tuple[str, ...], runtime("why it failed")] = ()
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     subtask_of: Annotated[TaskRef, runtime("the task this is a part of")] = NULL_TASK
 
     @property

@@ -4,18 +4,12 @@ Rules: hosts tell which they have. Each is in a group of its own, by which a VM 
 that is unplugged is forgotten, unless a VM is to have it.
 """
 
-from typing import Annotated, Any
+from typing import Annotated
 
-from msgspec import Struct, field
+from msgspec import Struct
 
-from pool_master.core.schema.datamodel import EMPTY_MAP, constructor, runtime, rw
+from pool_master.core.schema.datamodel import NO_ENTRIES, StringMap, constructor, runtime, rw
 from shared.xenapi.refs import HostRef, PusbRef, UsbGroupRef, VmRef, VusbRef
-
-StringMap = dict[str, str]
-
-
-def _empty() -> dict[Any, Any]:
-    return EMPTY_MAP
 
 
 class Pusb(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -35,9 +29,7 @@ class Pusb(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     description: Annotated[str, runtime("device description")] = ""
     speed: Annotated[float, runtime("Mbit/s")] = 0.0
     passthrough_enabled: Annotated[bool, runtime("whether VMs may have it")] = False
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
 
 
 class UsbGroup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -47,9 +39,7 @@ class UsbGroup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     name_label: Annotated[str, rw("a human-readable name")] = ""
     name_description: Annotated[str, rw("a notes field")] = ""
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
 
 
 class Vusb(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -59,7 +49,5 @@ class Vusb(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     VM: Annotated[VmRef, constructor("the VM that has it")]
     USB_group: Annotated[UsbGroupRef, constructor("the group of the device")]
-    other_config: Annotated[StringMap, rw("additional configuration")] = field(
-        default_factory=_empty
-    )
+    other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     currently_attached: Annotated[bool, runtime("whether the running guest has it")] = False

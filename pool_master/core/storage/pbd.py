@@ -15,6 +15,7 @@ from pool_master.core.rules.disks import images_of, pbd_of, srs_of_vm, vbds_of_v
 from pool_master.core.rules.lookup import host_of, sr_of
 from pool_master.core.rules.sr_types import check_device_config
 from pool_master.core.schema.datamodel import (
+    StringMap,
     command,
     operation,
     record_of,
@@ -52,8 +53,6 @@ from shared.xenapi.refs import (
     derive,
     derive_ref,
 )
-
-StringMap = dict[str, str]
 
 
 def created_pbd(context: Context) -> PbdRef:

@@ -11,7 +11,7 @@ from xml.etree.ElementTree import Element, SubElement, tostring
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.rules.sr_types import check_device_config, type_named
-from pool_master.core.schema.datamodel import STRING, record_of, set_of, shell_call
+from pool_master.core.schema.datamodel import STRING, StringMap, record_of, set_of, shell_call
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from shared.protocol.probes import ProbeStorage, StorageFound
@@ -25,7 +25,6 @@ from shared.xenapi.errors import (
 )
 from shared.xenapi.refs import HostRef
 
-StringMap = dict[str, str]
 # What XenServer answers if it is to say which shares there are.
 _NO_PATH: Final = "SR_BACKEND_FAILURE_101"
 # The key by which XCP-ng Center asks for versions of NFS as well.

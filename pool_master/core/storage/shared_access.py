@@ -3,14 +3,12 @@
 from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.sr_types import check_device_config, type_of
-from pool_master.core.schema.datamodel import command
+from pool_master.core.schema.datamodel import StringMap, command
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Pbd, Sr
 from pool_master.core.storage.pbd import assert_same_place, assert_unbusy
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import InvalidValue, SrHasMultiplePbds, SrOperationNotSupported
-
-StringMap = dict[str, str]
 
 
 @call(command, role=Role.POOL_OPERATOR)

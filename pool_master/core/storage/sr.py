@@ -15,6 +15,7 @@ from pool_master.core.rules.sr_types import (
 from pool_master.core.rules.storage_operations import sr_operation_error
 from pool_master.core.rules.unknown_disks import found, is_outdated, rebased
 from pool_master.core.schema.datamodel import (
+    StringMap,
     command,
     operation,
     query,
@@ -48,8 +49,6 @@ from shared.xenapi.refs import (
     derive,
     derive_ref,
 )
-
-StringMap = dict[str, str]
 
 
 def guard_sr(pool: Pool, sr: Sr, kind: StorageOperation) -> None:

@@ -5,15 +5,13 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.sr_types import type_named
-from pool_master.core.schema.datamodel import command
+from pool_master.core.schema.datamodel import StringMap, command
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.sr import created_sr
 from shared.protocol.names import checked, is_uuid
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import SrUuidExists
 from shared.xenapi.refs import derive
-
-StringMap = dict[str, str]
 
 
 @call(command, role=Role.POOL_OPERATOR, result=created_sr)

@@ -56,7 +56,6 @@ from shared.xenapi.errors import (
 )
 from shared.xenapi.refs import NULL_VDI, SrRef, VdiRef, derive, derive_ref
 
-StringMap = dict[str, str]
 SECTOR: Final = 512
 # The capability of hosts whose hypervisor enlarges disks under their guests.
 GROWS: Final = "live-resize"

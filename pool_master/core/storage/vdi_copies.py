@@ -7,7 +7,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.disks import users_of, writers_of
 from pool_master.core.rules.lookup import sr_of, vdi_of
 from pool_master.core.rules.vm_operations import operation_error
-from pool_master.core.schema.datamodel import EMPTY_MAP, operation
+from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, StorageTask, Vdi
@@ -26,8 +26,6 @@ from shared.xenapi.errors import (
     VdiTooSmall,
 )
 from shared.xenapi.refs import NULL_SR, NULL_VDI, SrRef, VdiRef, is_null
-
-StringMap = dict[str, str]
 
 
 @call(operation, role=Role.VM_ADMIN, result=created_vdi)

@@ -7,7 +7,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.unknown_disks import found, rebased
-from pool_master.core.schema.datamodel import operation
+from pool_master.core.schema.datamodel import StringMap, operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
@@ -37,8 +37,6 @@ from shared.xenapi.errors import (
     ValueNotSupported,
 )
 from shared.xenapi.refs import NULL, NULL_VDI, PoolRef, SrRef, VdiRef, is_null
-
-StringMap = dict[str, str]
 
 
 @call(operation, role=Role.VM_ADMIN, result=created_vdi, errors=("SR_BACKEND_FAILURE",))

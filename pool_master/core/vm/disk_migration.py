@@ -24,7 +24,7 @@ from pool_master.core.rules.replicas import Twins, twins_of
 from pool_master.core.rules.sr_types import made_as, named_as
 from pool_master.core.rules.vm_operations import operation_error
 from pool_master.core.rules.vtpms import shares_vtpms
-from pool_master.core.schema.datamodel import EMPTY_MAP, operation
+from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
@@ -62,7 +62,6 @@ from shared.xenapi.refs import (
     VmRef,
 )
 
-StringMap = dict[str, str]
 # The capability of hosts that can move disks of running guests.
 MOVES_DISKS: Final = "storage-migration"
 HOST: Final = "host"
