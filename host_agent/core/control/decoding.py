@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from msgspec import Raw, Struct
 
 from shared.protocol.codec import DecodeError, decode
+from shared.protocol.fields import made_of
 from shared.protocol.messages import CommandFailed, HostCommand
 from shared.xenapi.errors import NotImplementedInPool
 
@@ -58,12 +59,6 @@ def _answer(item: Raw) -> CommandFailed | None:
     except DecodeError:
         return None
     error = NotImplementedInPool("this host's agent does not know the command")
-    return CommandFailed(
-        command_id=envelope.command_id,
-        task=envelope.task,
-        vm_uuid=envelope.vm_uuid,
-        incarnation=envelope.incarnation,
-        code=error.wire_code,
-        parameters=error.parameters,
-        was_begun=False,
+    return made_of(
+        CommandFailed, envelope, code=error.wire_code, parameters=error.parameters, was_begun=False
     )

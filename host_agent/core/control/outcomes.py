@@ -1,5 +1,6 @@
 """Builds the outcome of a command from the command itself."""
 
+from shared.protocol.fields import made_of
 from shared.protocol.messages import (
     CommandFailed,
     CommandSucceeded,
@@ -14,11 +15,9 @@ def failed(
     command: HostCommand, error: XenApiError, observation: DomainObservation | None = None
 ) -> CommandFailed:
     """Return the report of a command that failed."""
-    return CommandFailed(
-        command_id=command.command_id,
-        task=command.task,
-        vm_uuid=command.vm_uuid,
-        incarnation=command.incarnation,
+    return made_of(
+        CommandFailed,
+        command,
         code=error.wire_code,
         parameters=error.parameters,
         observation=observation,
@@ -47,11 +46,4 @@ def succeeded(
     storage: StorageObservation | None = None,
 ) -> CommandSucceeded:
     """Return the report of a command that succeeded."""
-    return CommandSucceeded(
-        command_id=command.command_id,
-        task=command.task,
-        vm_uuid=command.vm_uuid,
-        incarnation=command.incarnation,
-        observation=observation,
-        storage=storage,
-    )
+    return made_of(CommandSucceeded, command, observation=observation, storage=storage)

@@ -7,6 +7,7 @@ halted. So a VM that was reported while the inventory was taken is looked at aga
 from typing import Final
 
 from host_agent.shell.ports.hypervisor import Hypervisor
+from shared.protocol.fields import made_of
 from shared.protocol.messages import (
     CommandFailed,
     CommandSucceeded,
@@ -62,27 +63,16 @@ async def take_inventory(
     domains = await _domains_at_one_moment(hypervisor, reported_vms)
     if domains is None:
         return None
-    return HostInventory(
-        hostname=described.hostname,
+    return made_of(
+        HostInventory,
+        described,
         address=address,
-        hypervisor=described.hypervisor,
-        migrate_uri=described.migrate_uri,
-        memory_total=described.memory_total,
-        memory_free=described.memory_free,
-        cpu_count=described.cpu_count,
-        cpu_info=described.cpu_info,
         software_version={**PRODUCT, **described.software_version},
         capabilities=(*described.capabilities, *capabilities),
         domains=tuple(domains[vm_uuid] for vm_uuid in sorted(domains)),
         unknown_domains=unknown,
         peer_address=peer_address,
         is_first=is_first,
-        networks=described.networks,
-        boot_id=described.boot_id,
-        boot_time_s=described.boot_time_s,
-        bios_strings=described.bios_strings,
-        free_interfaces=described.free_interfaces,
-        usb_devices=described.usb_devices,
         storages=storages,
         libraries=libraries,
     )

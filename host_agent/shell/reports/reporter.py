@@ -25,6 +25,7 @@ from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.reports.inventory import ReportedVms
 from shared.messaging.bus import Bus, BusUnavailable, MessageTooLarge
 from shared.protocol.codec import encode
+from shared.protocol.fields import made_of
 from shared.protocol.messages import (
     CommandFailed,
     CommandProgressed,
@@ -162,13 +163,11 @@ def _failure_instead(report: HostReport, error: MessageTooLarge) -> HostReport:
     what = type(report.body).__name__
     failed = failed_by_itself(f"the report {what}", str(error))
     if isinstance(report.body, CommandSucceeded | CommandFailed):
-        failed = replace(
-            failed,
-            command_id=report.body.command_id,
-            task=report.body.task,
-            vm_uuid=report.body.vm_uuid,
-            incarnation=report.body.incarnation,
-            observation=report.body.observation,
+        failed = made_of(
+            CommandFailed,
+            report.body,
+            code=failed.code,
+            parameters=failed.parameters,
             was_begun=True,
         )
     return replace(report, body=failed)

@@ -12,6 +12,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.task import Operation
 from shared.protocol.codec import moment_from_us
+from shared.protocol.fields import made_of
 from shared.xenapi.refs import NULL_HOST, HostRef
 
 EVACUATION = "host.evacuation"
@@ -23,15 +24,7 @@ DESTINATIONS_MAX = 8
 def _(pool: Pool, event: ev.EvacuationAccepted, recorded: ev.Recorded) -> Touched:
     """Record the accepted evacuation of a host."""
     touched = begin_task(pool, event, recorded, is_cancellable=True)
-    pool.operations[event.task] = Evacuation(
-        task=event.task,
-        host=event.host,
-        batch_size=event.batch_size,
-        guests=event.guests,
-        by=event.by,
-        then=event.then,
-        boot_id=event.boot_id,
-    )
+    pool.operations[event.task] = made_of(Evacuation, event)
     pool.link(EVACUATION, event.host, event.task)
     return [*touched, ("host", event.host)]
 

@@ -28,6 +28,7 @@ from pool_master.core.state.host import Host, HostCpu, HostMetrics
 from pool_master.core.state.pool import UNKNOWN, Pool, Touched
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import EPOCH, moment_from_us
+from shared.protocol.fields import fields_for
 from shared.xenapi.refs import (
     NULL_HOST,
     HostCpuRef,
@@ -180,25 +181,7 @@ def _(pool: Pool, event: ev.HostDescribed, recorded: ev.Recorded, host: Host) ->
     memory_used = event.memory_total - event.memory_free
     cpus += describe_control_domain(pool, host.ref, event.cpu_count, memory_used)
     booted = {BOOT_TIME: _xenserver_time(event.boot_time_s)} if event.boot_time_s else {}
-    described = changed(
-        host,
-        hostname=event.hostname,
-        address=event.address,
-        hypervisor=event.hypervisor,
-        migrate_uri=event.migrate_uri,
-        cpu_info=event.cpu_info,
-        software_version=event.software_version,
-        capabilities=event.capabilities,
-        unknown_domains=event.unknown_domains,
-        peer_address=event.peer_address,
-        boot_id=event.boot_id,
-        boot_time_s=event.boot_time_s,
-        bios_strings=event.bios_strings,
-        free_interfaces=event.free_interfaces,
-        machine=event.machine,
-        usb_devices=event.usb_devices,
-        other_config=host.other_config | booted,
-    )
+    described = changed(host, **fields_for(Host, event), other_config=host.other_config | booted)
     if pool.is_reachable(host.ref) and event.boot_id != host.boot_id:
         described = changed(described, stops_for=None)  # It has booted faster than its lease ended.
     metrics = changed(

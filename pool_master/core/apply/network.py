@@ -8,6 +8,7 @@ from pool_master.core.state.changed import changed
 from pool_master.core.state.network import Bond, Network, Pif, PifMetrics, Vif, Vlan
 from pool_master.core.state.pool import Pool, Touched
 from shared.protocol.codec import moment_from_us
+from shared.protocol.fields import made_of
 from shared.xenapi.refs import PifMetricsRef, VifRef, VmRef, derive, derive_ref
 
 
@@ -39,21 +40,8 @@ def _(pool: Pool, event: nev.PifIntroduced, recorded: Recorded) -> Touched:
         duplex=event.duplex,
         last_updated=moment_from_us(recorded.time_us),
     )
-    new = Pif(
-        ref=event.pif,
-        uuid=event.uuid,
-        device=event.device,
-        network=event.network,
-        host=event.host,
-        MAC=event.MAC,
-        MTU=event.MTU,
-        physical=event.physical,
-        libvirt_network=event.libvirt_network,
-        metrics=metrics.ref,
-        VLAN=event.VLAN,
-        currently_attached=event.is_attached,
-        IP=event.IP,
-        netmask=event.netmask,
+    new = made_of(
+        Pif, event, ref=event.pif, metrics=metrics.ref, currently_attached=event.is_attached
     )
     touched: Touched = []
     if known is not None:

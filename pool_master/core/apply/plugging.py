@@ -17,6 +17,7 @@ from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.storage import Vbd
 from pool_master.core.state.task import DeviceOperation
+from shared.protocol.fields import made_of
 from shared.xenapi.enums import HostOperation, VbdMode
 from shared.xenapi.refs import NULL_VDI, NULL_VM, HostRef, VbdRef, VdiRef
 
@@ -108,17 +109,7 @@ def touched_by_disk(pool: Pool, vdi: VdiRef) -> Touched:
 def _(pool: Pool, event: DeviceOperationAccepted, recorded: Recorded) -> Touched:
     """Record an accepted operation on a device."""
     touched = begin_task(pool, event, recorded, is_cancellable=False)
-    pool.operations[event.task] = DeviceOperation(
-        task=event.task,
-        object_class=event.object_class,
-        device=event.device,
-        name=event.name,
-        operation=event.operation,
-        vm=event.vm,
-        host=event.host,
-        incarnation=event.incarnation,
-        vdi=event.vdi,
-    )
+    pool.operations[event.task] = made_of(DeviceOperation, event)
     pool.link(UNDER_WAY, event.device, event.task)
     if event.vdi != NULL_VDI:
         pool.link(COMING, event.vdi, event.device)

@@ -14,6 +14,7 @@ from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.storage import Pbd, Sr, Vbd, Vdi
 from shared.protocol.codec import EPOCH, moment_from_us
+from shared.protocol.fields import made_of
 from shared.protocol.settings import DISK_SCOPE
 from shared.xenapi.enums import VbdType
 from shared.xenapi.refs import NULL_SR, NULL_VDI, SrRef, VbdRef, VdiRef, VmRef
@@ -23,16 +24,7 @@ _POOL_SRS: Final = ("default_SR", "suspend_image_SR", "crash_dump_SR")
 
 @applies
 def _(pool: Pool, event: ev.SrCreated, _recorded: Recorded) -> Touched:
-    sr = Sr(
-        ref=event.sr,
-        uuid=event.uuid,
-        name_label=event.name_label,
-        name_description=event.name_description,
-        type=event.type,
-        content_type=event.content_type,
-        shared=event.shared,
-        sm_config=event.sm_config,
-    )
+    sr = made_of(Sr, event, ref=event.sr)
     return pool.put(sr)
 
 
@@ -100,21 +92,13 @@ def _(pool: Pool, event: ev.PbdAttached | ev.PbdDetached, _recorded: Recorded, p
 def _(pool: Pool, event: ev.VdiCreated, recorded: Recorded) -> Touched:
     is_a_snapshot = event.snapshot_of != NULL_VDI
     origin = pool.vdis.get(event.snapshot_of)
-    vdi = Vdi(
+    vdi = made_of(
+        Vdi,
+        event,
         ref=event.vdi,
-        uuid=event.uuid,
-        config=event.config,
-        location=event.location,
-        format=event.format,
-        physical_utilisation=event.physical_utilisation,
-        parent=event.parent,
-        managed=event.managed,
-        image_of=event.image_of,
         missing=event.is_incomplete,
-        is_incomplete=event.is_incomplete,
         is_pristine=event.parent != NULL_VDI and event.managed and not event.is_found,
         is_a_snapshot=is_a_snapshot,
-        snapshot_of=event.snapshot_of,
         cbt_enabled=origin is not None and origin.cbt_enabled,
         snapshot_time=moment_from_us(recorded.time_us) if is_a_snapshot else EPOCH,
     )

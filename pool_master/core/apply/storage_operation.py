@@ -22,6 +22,7 @@ from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from shared.protocol.codec import EPOCH, moment_from_us
+from shared.protocol.fields import made_of
 from shared.xenapi.enums import StorageOperation, VdiOperation, VmOperation
 from shared.xenapi.errors import HostNotLive
 from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, TaskRef, VdiRef, VmRef
@@ -83,17 +84,7 @@ def _(pool: Pool, event: ev.StorageOperationAccepted, recorded: Recorded) -> Tou
     touched = begin_task(pool, event, recorded, is_cancellable=is_cancellable)
     if event.kind is StorageTask.IMPORT and (vdi := pool.vdis.get(event.vdi)) is not None:
         pool.put(changed(vdi, missing=True, is_incomplete=True, is_pristine=False))
-    operation = StorageOperationRecord(
-        task=event.task,
-        kind=event.kind,
-        host=event.host,
-        sr=event.sr,
-        vdi=event.vdi,
-        vm=event.vm,
-        identity=event.identity,
-        new_disks=event.new_disks,
-        arguments=event.arguments,
-    )
+    operation = made_of(StorageOperationRecord, event)
     pool.operations[event.task] = operation
     return touched + _mark(pool, operation)
 

@@ -6,20 +6,12 @@ from pool_master.core.log.events import Recorded
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.subject import Subject
+from shared.protocol.fields import made_of
 
 
 @applies
 def _(pool: Pool, event: sev.SubjectCreated, _recorded: Recorded) -> Touched:
-    subject = Subject(
-        ref=event.subject,
-        uuid=event.uuid,
-        config=event.config,
-        roles=event.roles,
-        credential=event.credential,
-        is_token=event.is_token,
-        valid_until_us=event.valid_until_us,
-        scope=event.scope,
-    )
+    subject = made_of(Subject, event, ref=event.subject)
     return pool.put(subject)
 
 

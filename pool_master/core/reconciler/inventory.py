@@ -31,6 +31,7 @@ from pool_master.core.state.pool import Pool, stale_key
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.suspend_images import images_left
 from shared.protocol.codec import moment_to_us
+from shared.protocol.fields import fields_for, made_of
 from shared.protocol.messages import (
     DomainChange,
     DomainChanged,
@@ -245,48 +246,15 @@ def _describe(pool: Pool, ref: HostRef, inventory: HostInventory) -> list[ev.Eve
     host = pool.hosts[ref]
     metrics = pool.host_metrics[host.metrics]
     orphans = tuple(seen.vm_uuid for seen in inventory.domains if _is_unknown(pool, seen))
-    described = ev.HostDescribed(
+    described = made_of(
+        ev.HostDescribed,
+        inventory,
         host=ref,
-        hostname=inventory.hostname,
-        address=inventory.address,
-        hypervisor=inventory.hypervisor,
-        migrate_uri=inventory.migrate_uri,
-        memory_total=inventory.memory_total,
-        memory_free=inventory.memory_free,
-        cpu_count=inventory.cpu_count,
-        cpu_info=inventory.cpu_info,
-        software_version=inventory.software_version,
-        capabilities=inventory.capabilities,
         unknown_domains=(*inventory.unknown_domains, *orphans),
-        peer_address=inventory.peer_address,
-        boot_id=inventory.boot_id,
-        boot_time_s=inventory.boot_time_s,
-        bios_strings=inventory.bios_strings,
-        free_interfaces=inventory.free_interfaces,
-        machine=inventory.machine,
-        usb_devices=inventory.usb_devices,
     )
     # Free memory changes all the time: `FreeMemoryChanged` reports what is worth an event.
-    known = changed(
-        described,
-        hostname=host.hostname,
-        address=host.address,
-        hypervisor=host.hypervisor,
-        migrate_uri=host.migrate_uri,
-        memory_total=metrics.memory_total,
-        cpu_count=metrics.cpu_count,
-        cpu_info=host.cpu_info,
-        software_version=host.software_version,
-        capabilities=host.capabilities,
-        unknown_domains=host.unknown_domains,
-        peer_address=host.peer_address,
-        boot_id=host.boot_id,
-        boot_time_s=host.boot_time_s,
-        bios_strings=host.bios_strings,
-        free_interfaces=host.free_interfaces,
-        machine=host.machine,
-        usb_devices=host.usb_devices,
-    )
+    sizes = {"memory_total": metrics.memory_total, "cpu_count": metrics.cpu_count}
+    known = changed(described, **fields_for(ev.HostDescribed, host), **sizes)
     return [] if known == described else [described]
 
 

@@ -25,6 +25,7 @@ from pool_master.core.state.pool import HostsOperation, Pool, StaleDomain, stale
 from pool_master.core.state.task import Operation
 from pool_master.core.vm.waiting import release_waiting
 from shared.protocol import messages as msg
+from shared.protocol.fields import made_of
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import HostRef, TaskRef
 
@@ -115,14 +116,8 @@ def decide_unsendable(
     pool: Pool, host: HostRef, command: msg.HostCommand, why: XenApiError, context: Context
 ) -> list[ev.Event]:
     """Return the events for a command that cannot be sent to its host: those for a host that refuses it."""
-    refused = msg.CommandFailed(
-        command_id=command.command_id,
-        task=command.task,
-        vm_uuid=command.vm_uuid,
-        incarnation=command.incarnation,
-        code=why.wire_code,
-        parameters=why.parameters,
-        was_begun=False,
+    refused = made_of(
+        msg.CommandFailed, command, code=why.wire_code, parameters=why.parameters, was_begun=False
     )
     return _decide_answer(pool, host, refused, context)
 

@@ -12,6 +12,7 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
+from shared.protocol.fields import made_of
 from shared.protocol.messages import CommandFailed, DomainObservation, DomainState
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import VmBadPowerState, VmMigrateFailed
@@ -43,35 +44,12 @@ def acts_on(operation: Operation, vm: Vm) -> bool:
 
 def started(vm: Vm, host: HostRef, seen: DomainObservation) -> ev.VmStarted:
     """Return the event for a domain that a host has started."""
-    return ev.VmStarted(
-        vm=vm.ref,
-        host=host,
-        incarnation=seen.incarnation,
-        domid=seen.domid,
-        power_state=power_state_of(seen),
-        cpu_flags=seen.cpu_flags,
-        memory_actual=seen.memory_actual,
-        vcpus=seen.vcpus,
-        console_rfb=seen.console_rfb,
-        console_vt100=seen.console_vt100,
-        nics=seen.nics,
-    )
+    return made_of(ev.VmStarted, seen, vm=vm.ref, host=host, power_state=power_state_of(seen))
 
 
 def resumed(vm: Vm, host: HostRef, seen: DomainObservation) -> ev.VmResumed:
     """Return the event for a domain that a host has restored from the image."""
-    return ev.VmResumed(
-        vm=vm.ref,
-        host=host,
-        incarnation=seen.incarnation,
-        domid=seen.domid,
-        power_state=power_state_of(seen),
-        memory_actual=seen.memory_actual,
-        vcpus=seen.vcpus,
-        console_rfb=seen.console_rfb,
-        console_vt100=seen.console_vt100,
-        nics=seen.nics,
-    )
+    return made_of(ev.VmResumed, seen, vm=vm.ref, host=host, power_state=power_state_of(seen))
 
 
 def as_observed(operation: Operation, vm: Vm, seen: DomainObservation | None) -> list[ev.Event]:

@@ -33,6 +33,7 @@ from pool_master.core.storage.operations import (
     sr_measured,
 )
 from pool_master.core.storage.sr import guard_sr
+from shared.protocol.fields import made_of
 from shared.protocol.messages import CommandFailed, HostAction
 from shared.protocol.sr_places import ISO, NFS, place_of, share_of
 from shared.protocol.storage import AttachStorage, DetachStorage, StorageConfig, StorageObservation
@@ -197,15 +198,8 @@ def _plugged(
         return []  # Its PBD was destroyed meanwhile.
     arguments = operation.arguments
     assert isinstance(arguments, args.NewSr)
-    created = sev.SrCreated(
-        sr=operation.sr,
-        uuid=derive(operation.identity, "SR"),
-        name_label=arguments.name_label,
-        name_description=arguments.name_description,
-        type=arguments.type,
-        content_type=arguments.content_type,
-        shared=arguments.shared,
-        sm_config=arguments.sm_config,
+    created = made_of(
+        sev.SrCreated, arguments, sr=operation.sr, uuid=derive(operation.identity, "SR")
     )
     size, used = seen.physical_size, seen.physical_utilisation
     pbd = _pbd(operation, operation.host, arguments)

@@ -39,6 +39,7 @@ from shared.messaging.topics import Topics, host_of
 from shared.process.background import shielded
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import DecodeError, decode, encode, moment_from_us
+from shared.protocol.fields import made_of
 from shared.protocol.machine import Machine
 from shared.protocol.messages import (
     OLD_JOURNAL,
@@ -415,12 +416,4 @@ class HostLink:
 def _as_failed(success: ReportBody, why: InternalError) -> CommandFailed:
     """Return a host's success, which the log cannot take, as a failure: the operation would never end otherwise."""
     assert isinstance(success, CommandSucceeded)
-    return CommandFailed(
-        command_id=success.command_id,
-        task=success.task,
-        vm_uuid=success.vm_uuid,
-        incarnation=success.incarnation,
-        code=why.wire_code,
-        parameters=why.parameters,
-        observation=success.observation,
-    )
+    return made_of(CommandFailed, success, code=why.wire_code, parameters=why.parameters)
