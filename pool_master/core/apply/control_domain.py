@@ -9,8 +9,8 @@ from typing import Final
 from pool_master.core.state.changed import changed
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool, Touched
-from pool_master.core.state.vm import Console, Vm, VmConfig, VmMetrics
-from shared.xenapi.enums import ConsoleProtocol, OnCrashBehaviour, OnNormalExit, PowerState
+from pool_master.core.state.vm import PLAIN_CONFIG, Console, Vm, VmConfig, VmMetrics
+from shared.xenapi.enums import ConsoleProtocol, OnNormalExit, PowerState
 from shared.xenapi.refs import ConsoleRef, HostRef, VmMetricsRef, VmRef, derive, derive_ref
 
 _PURPOSE: Final = "control domain"
@@ -78,32 +78,12 @@ def describe_control_domain(pool: Pool, host: HostRef, cpu_count: int, memory_us
 
 def _config(host: Host) -> VmConfig:
     # Without memory, as nothing is reserved for the host's system; its metrics tell what that takes.
-    return VmConfig(
+    return changed(
+        PLAIN_CONFIG,
         name_label=f"Control domain on host: {host.name_label}",
         name_description="The operating system of the host",
-        user_version=1,
-        is_a_template=False,
         affinity=host.ref,
-        memory_static_max=0,
-        memory_dynamic_max=0,
-        memory_dynamic_min=0,
-        memory_static_min=0,
-        VCPUs_params={},
         VCPUs_max=0,
         VCPUs_at_startup=0,
-        actions_after_shutdown=OnNormalExit.DESTROY,
         actions_after_reboot=OnNormalExit.DESTROY,
-        actions_after_crash=OnCrashBehaviour.DESTROY,
-        PV_bootloader="",
-        PV_kernel="",
-        PV_ramdisk="",
-        PV_args="",
-        PV_bootloader_args="",
-        PV_legacy_args="",
-        HVM_boot_policy="",
-        HVM_boot_params={},
-        platform={},
-        PCI_bus="",
-        other_config={},
-        recommendations="",
     )

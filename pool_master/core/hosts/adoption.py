@@ -21,12 +21,13 @@ from pool_master.core.rules.vifs import DEVICES, new_vif
 from pool_master.core.rules.virtual_hardware import firmware_error
 from pool_master.core.schema.datamodel import STRING, map_of, operation, shell_call
 from pool_master.core.state import arguments as args
+from pool_master.core.state.changed import changed
 from pool_master.core.state.host import Host
 from pool_master.core.state.network import Network, VifConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, VbdConfig, Vdi, VdiConfig
 from pool_master.core.state.task import Operation
-from pool_master.core.state.vm import Vm, VmConfig
+from pool_master.core.state.vm import PLAIN_CONFIG, Vm, VmConfig
 from pool_master.core.vm.boot import start_domain
 from pool_master.core.vm.cloning import vbd_of_new_vm
 from pool_master.core.vm.creation import created_vm, new_vm
@@ -53,7 +54,6 @@ from shared.xenapi.errors import (
     XenApiError,
 )
 from shared.xenapi.refs import (
-    NULL_HOST,
     HostRef,
     PbdRef,
     PifRef,
@@ -218,28 +218,21 @@ def _config(found: FoundDomain, context: Context) -> VmConfig:
     after_crash = (
         OnCrashBehaviour.RESTART if found.restarts_after_crash else OnCrashBehaviour.DESTROY
     )
-    return VmConfig(
+    return changed(
+        PLAIN_CONFIG,
         name_label=found.name,
         name_description=found.description,
-        user_version=1,
-        is_a_template=False,
-        affinity=NULL_HOST,
         memory_static_max=found.memory_max,
         memory_dynamic_max=found.memory,
         memory_dynamic_min=found.memory,
         memory_static_min=found.memory,
-        VCPUs_params={},
         VCPUs_max=found.vcpus_max,
         VCPUs_at_startup=found.vcpus,
-        actions_after_shutdown=OnNormalExit.DESTROY,
         actions_after_reboot=after_reboot,
         actions_after_crash=after_crash,
-        PV_bootloader="",
         PV_kernel=found.kernel,
         PV_ramdisk=found.ramdisk,
         PV_args=found.kernel_args,
-        PV_bootloader_args="",
-        PV_legacy_args="",
         HVM_boot_policy="BIOS order",
         HVM_boot_params={
             "order": found.boot_order,
@@ -249,9 +242,7 @@ def _config(found: FoundDomain, context: Context) -> VmConfig:
             HARDWARE: found.hardware,
             **({"secureboot": str(found.has_secure_boot).lower()} if found.has_uefi else {}),
         },
-        PCI_bus="",
         other_config=other_config,
-        recommendations="",
     )
 
 

@@ -11,12 +11,13 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
 from pool_master.core.schema.datamodel import command
+from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.vm import Vm, VmConfig
+from pool_master.core.state.vm import PLAIN_CONFIG, Vm, VmConfig
 from pool_master.core.vm.creation import new_vm
 from shared.protocol.settings import TEMPLATE_SET
-from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit, Role
-from shared.xenapi.refs import NULL_HOST, PoolRef, VmRef
+from shared.xenapi.enums import OnCrashBehaviour, Role
+from shared.xenapi.refs import PoolRef, VmRef
 
 MIB: Final = 2**20
 GIB: Final = 2**30
@@ -102,34 +103,25 @@ def make_default_templates(pool: Pool, ref: PoolRef, uuid: str) -> list[ev.Event
 
 
 def _config(blueprint: Blueprint) -> VmConfig:
-    return VmConfig(
+    return changed(
+        PLAIN_CONFIG,
         name_label=blueprint.name,
         name_description=blueprint.description,
-        user_version=1,
         is_a_template=True,
-        affinity=NULL_HOST,
         memory_static_max=blueprint.memory,
         memory_dynamic_max=blueprint.memory,
         memory_dynamic_min=blueprint.memory,
         memory_static_min=min(blueprint.memory, 96 * MIB),
-        VCPUs_params={},
         VCPUs_max=blueprint.vcpus,
         VCPUs_at_startup=blueprint.vcpus,
-        actions_after_shutdown=OnNormalExit.DESTROY,
-        actions_after_reboot=OnNormalExit.RESTART,
         actions_after_crash=OnCrashBehaviour.RESTART,
-        PV_bootloader="",
         PV_kernel=blueprint.kernel,
         PV_ramdisk=blueprint.ramdisk,
         PV_args=blueprint.kernel_args,
-        PV_bootloader_args="",
-        PV_legacy_args="",
         HVM_boot_policy=blueprint.boot_policy,
         HVM_boot_params=_boot_params(blueprint),
         platform=dict(blueprint.platform),
-        PCI_bus="",
         other_config={FLAG: "true"} | _disks(blueprint),
-        recommendations="",
     )
 
 

@@ -18,9 +18,9 @@ from urllib.parse import unquote
 from pool_master.core.log.context import Context
 from pool_master.core.rules.counterparts import counterpart
 from pool_master.core.rules.sr_types import check_keeps_disks
+from pool_master.core.state.plain import PLAIN_VM
 from pool_master.core.storage.vdi import created_vdi
 from pool_master.core.vm.creation import created_vm
-from pool_master.core.vm.plain import PLAIN_VM
 from pool_master.shell.transfers.access import ClientTask, TransferCaller
 from pool_master.shell.transfers.arriving import Arriving
 from pool_master.shell.transfers.new_disk import DEVICE, disk_record, new_disk_of
