@@ -83,6 +83,7 @@ from shared.process import event_loop
 from shared.process.background import in_background
 from shared.process.certificates import CertificateFiles, kept_or_self_signed
 from shared.process.extras import how_to_get
+from shared.process.files import write_whole
 from shared.process.hang import end_if_it_hangs
 from shared.process.jobs import Jobs
 from shared.process.logs import log_as_json
@@ -508,10 +509,8 @@ def _on_leading(config: MasterConfig, url: str) -> None:
 
 def _write_ready_file(config: MasterConfig, url: str) -> None:
     if config.ready_file:
-        path = Path(config.ready_file)
-        unfinished = path.with_suffix(".part")
-        unfinished.write_text(json.dumps({"server": url, "pid": os.getpid()}))
-        unfinished.rename(path)
+        ready = {"server": url, "pid": os.getpid()}
+        write_whole(Path(config.ready_file), json.dumps(ready).encode())
 
 
 if __name__ == "__main__":

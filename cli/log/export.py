@@ -21,6 +21,7 @@ from client.errors import Failed, Misused
 from client.log_place import LogPlace, connected_to, place_of
 from client.options import options_of
 from client.output.render import Terminal
+from shared.process.files import write_whole
 
 if TYPE_CHECKING:
     from pool_master.shell.log.replica import LogReplica
@@ -128,9 +129,7 @@ class Export:
         record, data = batch[-1]
         self.position = ExportPosition(record, _hash_of(data))
         if self._resume is not None:
-            draft = self._resume.with_name(f"{self._resume.name}.part")
-            draft.write_bytes(json.encode(self.position))
-            draft.replace(self._resume)
+            write_whole(self._resume, json.encode(self.position))
 
     def _compare(self, found: tuple[int, bytes] | None) -> None:
         last = self.position

@@ -46,6 +46,7 @@ from machine.config.plan import DeployError, Machine
 from machine.work.backups import BackupWishes
 from machine.work.leaders_work import LeadersWork
 from pool_master.shell.process.nats_server import NatsServerError
+from shared.process.files import write_whole
 from shared.process.jobs import Jobs
 from shared.process.own_python import OWN_PYTHON
 from shared.process.package_signature import ADDED_KEYS
@@ -397,9 +398,7 @@ def _announce(
         known["ca_file"] = str(data / MASTER_MACHINE / MASTER_DATA / "tls/certificate.pem")
     for path in (data / "vmpool.json", options.ready_file):
         if path is not None:
-            unfinished = path.with_name(path.name + ".part")
-            unfinished.write_text(json.dumps(known, indent=1) + "\n")
-            unfinished.rename(path)
+            write_whole(path, f"{json.dumps(known, indent=1)}\n".encode())
     console.print(
         f"pool     {options.hosts} hosts, hypervisor {options.hypervisor}, data in {data}"
     )

@@ -4,7 +4,6 @@
 """
 
 import json
-import os
 import re
 import tomllib
 from collections.abc import Mapping
@@ -21,6 +20,7 @@ from machine.config.certificates import is_due, new_key, public_of
 from machine.config.nats_config import CLIENT_PORT, CLUSTER_PORT, Seat, TlsFiles, nats_config
 from machine.config.plan import Machine, Plan, view_of, with_shared
 from shared.messaging.nkeys import Nkey
+from shared.process.files import write_whole
 from shared.process.settings import as_toml
 from shared.process.tls import GUESTS_CA_FILE, REVOKED_NAME
 
@@ -392,8 +392,4 @@ def _agent(plan: Plan, machine: Machine, place: Place) -> dict[str, object]:
 def write_private(path: Path, content: bytes) -> None:
     """Write a file that only its owner can read, completely or not at all."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    draft = path.with_name(f".{path.name}.new")
-    draft.unlink(missing_ok=True)
-    with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(content)
-    draft.rename(path)
+    write_whole(path, content, mode=0o600)

@@ -6,7 +6,6 @@ and a partially written pair is never used.
 
 import contextlib
 import ipaddress
-import os
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -25,6 +24,8 @@ from cryptography.hazmat.primitives.serialization import (
     PublicFormat,
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, NameOID
+
+from shared.process.files import write_whole
 
 LIFETIME_DAYS: Final = 3650
 # Some clients' clocks are slow, and they reject a certificate that is not valid yet.
@@ -48,8 +49,8 @@ def kept_or_self_signed(folder: Path, names: Iterable[str]) -> CertificateFiles:
         certificate, key = _self_signed([*names, *ALWAYS_NAMED])
         # The certificate is written last, so it exists only if its key does.
         files.certificate.unlink(missing_ok=True)
-        _write_whole(files.key, key, mode=0o600)
-        _write_whole(files.certificate, certificate, mode=0o644)
+        write_whole(files.key, key, mode=0o600, is_flushed=True)
+        write_whole(files.certificate, certificate, mode=0o644, is_flushed=True)
     return files
 
 
@@ -170,14 +171,3 @@ def _general_name(name: str) -> x509.GeneralName:
 def pem_of(key: ec.EllipticCurvePrivateKey) -> bytes:
     """Return the private key in PEM."""
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-
-
-def _write_whole(path: Path, content: bytes, *, mode: int) -> None:
-    draft = path.with_suffix(".new")
-    draft.unlink(missing_ok=True)
-    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-    with open(descriptor, "wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(descriptor)
-    draft.rename(path)

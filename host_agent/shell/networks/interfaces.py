@@ -15,6 +15,7 @@ from typing import Any, Final
 from host_agent.core.networks import by_hand, ifupdown, network_manager, networkd
 from host_agent.core.networks.change import Change, Command, Connection, Interface
 from host_agent.shell.networks.bridges import INTERFACES, host_bridges, with_addresses
+from shared.process.files import write_whole
 from shared.protocol.messages import ConnectNetwork, HostNetwork
 from shared.protocol.names import InterfaceName, checked, is_interface_name
 from shared.xenapi.errors import PifConfigurationError
@@ -278,12 +279,9 @@ def _connection_of(name: str) -> str:
 def _write(files: dict[Path, str]) -> None:
     for path, text in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
-        draft = path.with_name(f".{path.name}.draft")
-        draft.write_text(text)
         # systemd-networkd reads its files as a user of its own, NetworkManager only those of nobody else.
         is_secret = path.parent in {network_manager.TRIAL, network_manager.KEPT}
-        draft.chmod(_OWNER_ONLY if is_secret else 0o644)
-        draft.rename(path)
+        write_whole(path, text.encode(), mode=_OWNER_ONLY if is_secret else 0o644)
 
 
 def _run(commands: Iterable[Command]) -> None:

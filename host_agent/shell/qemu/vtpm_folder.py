@@ -7,7 +7,6 @@ yet, changes nothing.
 
 import asyncio
 import errno
-import os
 import re
 import time
 from pathlib import Path
@@ -18,6 +17,7 @@ import structlog
 
 from host_agent.shell.images.chains import SR_MARKER, open_image
 from host_agent.shell.qemu.pid_files import embedded_root
+from shared.process.files import write_whole
 from shared.protocol.vtpm import ReadVtpm, VtpmAnswer, VtpmRequest
 from shared.xenapi.errors import XenApiError
 
@@ -147,13 +147,7 @@ def _copies(folder: Path, vm_uuid: str) -> dict[int, Path]:
 
 def write_file(place: Path, contents: bytes) -> None:
     """Write a file that only its owner can read, completely or not at all. Others may write to its folder."""
-    draft = place.with_name(f".{place.name}.new")
-    draft.unlink(missing_ok=True)
-    with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(contents)
-        file.flush()
-        os.fsync(file.fileno())
-    draft.replace(place)
+    write_whole(place, contents, mode=0o600, is_flushed=True)
 
 
 def libvirts_folder(uri: str) -> Path:

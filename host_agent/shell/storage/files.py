@@ -28,6 +28,7 @@ from host_agent.shell.images.image_map import empty
 from host_agent.shell.images.merges import build_on, merge_down
 from host_agent.shell.images.qemu_img import ImageOf, chain_place, run, source_of
 from host_agent.shell.ports.storage import ImagePlace, Work, full, gone, image_named
+from shared.process.files import flush
 from shared.protocol.disk_images import RAW, Qcow2Header
 from shared.protocol.disk_places import boot_image
 from shared.protocol.names import ImageFormat, checked, is_folder, is_image_format, is_image_name
@@ -86,7 +87,7 @@ class FileStorage:
             for left in folder.glob(".import-*"):  # transfer_files.py
                 rmtree(left, ignore_errors=True)
             marker.unlink()
-            _flush_folder(folder)
+            flush(folder)
 
         await anyio.to_thread.run_sync(clear)
 
@@ -185,7 +186,7 @@ class FileStorage:
                 if not source.exists():
                     raise gone(order.storage, order.source)
                 os.link(source, base)
-                _flush_folder(folder)
+                flush(folder)
 
         await anyio.to_thread.run_sync(link)
         if await anyio.to_thread.run_sync(os.path.samefile, source, base):
@@ -230,7 +231,7 @@ class FileStorage:
             path = folder / image_named(location)
             for file in (path, _draft(path), folder / boot_image(location)):
                 file.unlink(missing_ok=True)
-            _flush_folder(folder)
+            flush(folder)
 
         await anyio.to_thread.run_sync(remove)
         return await self._observation(storage)
@@ -247,7 +248,7 @@ class FileStorage:
             place = await self.image_of(storage, location, image_format)
             arguments = ("resize", "-q", "--image-opts", place, str(size))
             await run(arguments, size=size, folder=folder)
-            await anyio.to_thread.run_sync(_flush, path)
+            await anyio.to_thread.run_sync(flush, path)
         return await self._observation(storage, await _seen(path))
 
     async def merge(
@@ -259,9 +260,9 @@ class FileStorage:
         below = (await _seen(above)).backing
         if below == top.name and (await _seen(top)).backing == base.name:
             await merge_down(top, work)
-            await anyio.to_thread.run_sync(_flush, base)
+            await anyio.to_thread.run_sync(flush, base)
             await anyio.to_thread.run_sync(build_on, above, base)
-            await anyio.to_thread.run_sync(_flush, above)
+            await anyio.to_thread.run_sync(flush, above)
         elif below != base.name:
             raise SrBackendFailure("", "", f"{', '.join(images)} are not built on each other")
         return await self._observation(storage, await _seen(above))
@@ -295,9 +296,7 @@ class FileStorage:
         def name() -> Path:
             path = _check(storage) / image_named(location)
             if not path.exists():
-                _flush(_draft(path))
-                _draft(path).replace(path)
-                _flush_folder(path.parent)
+                _name(_draft(path), path)
             return path
 
         path = await anyio.to_thread.run_sync(name)
@@ -407,7 +406,7 @@ def _unmake(order: DiskOrder, *, puts_back: bool) -> None:
                 base.unlink()
             else:
                 base.replace(source)
-    _flush_folder(folder)
+    flush(folder)
 
 
 def _format(text: str) -> ImageFormat:
@@ -435,9 +434,9 @@ async def _made(
 
 
 def _name(draft: Path, path: Path) -> None:
-    _flush(draft)
+    flush(draft)
     draft.replace(path)
-    _flush_folder(path.parent)
+    flush(path.parent)
 
 
 async def _seen(path: Path) -> DiskObservation:
@@ -465,17 +464,4 @@ def _write_flushed(path: Path, text: str) -> None:
     draft.unlink(missing_ok=True)
     with draft.open("x") as file:  # not through a link that somebody has put there
         file.write(text)
-    _flush(draft)
-    draft.replace(path)
-    _flush_folder(path.parent)
-
-
-def _flush(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-_flush_folder = _flush
+    _name(draft, path)

@@ -17,6 +17,7 @@ import anyio.to_thread
 from host_agent.shell.images.qemu_img import file_place
 from host_agent.shell.ports.storage import ImagePlace, full
 from host_agent.shell.storage.isos import folder_of, iso_in, measured
+from shared.process.files import flush
 from shared.protocol.disk_images import RAW
 from shared.protocol.names import checked, is_iso_name
 from shared.protocol.sr_places import LOCATION
@@ -117,7 +118,7 @@ def _settle(order: DiskOrder) -> StorageObservation:
     except OSError:
         path.unlink()
         raise
-    _flush(path.parent)
+    flush(path.parent)
     return measured(path.parent, iso_in(path))
 
 
@@ -126,7 +127,7 @@ def _delete(storage: StorageConfig, location: str, *, is_incomplete: bool) -> St
     _draft(storage, location).unlink(missing_ok=True)
     if not is_incomplete:
         path.unlink(missing_ok=True)
-    _flush(path.parent)
+    flush(path.parent)
     return measured(path.parent)
 
 
@@ -136,11 +137,3 @@ def _path(storage: StorageConfig, name: str) -> Path:
 
 def _draft(storage: StorageConfig, name: str) -> Path:
     return _path(storage, name).with_name(f".{derive(storage.sr_uuid, name)}.part")
-
-
-def _flush(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

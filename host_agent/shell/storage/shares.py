@@ -16,6 +16,7 @@ import anyio.to_thread
 import msgspec
 import structlog
 
+from shared.process.files import write_whole
 from shared.protocol.names import Share, is_share
 from shared.protocol.sr_places import mounted_at, place_of, share_of
 from shared.protocol.storage import StorageConfig
@@ -99,9 +100,7 @@ class Shares:
 
     def _keep(self, plugged: dict[str, str]) -> None:
         if plugged != self._plugged and self._file is not None:
-            draft = self._file.with_suffix(".new")
-            draft.write_bytes(msgspec.json.encode(plugged))
-            draft.replace(self._file)
+            write_whole(self._file, msgspec.json.encode(plugged))
         self._plugged = plugged
 
 

@@ -36,6 +36,7 @@ from shared.messaging.nats_bus import NatsBus
 from shared.messaging.nkeys import Nkey
 from shared.messaging.topics import Topics
 from shared.process.background import in_background
+from shared.process.files import write_whole
 from shared.process.jobs import Jobs, periodic
 
 log = structlog.get_logger(__name__)
@@ -173,10 +174,7 @@ def signing_key(nkey_seed_file: str, folder: Path) -> Nkey:
     """Return the key of a master: that by which it logs in to NATS, or one of its own, which is made if it is missing."""
     file = Path(nkey_seed_file) if nkey_seed_file else folder / OWN_KEY
     if not nkey_seed_file and not file.exists():
-        draft = file.with_suffix(".new")
-        draft.touch(mode=0o600)
-        draft.write_text(Nkey.generate().seed)
-        draft.replace(file)
+        write_whole(file, Nkey.generate().seed.encode(), mode=0o600)
     return Nkey.from_seed(file.read_text().strip())
 
 

@@ -19,6 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from shared.messaging.nkeys import Nkey, NotAnNkey, is_signed
+from shared.process.files import write_whole
 
 CHECKPOINTS: Final = "checkpoints.jsonl"
 # About three weeks of three busy masters. Beyond it every second line goes: the later ones vouch for what those said.
@@ -127,9 +128,7 @@ class CheckpointFile:
 
     def _thin_out(self) -> None:
         kept = thinned(self.lines(), self._lines_max // 2)
-        draft = self._path.with_suffix(".part")
-        draft.write_bytes(b"".join(line + b"\n" for line in kept))
-        draft.replace(self._path)
+        write_whole(self._path, b"".join(line + b"\n" for line in kept))
         self._count = len(kept)
 
 
