@@ -20,6 +20,7 @@ from client.output.render import Terminal
 from client.output.sizes import format_size
 from client.pool_client import PoolClient
 from client.settings import MACHINE_FOLDER, data_folder
+from shared.process.programs import ran
 from shared.protocol.findings import LOGS_BYTES_MAX
 
 EVENTS: Final = 2_000
@@ -139,12 +140,7 @@ def _versions(redaction: Redaction) -> Iterator[Part]:
 
 
 def _output(argv: tuple[str, ...]) -> str:
-    try:
-        done = subprocess.run(
-            argv, capture_output=True, text=True, check=False, timeout=COMMAND_S_MAX
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        return str(error)
+    done = ran(argv, timeout_s=COMMAND_S_MAX)
     return done.stdout or done.stderr
 
 

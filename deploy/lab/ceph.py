@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from deploy.lab.preflight import LabFailed, LabUnavailable
+from shared.process.programs import ran
 
 PROGRAMS: Final = ("ceph", "ceph-authtool", "ceph-mon", "ceph-osd", "monmaptool")
 POOL: Final = "vmpool"
@@ -155,14 +156,7 @@ def _command_of(pid: int) -> str:
 
 
 def _run(*arguments: str | Path) -> str:
-    done = subprocess.run(
-        [str(argument) for argument in arguments],
-        check=False,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=_COMMAND_S_MAX,
-    )
+    done = ran(arguments, timeout_s=_COMMAND_S_MAX, stdin=subprocess.DEVNULL)
     if done.returncode != 0:
         raise LabFailed(
             f"{' '.join(str(argument) for argument in arguments[:3])}…: {done.stderr.strip()[-500:]}"

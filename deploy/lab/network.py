@@ -6,7 +6,6 @@ one has left is found. The bridge's alias is the lab's data folder.
 
 import ipaddress
 import json
-import subprocess
 import zlib
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from deploy.lab.preflight import LabFailed, LabUnavailable
+from shared.process.programs import ran
 
 # The bridge for guests on each host, without an uplink; the pool shows it as one network.
 GUESTS_BRIDGE: Final = "xenbr0"
@@ -169,10 +169,7 @@ def _remove(trace: Path, *arguments: str) -> None:
 
 def _ip(*arguments: str) -> str:
     argv = ["ip", *arguments]
-    try:
-        result = subprocess.run(
-            argv, check=True, capture_output=True, text=True, timeout=_COMMAND_S_MAX
-        )
-    except subprocess.CalledProcessError as error:
-        raise LabFailed(f"{' '.join(argv)}: {error.stderr.strip()}") from error
+    result = ran(argv, timeout_s=_COMMAND_S_MAX)
+    if result.returncode:
+        raise LabFailed(f"{' '.join(argv)}: {result.stderr.strip()}")
     return result.stdout

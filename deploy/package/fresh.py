@@ -14,6 +14,7 @@ from typing import Final
 from deploy.lab.preflight import LabFailed
 from deploy.package.roots import bare_root, mount_layers
 from deploy.package.signing import SigningKey
+from shared.process.programs import ran
 
 CLONE: Final = "root/vmpool"
 KEYRING: Final = "keyring.gpg"
@@ -49,13 +50,7 @@ class FreshClone:
         trusted = dict.fromkeys(("SSL_CERT_FILE", "PIP_CERT"), f"/{CERTIFICATES}")
         given = [f"{name}={value}" for name, value in (trusted | settings).items()]
         enter = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-ec", INSIDE, "sh"]
-        done = subprocess.run(
-            [*enter, str(self._root), CLONE, *given, "make", target],
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=seconds_max,
-        )
+        done = ran([*enter, self._root, CLONE, *given, "make", target], timeout_s=seconds_max)
         if done.returncode:
             raise LabFailed(f"make {target}: {done.stdout[-4_000:]}{done.stderr[-2_000:]}")
         return done.stdout

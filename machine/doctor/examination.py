@@ -9,7 +9,6 @@ import ctypes
 import os
 import shutil
 import socket
-import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -52,6 +51,7 @@ from pool_master.config import MasterConfig, is_loopback
 from pool_master.shell.http.machines import PORT
 from shared.messaging.bus import BusUnavailable
 from shared.process.certificates import lacking_in
+from shared.process.programs import failure_of
 from shared.process.settings import ConfigError
 from shared.protocol.messages import HostNetwork
 
@@ -357,14 +357,7 @@ def _shared_folders(config: AgentConfig) -> Iterator[Finding]:
 
 def _virsh(uri: str, command: str) -> str:
     """Return why libvirt does not do that, "" if it does."""
-    try:
-        argv = ["virsh", "--connect", uri, command]
-        done = subprocess.run(
-            argv, capture_output=True, text=True, check=False, timeout=COMMAND_S_MAX
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        return str(error)
-    return done.stderr.strip() or f"exit code {done.returncode}" if done.returncode else ""
+    return failure_of(["virsh", "--connect", uri, command], timeout_s=COMMAND_S_MAX)
 
 
 def _storage(config: AgentConfig, plan: Path) -> Iterator[Finding]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from machine.doctor.findings import Finding
+from shared.process.programs import output_of
 
 COMMAND_S_MAX: Final = 20.0
 # The user and group as which libvirt starts QEMU, whatever qemu.conf and the distribution say.
@@ -19,7 +20,8 @@ def qemu_reaches(uri: str, folders: Iterable[str]) -> Iterator[Finding]:
     """Return which of these folders QEMU cannot enter, by trying as the user that it is."""
     if not uri.startswith("qemu"):
         return
-    found = _QEMU.search(_output("virsh", "--connect", uri, "capabilities"))
+    asked = ("virsh", "--connect", uri, "capabilities")
+    found = _QEMU.search(output_of(asked, timeout_s=COMMAND_S_MAX))
     if found is None:
         return  # libvirt does not answer, which is told elsewhere.
     uid, gid = int(found[1]), int(found[2])
@@ -45,14 +47,3 @@ def closed(folders: Iterable[str], may_enter: Callable[[Path], bool]) -> Iterato
         if door := next((each for each in way if not may_enter(each)), None):
             text = f"QEMU cannot enter {door}: no VM starts that needs {folder}"
             yield Finding("wrong", text, f"`chmod o+x {door}`: QEMU is another user than root")
-
-
-def _output(*command: str) -> str:
-    """Return what a command prints, "" if it fails."""
-    try:
-        done = subprocess.run(
-            command, capture_output=True, text=True, check=False, timeout=COMMAND_S_MAX
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return ""
-    return "" if done.returncode else done.stdout

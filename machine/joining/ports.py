@@ -3,7 +3,6 @@
 import http.client
 import re
 import ssl
-import subprocess
 from pathlib import Path
 from typing import Final, Literal
 
@@ -14,6 +13,7 @@ from machine.config.nats_config import ARBITER_PORT, CLIENT_PORT, CLUSTER_PORT
 from machine.config.plan import DeployError
 from machine.joining.front import API_PORT
 from pool_master.shell.http.machines import PORT
+from shared.process.programs import ran
 
 ANSWER_S_MAX: Final = 3.0
 # Any machine may become a master.
@@ -85,10 +85,6 @@ def listener(port: int) -> str:
 
 def _listening(port: int) -> list[str]:
     """Return a line for each socket that keeps others from the port, with its processes."""
-    try:
-        argv = ["ss", "-Hltnp", f"sport = :{port}"]
-        told = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=10).stdout
-    except (OSError, subprocess.TimeoutExpired):
-        return []
+    told = ran(["ss", "-Hltnp", f"sport = :{port}"], timeout_s=10).stdout
     # Those for IPv6 alone, as [::1]:4222, are in nobody's way.
     return [line for line in told.splitlines() if " [" not in line]

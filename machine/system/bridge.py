@@ -24,6 +24,7 @@ from host_agent.shell.networks.interfaces import (
 )
 from machine.config.plan import DeployError
 from shared.process.own_python import OWN_PYTHON
+from shared.process.programs import ran
 from shared.protocol.names import is_interface_name
 from shared.xenapi.errors import XenApiError
 
@@ -72,14 +73,8 @@ def make_bridge(interface: str, bridge: str = NAME) -> str:
         raise DeployError(f"{interface} cannot become a bridge: {why}")
     if (INTERFACES / bridge).exists():
         raise DeployError(f"{bridge} exists: choose another name")
-    done = subprocess.run(
-        [*OWN_PYTHON, "-m", __name__, interface, bridge],
-        capture_output=True,
-        text=True,
-        check=False,
-        start_new_session=True,
-        timeout=CHANGE_S_MAX,
-    )
+    argv = [*OWN_PYTHON, "-m", __name__, interface, bridge]
+    done = ran(argv, timeout_s=CHANGE_S_MAX, start_new_session=True)
     if done.returncode:
         raise DeployError(done.stderr.strip().splitlines()[-1] if done.stderr else "it has failed")
     return done.stdout.strip()

@@ -1,7 +1,6 @@
 """Brings this machine's configuration into place: all of it when it joins, and later what has changed."""
 
 import os
-import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping
@@ -11,6 +10,7 @@ from typing import Final
 import deploy
 from machine.config.machine_files import ROOT, Identity, machine_files, master_files, write_private
 from machine.config.plan import DeployError, Machine, Plan
+from shared.process.programs import ran
 
 SCRIPT: Final = Path(deploy.__file__).parent / "install.sh"
 SCRIPT_S_MAX: Final = 300.0
@@ -71,13 +71,7 @@ def _put_into_place(files: Mapping[Path, bytes]) -> None:
 
 
 def _run_script(*arguments: str) -> None:
-    done = subprocess.run(
-        ["bash", str(SCRIPT), *arguments],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=SCRIPT_S_MAX,
-    )
+    done = ran(["bash", SCRIPT, *arguments], timeout_s=SCRIPT_S_MAX)
     if done.returncode:
         raise DeployError(done.stderr.strip() or f"{SCRIPT} has failed")
     sys.stderr.write(done.stderr)  # what it has changed that people had set up

@@ -6,7 +6,6 @@ Rules: which programs there are, and how they are started, stands in the units a
 import asyncio
 import os
 import signal
-import subprocess
 import sys
 from pathlib import Path
 from typing import Final, Protocol
@@ -14,6 +13,7 @@ from typing import Final, Protocol
 import structlog
 
 from machine.config.machine_files import ROOT, SYSTEMD, UNITS
+from shared.process.programs import failure_of
 from shared.process.supervision import Child
 
 NATS: Final = "vmpool-nats"
@@ -173,12 +173,5 @@ def setting(unit: str, name: str) -> str:
 
 def run(argv: list[str]) -> None:
     """Run a command; that it fails is logged, and does not keep the rest from being done."""
-    try:
-        done = subprocess.run(
-            argv, capture_output=True, text=True, check=False, timeout=COMMAND_S_MAX
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        log.warning("machine.command_failed", command=argv, why=str(error))
-        return
-    if done.returncode:
-        log.warning("machine.command_failed", command=argv, why=done.stderr.strip())
+    if why := failure_of(argv, timeout_s=COMMAND_S_MAX):
+        log.warning("machine.command_failed", command=argv, why=why)

@@ -1,7 +1,6 @@
 """Opens the ports for what arrives to the hosts that send it, by nftables."""
 
 import asyncio
-import subprocess
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -10,6 +9,7 @@ from typing import Final
 import structlog
 
 from host_agent.core.arrivals.ports import rules
+from shared.process.programs import failure_of
 
 NFT: Final = ("nft",)
 SET_S_MAX: Final = 10.0
@@ -45,11 +45,4 @@ class MigrationPorts:
 
     def _set(self, text: str) -> str:
         """Set the rules, and return why that was not possible, "" if it was."""
-        argv = [*self._command, "-f", "-"]
-        try:
-            done = subprocess.run(  # noqa: S603 - a fixed program, with rules of ours
-                argv, input=text, capture_output=True, text=True, check=False, timeout=SET_S_MAX
-            )
-        except (OSError, subprocess.TimeoutExpired) as error:
-            return str(error)
-        return done.stderr.strip() if done.returncode else ""
+        return failure_of([*self._command, "-f", "-"], timeout_s=SET_S_MAX, input=text)

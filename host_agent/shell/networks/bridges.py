@@ -9,7 +9,6 @@ import re
 import shutil
 import socket
 import struct
-import subprocess
 from collections.abc import Iterable
 from fcntl import ioctl
 from pathlib import Path
@@ -17,6 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from shared.process.programs import failure_of
 from shared.protocol.messages import HostNetwork, NicConfig
 from shared.protocol.names import InterfaceName, checked, is_interface_name
 from shared.xenapi.errors import OperationNotAllowed
@@ -110,17 +110,10 @@ def make_bridges(nics: Iterable[NicConfig]) -> None:
         make = ("link", "add", "name", bridge, "group", GROUP, "type", "bridge")
         bring_up = ("link", "set", "dev", bridge, "mtu", str(nic.mtu), "addrgenmode", "none")
         for arguments in (make, (*bring_up, "up")):
-            done = subprocess.run(  # noqa: S603 - the master's own name for a bridge, no shell
-                ("ip", *arguments),  # noqa: S607
-                capture_output=True,
-                text=True,
-                timeout=_COMMAND_S_MAX,
-                check=False,
-            )
+            why = failure_of(("ip", *arguments), timeout_s=_COMMAND_S_MAX)
             # Another VM's start may have created it at the same time.
-            if done.returncode != 0 and not (INTERFACES / nic.bridge).exists():
-                text = done.stderr.strip()
-                raise OperationNotAllowed(f"the bridge {nic.bridge} cannot be made: {text}")
+            if why and not (INTERFACES / nic.bridge).exists():
+                raise OperationNotAllowed(f"the bridge {nic.bridge} cannot be made: {why}")
 
 
 def joined(

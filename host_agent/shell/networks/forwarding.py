@@ -7,13 +7,13 @@ Rules: only frames that stay on a bridge of VMs are let through, and only after 
 
 import asyncio
 import shutil
-import subprocess
 from pathlib import Path
 from typing import Final
 
 import structlog
 
 from host_agent.shell.networks.bridges import INTERFACES, host_bridges, is_internal
+from shared.process.programs import ran
 from shared.protocol.names import is_interface_name
 
 # Whether iptables sees frames on bridges, for each of its programs.
@@ -59,13 +59,7 @@ def let_frames_pass() -> None:
 def _run(*command: str) -> str:
     """Return what a command prints; that it has failed is logged."""
     argv = [command[0], "--wait", *command[1:]]
-    try:
-        done = subprocess.run(  # noqa: S603 - no shell; names of bridges are those of the kernel
-            argv, capture_output=True, text=True, check=False, timeout=COMMAND_S_MAX
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        log.warning("network.command_failed", command=argv, why=str(error))
-        return ""
+    done = ran(argv, timeout_s=COMMAND_S_MAX)
     if done.returncode:
         log.warning("network.command_failed", command=argv, why=done.stderr.strip())
     return done.stdout

@@ -6,7 +6,6 @@ Rules: what to write and to call is decided by `core/networks`; this file looks,
 import json
 import re
 import shutil
-import subprocess
 import time
 from collections.abc import Collection, Iterable
 from pathlib import Path
@@ -16,6 +15,7 @@ from host_agent.core.networks import by_hand, ifupdown, network_manager, network
 from host_agent.core.networks.change import Change, Command, Connection, Interface
 from host_agent.shell.networks.bridges import INTERFACES, host_bridges, with_addresses
 from shared.process.files import write_whole
+from shared.process.programs import output_of, ran
 from shared.protocol.messages import ConnectNetwork, HostNetwork
 from shared.protocol.names import InterfaceName, checked, is_interface_name
 from shared.xenapi.errors import PifConfigurationError
@@ -227,7 +227,7 @@ def _remove(change: Change, spared: Collection[Command]) -> None:
         path.unlink(missing_ok=True)
     for command in change.undo:
         if command not in spared:
-            _done(command)
+            ran(command, timeout_s=COMMAND_S_MAX)
 
 
 def printed(*command: str) -> list[dict[str, Any]]:
@@ -286,21 +286,11 @@ def _write(files: dict[Path, str]) -> None:
 
 def _run(commands: Iterable[Command]) -> None:
     for command in commands:
-        done = _done(command)
+        done = ran(command, timeout_s=COMMAND_S_MAX)
         if done.returncode:
             why = (done.stderr or done.stdout).strip()
             raise NetworkFailed(f"`{' '.join(command)}` has failed: {why}")
 
 
 def _output(*command: str) -> str:
-    done = _done(command)
-    return "" if done.returncode else done.stdout
-
-
-def _done(command: Command) -> subprocess.CompletedProcess[str]:
-    try:
-        return subprocess.run(  # noqa: S603 - no shell; names of interfaces are those of the kernel
-            command, capture_output=True, text=True, check=False, timeout=COMMAND_S_MAX
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        return subprocess.CompletedProcess(command, 1, "", str(error))
+    return output_of(command, timeout_s=COMMAND_S_MAX)

@@ -12,6 +12,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from shared.process.programs import ran
+
 _PROBE_S_MAX: Final = 3.0
 _EXIT_PORT: Final = "0xf4"
 # mov al, 0x10; out 0xf4, al; jmp to itself. QEMU ends with twice the value, plus one.
@@ -40,14 +42,5 @@ def runs_a_guest(accelerator: str) -> bool:
             *("-drive", f"file={disk},format=raw,if=ide"),
             *("-device", f"isa-debug-exit,iobase={_EXIT_PORT},iosize=0x04"),
         ]
-        try:
-            ended = subprocess.run(  # noqa: S603 - fixed arguments
-                command,
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                timeout=_PROBE_S_MAX,
-                check=False,
-            )
-        except (OSError, subprocess.TimeoutExpired):
-            return False
+        ended = ran(command, timeout_s=_PROBE_S_MAX, stdin=subprocess.DEVNULL, errors="replace")
     return ended.returncode == _EXIT_STATUS

@@ -4,7 +4,6 @@ Rule: the new part may hold what others have deleted, so it is filled with zeros
 it begins: an agent that was killed meanwhile goes on there.
 """
 
-import subprocess
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -13,6 +12,7 @@ import anyio.to_thread
 
 from host_agent.shell.images.qemu_img import device_place, fill, zeroes_place
 from host_agent.shell.ports.storage import Work
+from shared.process.programs import ran
 from shared.xenapi.errors import SrBackendFailure
 
 _TAG: Final = "vmpool.had."
@@ -43,10 +43,8 @@ async def enlarge(device: str, size: int) -> None:
 
 
 async def _lvm(*command: str) -> str:
-    run = partial(subprocess.run, capture_output=True, text=True, timeout=_COMMAND_S_MAX)
-    try:
-        done = await anyio.to_thread.run_sync(partial(run, command, check=True))
-    except (OSError, subprocess.SubprocessError) as error:
-        why = " ".join((getattr(error, "stderr", None) or str(error)).split())
-        raise SrBackendFailure("", "", f"{command[0]}: {why}") from error
+    done = await anyio.to_thread.run_sync(partial(ran, command, timeout_s=_COMMAND_S_MAX))
+    if done.returncode:
+        why = " ".join(done.stderr.split()) or f"exit code {done.returncode}"
+        raise SrBackendFailure("", "", f"{command[0]}: {why}")
     return done.stdout

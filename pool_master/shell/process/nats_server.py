@@ -5,12 +5,12 @@ import os
 import re
 import secrets
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 from typing import Final
 
 from shared.process.gate import assert_free
+from shared.process.programs import ran
 
 VERSION_MIN: Final = (2, 11)
 # Below Linux's range of ports that are assigned automatically, such as to outgoing connections.
@@ -46,12 +46,7 @@ def find_binary() -> Path:
 
 def binary_version(binary: Path) -> tuple[int, ...]:
     """Return the version that `nats-server -v` prints, (0,) if it prints none."""
-    try:
-        printed = subprocess.run(  # noqa: S603 - an operator's choice, or our own environment's
-            [binary, "-v"], capture_output=True, text=True, timeout=PRINTED_S_MAX, check=False
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return (0,)
+    printed = ran([binary, "-v"], timeout_s=PRINTED_S_MAX)
     match = re.search(r"v(\d+)\.(\d+)\.(\d+)", printed.stdout)
     return tuple(int(number) for number in match.groups()) if match else (0,)
 
