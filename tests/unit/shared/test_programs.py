@@ -1,0 +1,24 @@
+"""However a program fails, its caller gets a reason, and no exception."""
+
+import pytest
+
+from shared.process.programs import failure_of, output_of
+
+
+@pytest.mark.parametrize(
+    ("argv", "timeout_s", "why"),
+    [
+        (["sh", "-c", "echo half; echo broken >&2; exit 2"], 60, "broken"),
+        (["sh", "-c", "exit 3"], 60, "exit code 3"),
+        (["/no/such/program"], 60, "No such file"),
+        (["sleep", "600"], 0.01, "timed out"),
+    ],
+)
+def test_a_failure_has_a_reason_and_no_output(argv: list[str], timeout_s: float, why: str) -> None:
+    assert why in failure_of(argv, timeout_s=timeout_s)
+    assert output_of(argv, timeout_s=timeout_s) == ""
+
+
+def test_what_a_program_remarks_is_no_failure() -> None:
+    argv = ["sh", "-c", "echo done; echo remark >&2"]
+    assert (failure_of(argv, timeout_s=60), output_of(argv, timeout_s=60)) == ("", "done\n")
