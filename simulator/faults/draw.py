@@ -6,7 +6,7 @@ others.
 
 import random
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from simulator.faults.fault import Fault
 from simulator.faults.messaging import (
@@ -79,55 +79,6 @@ from simulator.world.setting import (
     Setting,
 )
 
-Maker = Callable[[float, float], Fault]
-
-# The relative frequency of each kind within its group.
-WEIGHTS: Final = {
-    "cut-off": 3,
-    "flaky-link": 3,
-    "bus-outage": 2,
-    "master-crash": 3,
-    "master-stop": 1,
-    "master-pause": 2,
-    "agent-crash": 3,
-    "agent-pause": 2,
-    "power-cut": 2,
-    "peers-cut": 1,
-    "hypervisor-trouble": 2,
-    "guest-acts": 2,
-    "client-drops": 1,
-    "clock-jump": 3,
-    "slow-disk": 3,
-    "stream-stall": 3,
-    "events-lost": 1,
-    "migration-trouble": 4,
-    "maintenance": 1,
-    "split": 2,
-    "host-pause": 2,
-    "hypervisor-hang": 2,
-    "disk-full": 2,
-    "peers-one-way": 1,
-    "clock-drift": 2,
-    "server-crash": 3,
-    "server-pause": 1,
-    "server-cut": 2,
-    "server-slow": 1,
-    "leader-change": 1,
-    "disks": 2,
-    "master-drift": 1,
-    "storage-trouble": 2,
-    "disk-moves": 1,
-    "disk-transfers": 1,
-    "transfer-trouble": 1,
-    "protection": 1,
-    "machine-stop": 2,
-    "switch-outage": 1,
-    "copies": 1,
-    "direct-links": 1,
-    "merge-crash": 1,
-    "machine-copy": 1,
-}
-
 POINTS: Final = (
     "start",
     "start.answer",
@@ -162,33 +113,29 @@ COPIES_SHARE: Final = 0.5
 LOST_AT: Final = (0.3, 0.4)
 # Some return before they are given up.
 LOST_S: Final = (8.0, 28.0)
-NOTICED_SHARE: Final = 0.5
 MASTER_RATES: Final = (0.99, 1.01)
 ACTS: Final = ("power_off", "reboot", "crash")
+
+# What every seed draws from: the name of the random generator, its kinds, and how many faults at least and at most.
+_GROUPS: Final = (
+    ("faults", CLASSIC, (2, 14)),
+    ("later faults", LATER, (0, 4)),
+    ("deeds", OPERATOR_ACTIONS, (0, 2)),
+    ("splits", SPLITS, (0, 1)),
+    ("machines", MACHINES, (0, 2)),
+    ("servers", SERVERS, (0, 2)),
+    ("storage", STORAGE[1:], (0, 1)),
+    ("clocks", CLOCKS, (0, 1)),
+    ("protection", PROTECTION, (0, 1)),
+    ("administrators", NETWORK_AND_ADMINISTRATORS, (0, 1)),
+)
 
 
 def draw_faults(seed: int, setting: Setting) -> tuple[Fault, ...]:
     """Return the faults of a seed, by start time."""
-    chance = random.Random(f"faults/{seed}")
-    faults = _Draw(chance, setting, seed).several(CLASSIC, (2, 14))
-    later = random.Random(f"later faults/{seed}")
-    faults += _Draw(later, setting, seed).several(LATER, (0, 4))
-    actions = random.Random(f"deeds/{seed}")
-    faults += _Draw(actions, setting, seed).several(OPERATOR_ACTIONS, (0, 2))
-    splits = random.Random(f"splits/{seed}")
-    faults += _Draw(splits, setting, seed).several(SPLITS, (0, 1))
-    machines = random.Random(f"machines/{seed}")
-    faults += _Draw(machines, setting, seed).several(MACHINES, (0, 2))
-    servers = random.Random(f"servers/{seed}")
-    faults += _Draw(servers, setting, seed).several(SERVERS, (0, 2))
-    storage = random.Random(f"storage/{seed}")
-    faults += _Draw(storage, setting, seed).several(STORAGE[1:], (0, 1))
-    clocks = random.Random(f"clocks/{seed}")
-    faults += _Draw(clocks, setting, seed).several(CLOCKS, (0, 1))
-    protecting = random.Random(f"protection/{seed}")
-    faults += _Draw(protecting, setting, seed).several(PROTECTION, (0, 1))
-    people = random.Random(f"administrators/{seed}")
-    faults += _Draw(people, setting, seed).several(NETWORK_AND_ADMINISTRATORS, (0, 1))
+    faults: list[Fault] = []
+    for name, kinds, bounds in _GROUPS:
+        faults += _Draw(random.Random(f"{name}/{seed}"), setting, seed).several(kinds, bounds)
     moves = random.Random(f"disk moves/{seed}").random() < DISK_MOVES_SHARE
     moves &= DISK_MOVES[0] in setting.kinds_of(seed)
     transferring = random.Random(f"transfers/{seed}")
@@ -233,209 +180,143 @@ def _copies(seed: int, setting: Setting) -> list[Fault]:
 
 class _Draw:
     def __init__(self, chance: random.Random, setting: Setting, seed: int) -> None:
-        self._chance = chance
-        self._scenario_s = setting.scenario_s
-        self._hosts = setting.hosts
-        self._masters = setting.masters_of(seed)
+        self.chance = chance
+        self.scenario_s = setting.scenario_s
+        self.hosts = setting.hosts
+        self.masters = setting.masters_of(seed)
         self._kinds = setting.kinds_of(seed)
+        # The fields of the fault that is being drawn.
+        self.so_far: dict[str, Any] = {}
 
     def several(self, kinds: tuple[str, ...], bounds: tuple[int, int]) -> list[Fault]:
         """Draw a random number of faults, in proportion to the scenario's length."""
-        count = self._chance.randint(*bounds) * max(self._scenario_s / SCENARIO_S, 1.0)
+        count = self.chance.randint(*bounds) * max(self.scenario_s / SCENARIO_S, 1.0)
         return self.so_many(kinds, round(count))
 
     def so_many(self, kinds: tuple[str, ...], count: int) -> list[Fault]:
         """Draw `count` faults."""
-        wanted = [kind for kind in kinds if kind in self._kinds]
-        makers = self._makers()
-        return [self._one(wanted, makers) for _ in range(count)] if wanted else []
+        wanted = [DRAWN[kind] for kind in kinds if kind in self._kinds]
+        return [self._one(wanted) for _ in range(count)] if wanted else []
 
-    def _one(self, kinds: list[str], makers: dict[str, Maker]) -> Fault:
-        chance = self._chance
-        at = round(chance.uniform(0.0, self._scenario_s * 0.9), 3)
+    def _one(self, kinds: list["Kind"]) -> Fault:
+        chance = self.chance
+        at = round(chance.uniform(0.0, self.scenario_s * 0.9), 3)
         longest = chance.choice((0.5, 3.0, 12.0, 30.0))
-        lasts = round(min(chance.uniform(0.0, longest), self._scenario_s - at), 3)
-        kind = chance.choices(kinds, [WEIGHTS[kind] for kind in kinds])[0]
-        return makers[kind](at, lasts)
+        lasts = round(min(chance.uniform(0.0, longest), self.scenario_s - at), 3)
+        kind = chance.choices(kinds, [kind.weight for kind in kinds])[0]
+        self.so_far = {"at": at, "lasts": lasts}
+        for name, how in kind.fields.items():
+            if isinstance(how, tuple):
+                self.so_far[name] = chance.choice(how)
+            else:
+                self.so_far[name] = how(self) if callable(how) else how
+        return kind.fault(**self.so_far)
 
-    def _makers(self) -> dict[str, Maker]:
-        return {
-            "cut-off": self._cut_off,
-            "flaky-link": self._flaky,
-            "bus-outage": lambda at, lasts: BusOutage(at=at, lasts=lasts),
-            "master-crash": self._master_crash,
-            "master-stop": self._at_master(MasterStop),
-            "master-pause": self._at_master(MasterPause),
-            "agent-crash": self._at_host(AgentCrash),
-            "agent-pause": self._at_host(AgentPause),
-            "power-cut": self._at_host(PowerCut),
-            "peers-cut": self._at_host(PeersCut),
-            "hypervisor-trouble": self._trouble,
-            "guest-acts": self._guest_acts,
-            "client-drops": self._drops,
-            "clock-jump": self._clock_jump,
-            "slow-disk": self._slow_disk,
-            "stream-stall": self._stall,
-            "events-lost": self._events_lost,
-            "migration-trouble": self._migration_trouble,
-            "maintenance": self._maintenance,
-            "protection": self._protection,
-            "machine-stop": self._at_host(MachineStop),
-            "switch-outage": lambda at, lasts: SwitchOutage(at=at, lasts=lasts),
-            "split": self._split,
-            "host-pause": self._at_host(HostPause),
-            "hypervisor-hang": self._at_host(HypervisorHang),
-            "disk-full": lambda at, lasts: DiskFull(at=at, lasts=lasts, who=self._anyone()),
-            "peers-one-way": self._one_way,
-            "clock-drift": self._drift,
-            "disks": lambda at, lasts: DiskUse(at=at, lasts=lasts),
-            "disk-moves": lambda at, lasts: DiskUse(at=at, lasts=lasts, moves=True),
-            "disk-transfers": lambda at, lasts: DiskUse(at=at, lasts=lasts, transfers=True),
-            "copies": lambda at, lasts: CopyUse(at=at, lasts=lasts),
-            "direct-links": self._bad_direct_links,
-            "merge-crash": self._merge_crash,
-            "machine-copy": self._machine_copy,
-            "storage-trouble": self._storage_trouble,
-            "transfer-trouble": self._transfer_trouble,
-            "master-drift": self._master_drift,
-            "server-crash": self._server_crash,
-            "server-pause": self._at_server(ServerPause),
-            "server-cut": self._at_server(ServerCut),
-            "server-slow": self._server_slow,
-            "leader-change": lambda at, _lasts: LeaderChange(
-                at=at, stream=self._chance.choice(STREAMS)
-            ),
-        }
 
-    def _at_host(self, kind: Callable[..., Fault]) -> Maker:
-        return lambda at, lasts: kind(at=at, lasts=lasts, host=self._host())
+class Kind:
+    """A kind of fault with its relative frequency within its group.
 
-    def _at_master(self, kind: Callable[..., Fault]) -> Maker:
-        return lambda at, lasts: kind(at=at, lasts=lasts, master=self._master())
+    Its fields are drawn in their order: each is a tuple to choose from, a function of the draw, or the value itself.
+    """
 
-    def _at_server(self, kind: Callable[..., Fault]) -> Maker:
-        return lambda at, lasts: kind(at=at, lasts=lasts, server=self._server())
+    def __init__(self, weight: int, fault: Callable[..., Fault], /, **fields: Any) -> None:
+        self.weight, self.fault, self.fields = weight, fault, fields
 
-    def _machine_copy(self, at: float, lasts: float) -> Fault:
-        is_noticed = self._chance.random() < NOTICED_SHARE
-        return MachineCopy(at=at, lasts=lasts, host=self._host(), is_noticed=is_noticed)
 
-    def _master(self) -> int:
-        return self._chance.randint(1, self._masters)
+def _master(draw: _Draw) -> int:
+    return draw.chance.randint(1, draw.masters)
 
-    def _host(self) -> int:
-        return self._chance.randint(1, self._hosts)
 
-    def _anyone(self) -> str:
-        names = [f"master{n}" for n in range(1, self._masters + 1)]
-        return self._chance.choice(names + [f"host{n}" for n in range(1, self._hosts + 1)])
+def _host(draw: _Draw) -> int:
+    return draw.chance.randint(1, draw.hosts)
 
-    def _cut_off(self, at: float, lasts: float) -> Fault:
-        up, down = self._chance.choice(((True, True), (True, False), (False, True)))
-        return CutOff(at=at, lasts=lasts, who=self._anyone(), up=up, down=down)
 
-    def _flaky(self, at: float, lasts: float) -> Fault:
-        return FlakyLink(
-            at=at,
-            lasts=lasts,
-            who=self._anyone(),
-            loss=self._chance.choice((0.0, 0.02, 0.2)),
-            duplication=self._chance.choice((0.0, 0.1, 0.5)),
-            delay_s_max=self._chance.choice((0.01, 0.5, 4.0)),
-        )
+def _anyone(draw: _Draw) -> str:
+    names = [f"master{n}" for n in range(1, draw.masters + 1)]
+    return draw.chance.choice(names + [f"host{n}" for n in range(1, draw.hosts + 1)])
 
-    def _master_crash(self, at: float, lasts: float) -> Fault:
-        loses = self._chance.choice((0, 0, 1, 5, 1_000))
-        return MasterCrash(at=at, lasts=lasts, master=self._master(), loses_records=loses)
 
-    def _trouble(self, at: float, lasts: float) -> Fault:
-        point = self._chance.choice(POINTS)
-        return HypervisorTrouble(
-            at=at, lasts=lasts, point=point, chance=self._chance.choice((0.1, 0.5, 1.0))
-        )
+def _server(draw: _Draw) -> int:
+    return draw.chance.randint(1, 3)
 
-    def _guest_acts(self, at: float, _lasts: float) -> Fault:
-        return GuestActs(at=at, act=self._chance.choice(ACTS), which=self._chance.randint(0, 99))
 
-    def _drops(self, at: float, lasts: float) -> Fault:
-        return ClientDrops(at=at, lasts=lasts, share=self._chance.choice((0.05, 0.3)))
+def _coin(draw: _Draw) -> bool:
+    return draw.chance.random() < 0.5
 
-    def _clock_jump(self, at: float, lasts: float) -> Fault:
-        by_s = self._chance.choice((-3_600.0, -30.0, -1.5, 1.5, 30.0, 3_600.0))
-        return ClockJump(at=at, lasts=lasts, master=self._master(), by_s=by_s)
 
-    def _slow_disk(self, at: float, lasts: float) -> Fault:
-        flush_s = self._chance.choice((0.05, 0.5, 3.0))
-        return SlowDisk(at=at, lasts=lasts, who=self._anyone(), flush_s=flush_s)
+def _to_the_end(draw: _Draw) -> float:
+    return draw.scenario_s - float(draw.so_far["at"])
 
-    def _stall(self, at: float, lasts: float) -> Fault:
-        return StreamStall(at=at, lasts=lasts, stream=self._chance.choice(STALLED))
 
-    def _events_lost(self, at: float, lasts: float) -> Fault:
-        return EventsLost(at=at, lasts=lasts, count=self._chance.choice((1, 20, 150)))
-
-    def _migration_trouble(self, at: float, lasts: float) -> Fault:
-        point = self._chance.choice(MIGRATION_POINTS)
-        chance = self._chance.choice((0.3, 1.0))
-        return MigrationTrouble(at=at, lasts=lasts, point=point, chance=chance)
-
-    def _split(self, at: float, lasts: float) -> Fault:
-        return Split(at=at, lasts=lasts, master=self._master(), host=self._host())
-
-    def _drift(self, at: float, lasts: float) -> Fault:
-        rate = self._chance.choice((0.97, 0.999, 1.001, 1.03))
-        return ClockDrift(at=at, lasts=lasts, host=self._host(), rate=rate)
-
-    def _storage_trouble(self, at: float, lasts: float) -> Fault:
-        point = self._chance.choice(STORAGE_POINTS)
-        chance = self._chance.choice((0.3, 1.0))
-        return StorageTrouble(at=at, lasts=lasts, point=point, chance=chance)
-
-    def _transfer_trouble(self, at: float, lasts: float) -> Fault:
-        point = self._chance.choice(TRANSFER_POINTS)
-        chance = self._chance.choice((0.3, 1.0))
-        return TransferTrouble(at=at, lasts=lasts, point=point, chance=chance)
-
-    def _bad_direct_links(self, at: float, lasts: float) -> Fault:
-        return BadDirectLinks(at=at, lasts=lasts, piece_s=self._chance.choice((0.0, 0.5, 5.0)))
-
-    def _merge_crash(self, at: float, _lasts: float) -> Fault:
-        after_s = round(self._chance.uniform(0.0, 2.0), 3)
-        loses_power = self._chance.random() < 0.5
-        return MergeCrash(
-            at=at, lasts=self._scenario_s - at, after_s=after_s, loses_power=loses_power
-        )
-
-    def _server(self) -> int:
-        return self._chance.randint(1, 3)
-
-    def _server_crash(self, at: float, lasts: float) -> Fault:
-        storing = self._chance.choice(("", "", "log", "log", "leader"))
-        cleanly = not storing and self._chance.random() < 0.5
-        return ServerCrash(
-            at=at, lasts=lasts, server=self._server(), cleanly=cleanly, storing=storing
-        )
-
-    def _server_slow(self, at: float, lasts: float) -> Fault:
-        lag_s = self._chance.choice((0.05, 0.5, 3.0))
-        return ServerSlow(at=at, lasts=lasts, server=self._server(), lag_s=lag_s)
-
-    def _master_drift(self, at: float, lasts: float) -> Fault:
-        rate = self._chance.choice(MASTER_RATES)
-        return MasterDrift(at=at, lasts=lasts, master=self._master(), rate=rate)
-
-    def _one_way(self, at: float, lasts: float) -> Fault:
-        return PeersOneWay(at=at, lasts=lasts, host=self._host(), other=self._host())
-
-    def _protection(self, at: float, _lasts: float) -> Fault:
-        # From early on: what a host must know to stop its guests is worth faults at any time.
-        return Protection(at=at / 4, lasts=self._scenario_s - at / 4)
-
-    def _maintenance(self, at: float, lasts: float) -> Fault:
-        return Maintenance(
-            at=at,
-            lasts=lasts,
-            host=self._host(),
-            batch_size=self._chance.choice((0, 1, 2)),
-            cancels=self._chance.random() < 0.5,
-        )
+DRAWN: Final = {
+    "cut-off": Kind(
+        3,
+        lambda way, **others: CutOff(up=way != "down", down=way != "up", **others),
+        way=("both", "up", "down"),
+        who=_anyone,
+    ),
+    "flaky-link": Kind(
+        3,
+        FlakyLink,
+        who=_anyone,
+        loss=(0.0, 0.02, 0.2),
+        duplication=(0.0, 0.1, 0.5),
+        delay_s_max=(0.01, 0.5, 4.0),
+    ),
+    "bus-outage": Kind(2, BusOutage),
+    "master-crash": Kind(3, MasterCrash, loses_records=(0, 0, 1, 5, 1_000), master=_master),
+    "master-stop": Kind(1, MasterStop, master=_master),
+    "master-pause": Kind(2, MasterPause, master=_master),
+    "agent-crash": Kind(3, AgentCrash, host=_host),
+    "agent-pause": Kind(2, AgentPause, host=_host),
+    "power-cut": Kind(2, PowerCut, host=_host),
+    "peers-cut": Kind(1, PeersCut, host=_host),
+    "hypervisor-trouble": Kind(2, HypervisorTrouble, point=POINTS, chance=(0.1, 0.5, 1.0)),
+    "guest-acts": Kind(2, GuestActs, lasts=0.0, act=ACTS, which=tuple(range(100))),
+    "client-drops": Kind(1, ClientDrops, share=(0.05, 0.3)),
+    "clock-jump": Kind(
+        3, ClockJump, by_s=(-3_600.0, -30.0, -1.5, 1.5, 30.0, 3_600.0), master=_master
+    ),
+    "slow-disk": Kind(3, SlowDisk, flush_s=(0.05, 0.5, 3.0), who=_anyone),
+    "stream-stall": Kind(3, StreamStall, stream=STALLED),
+    "events-lost": Kind(1, EventsLost, count=(1, 20, 150)),
+    "migration-trouble": Kind(4, MigrationTrouble, point=MIGRATION_POINTS, chance=(0.3, 1.0)),
+    "maintenance": Kind(1, Maintenance, host=_host, batch_size=(0, 1, 2), cancels=_coin),
+    "split": Kind(2, Split, master=_master, host=_host),
+    "host-pause": Kind(2, HostPause, host=_host),
+    "hypervisor-hang": Kind(2, HypervisorHang, host=_host),
+    "disk-full": Kind(2, DiskFull, who=_anyone),
+    "peers-one-way": Kind(1, PeersOneWay, host=_host, other=_host),
+    "clock-drift": Kind(2, ClockDrift, rate=(0.97, 0.999, 1.001, 1.03), host=_host),
+    "server-crash": Kind(
+        3,
+        ServerCrash,
+        storing=("", "", "log", "log", "leader"),
+        cleanly=lambda draw: not draw.so_far["storing"] and _coin(draw),
+        server=_server,
+    ),
+    "server-pause": Kind(1, ServerPause, server=_server),
+    "server-cut": Kind(2, ServerCut, server=_server),
+    "server-slow": Kind(1, ServerSlow, lag_s=(0.05, 0.5, 3.0), server=_server),
+    "leader-change": Kind(1, LeaderChange, lasts=0.0, stream=STREAMS),
+    "disks": Kind(2, DiskUse),
+    "master-drift": Kind(1, MasterDrift, rate=MASTER_RATES, master=_master),
+    "storage-trouble": Kind(2, StorageTrouble, point=STORAGE_POINTS, chance=(0.3, 1.0)),
+    "disk-moves": Kind(1, DiskUse, moves=True),
+    "disk-transfers": Kind(1, DiskUse, transfers=True),
+    "transfer-trouble": Kind(1, TransferTrouble, point=TRANSFER_POINTS, chance=(0.3, 1.0)),
+    # From early on: what a host must know to stop its guests is worth faults at any time.
+    "protection": Kind(1, Protection, at=lambda draw: draw.so_far["at"] / 4, lasts=_to_the_end),
+    "machine-stop": Kind(2, MachineStop, host=_host),
+    "switch-outage": Kind(1, SwitchOutage),
+    "copies": Kind(1, CopyUse),
+    "direct-links": Kind(1, BadDirectLinks, piece_s=(0.0, 0.5, 5.0)),
+    "merge-crash": Kind(
+        1,
+        MergeCrash,
+        lasts=_to_the_end,
+        after_s=lambda draw: round(draw.chance.uniform(0.0, 2.0), 3),
+        loses_power=_coin,
+    ),
+    "machine-copy": Kind(1, MachineCopy, is_noticed=_coin, host=_host),
+}
