@@ -1,7 +1,6 @@
 // Draws one chart with uPlot, in the page's colours.
 
 import uPlot from "uplot";
-import type { Chart } from "./charts";
 
 const HEIGHT_PX = 110;
 const AXIS_PX = 64;
@@ -10,6 +9,20 @@ const STEPS = Array.from({ length: 50 }, (_, power) => 2 ** (power - 1));
 const DAY_S = 86_400;
 const MONTH_S = 30 * DAY_S;
 const COLOURS = ["--accent", "--good"];
+
+export type Values = (number | null)[];
+
+export interface Chart {
+  label: string;
+  format: (value: number) => string;
+  /** The most that there can be; without it, what was measured. */
+  most?: number;
+  /** What the scale has at least, so that nothing looks like much. */
+  least?: number;
+  /** How far back it goes, however much of that is known. */
+  seconds?: number;
+  lines: { label: string; values: Values }[];
+}
 
 export interface Drawing {
   show(chart: Chart, times: number[]): void;

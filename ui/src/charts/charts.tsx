@@ -5,7 +5,7 @@ import { useEffect, useRef } from "preact/hooks";
 import { measurements, type Measurements } from "../api/measurements";
 import { withRest } from "../later";
 import { formatBytes } from "../pool/view";
-import type { Drawing } from "./chart";
+import type { Chart, Drawing, Values } from "./chart";
 
 const SPANS = [
   { label: "10 minutes", seconds: 600 },
@@ -15,20 +15,6 @@ const SPANS = [
 ];
 const EVERY_MS = 5_000;
 const loadChart = withRest(() => import("./chart"));
-
-export type Values = (number | null)[];
-
-export interface Chart {
-  label: string;
-  format: (value: number) => string;
-  /** The most that there can be; without it, what was measured. */
-  most?: number;
-  /** What the scale has at least, so that nothing looks like much. */
-  least?: number;
-  /** How far back it goes, however much of that is known. */
-  seconds?: number;
-  lines: { label: string; values: Values }[];
-}
 
 const percent = (value: number) => `${Math.round(100 * value)} %`;
 const rate = (value: number) => `${formatBytes(value)}/s`;

@@ -2,7 +2,7 @@
 
 import { signal } from "@preact/signals";
 import { explainCode } from "../api/errors";
-import type { Pool, Ref, Vm } from "../api/records";
+import type { Master, Pool, Ref, Vm } from "../api/records";
 import { report, runTask } from "../api/tasks";
 import { call, Failure, pause } from "../api/xenapi";
 import { ask } from "../ask";
@@ -59,11 +59,6 @@ interface Loss {
   needed: string;
   /** What the pool is without it, if it is a master. */
   lost: string;
-}
-
-interface Master {
-  state: string;
-  log_copy: string;
 }
 
 /** Return that of a machine which the pool can remove; undefined of a host that was set up by hand. */

@@ -3,6 +3,7 @@
 import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { followDevices, past, records } from "../api/live";
+import type { Master } from "../api/records";
 import { may } from "../api/role";
 import { attempt } from "../api/tasks";
 import { call } from "../api/xenapi";
@@ -20,14 +21,6 @@ import { Users } from "./users";
 import { hosts, pool } from "./view";
 
 const EVERY_MS = 10_000;
-
-export interface Master {
-  address: string;
-  state: string;
-  version: string;
-  /** What is wrong with it; "" for nothing. */
-  trouble: string;
-}
 
 export function PoolSettings() {
   const masters = useSignal<Record<string, Master>>({});

@@ -3,6 +3,7 @@
 
 import { useSignal } from "@preact/signals";
 import { past } from "../api/live";
+import type { Master } from "../api/records";
 import { may } from "../api/role";
 import { attempt } from "../api/tasks";
 import { send } from "../api/transfers";
@@ -10,7 +11,6 @@ import { call } from "../api/xenapi";
 import { Allowed } from "../allowed";
 import { AskWhy } from "../history/why";
 import { afterEvacuation, type Places } from "../host/plan";
-import type { Master } from "./settings";
 import { compare, hosts, linkTo, nameOf, namesIn, pool, type HostView } from "./view";
 
 /** In a host's other_config while its VMs are away for an update. */

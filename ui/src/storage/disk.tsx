@@ -6,7 +6,7 @@ import { run } from "../api/tasks";
 import { ask } from "../ask";
 import { opensFirst } from "../opens-first";
 import { formatBytes, nameOf } from "../pool/view";
-import { diskSrs, SrOptions } from "./srs";
+import { diskSrs, SrOptions } from "./choice";
 
 const GIB = 2 ** 30;
 

@@ -16,7 +16,8 @@ import { isNamed } from "../pool/search";
 import { byName, formatBytes, go, hosts, linkTo, namesIn, place, pool } from "../pool/view";
 import { rename } from "../rename";
 import { DiskActions, holdersOf, remove } from "./disk";
-import { Fullness, isIsoLibrary } from "./srs";
+import { isIsoLibrary } from "./choice";
+import { Fullness } from "./srs";
 
 /** The search finds the others. */
 const SHOWN_MAX = 200;

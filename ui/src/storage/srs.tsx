@@ -2,35 +2,14 @@
 
 import { useEffect } from "preact/hooks";
 import { followDevices, past, records } from "../api/live";
-import type { Ref, Sr } from "../api/records";
+import type { Sr } from "../api/records";
 import { may } from "../api/role";
 import { Reach } from "../pool/reach";
 import { isNamed, query } from "../pool/search";
-import { byName, formatBytes, linkTo, nameOf, pool } from "../pool/view";
+import { formatBytes, linkTo, pool } from "../pool/view";
+import { isIsoLibrary, srs } from "./choice";
 import { NewSr } from "./new-sr";
 import { Import } from "./uploads";
-
-export const isIsoLibrary = (sr: Sr): boolean => sr.content_type === "iso";
-
-export const srs = (): Sr[] => [...records.sr.value.values()].sort(byName);
-
-/** Where disks can be, the default first. */
-export function diskSrs(): Sr[] {
-  const rank = (sr: Sr) => Number(sr.ref !== pool.value?.default_SR);
-  return srs().filter((sr) => !isIsoLibrary(sr)).sort((one, other) => rank(one) - rank(other));
-}
-
-const hostsOf = (sr: Ref): Ref[] =>
-  [...records.pbd.value.values()].filter((pbd) => pbd.SR === sr && pbd.currently_attached).map((pbd) => pbd.host);
-
-/** Whether a VM can use both, as one host reaches them. */
-export const shareHost = (one: Ref, other: Ref): boolean => hostsOf(one).some((host) => hostsOf(other).includes(host));
-
-/** Storage to choose from. That of single hosts is often called alike. */
-export function SrOptions({ of }: { of: Sr[] }) {
-  const named = (sr: Sr) => (sr.shared ? sr.name_label : [sr.name_label, ...hostsOf(sr.ref).map(nameOf)].join(" · "));
-  return <>{of.map((sr) => <option key={sr.ref} value={sr.ref}>{named(sr)}</option>)}</>;
-}
 
 export function SrGrid() {
   useEffect(followDevices, []);

@@ -6,7 +6,7 @@ import type { Ref } from "../api/records";
 import { report, unbroken } from "../api/tasks";
 import { send } from "../api/transfers";
 import { go, isCreating, pool } from "../pool/view";
-import { diskSrs, isIsoLibrary, SrOptions, srs } from "./srs";
+import { diskSrs, isIsoLibrary, SrOptions, srs } from "./choice";
 
 /** What is sent from this page, and would break off with it. */
 const sending = signal<readonly string[]>([]);

@@ -8,20 +8,10 @@ import { refusal } from "../api/role";
 import { currentSession, server } from "../api/xenapi";
 import { withRest } from "../later";
 import { Drive } from "./drive";
-
-/** A connection to a console, and what can be done with it. */
-export interface Viewer {
-  close(): void;
-  focus(): void;
-  openKeyboard?(): void;
-  sendCtrlAltDel?(): void;
-}
+import type { Open, Viewer } from "./viewer";
 
 /** "refused" is the end of one that never was open. */
 const STATES = { connecting: "Connecting…", open: "", refused: "The console does not answer.", ended: "The connection has ended." };
-
-/** `tell` is called when the connection is open, and when it has ended. */
-export type Open = (frame: HTMLElement, url: string, tell: (state: "open" | "ended") => void) => Viewer;
 
 const KINDS: Record<ConsoleRecord["protocol"], { label: string; load: () => Promise<{ open: Open }> }> = {
   rfb: { label: "Screen", load: withRest(() => import("./screen")) },

@@ -11,7 +11,7 @@ import { call } from "../api/xenapi";
 import { useDialog } from "../ask";
 import { NumberField } from "../number-field";
 import { go, isCreating, linkTo, memoryOf, templates } from "../pool/view";
-import { diskSrs, shareHost, SrOptions } from "../storage/srs";
+import { diskSrs, shareHost, SrOptions } from "../storage/choice";
 import { createVm, diskOf, getsNewDisk } from "./changes";
 
 const GIB = 2 ** 30;

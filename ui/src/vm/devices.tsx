@@ -10,7 +10,7 @@ import { NumberField } from "../number-field";
 import { opensFirst } from "../opens-first";
 import { formatBytes, nameOf } from "../pool/view";
 import { DiskActions } from "../storage/disk";
-import { diskSrs, SrOptions } from "../storage/srs";
+import { diskSrs, SrOptions } from "../storage/choice";
 import { addDisk, addNetwork, attachDisk, drive } from "./changes";
 import { images, isos } from "./create";
 import { Drive } from "./drive";

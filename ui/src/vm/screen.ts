@@ -1,8 +1,8 @@
 // A VM's screen, keyboard and mouse, by noVNC.
 
 import RFB from "@novnc/novnc";
-import type { Open } from "./console";
 import { touchKeyboard } from "./touch-keyboard";
+import type { Open } from "./viewer";
 
 export const open: Open = (frame, url, tell) => {
   const screen = new RFB(frame, url, { wsProtocols: ["binary"] });

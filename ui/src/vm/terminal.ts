@@ -2,7 +2,7 @@
 
 import { FitAddon } from "@xterm/addon-fit";
 import { Terminal } from "@xterm/xterm";
-import type { Open } from "./console";
+import type { Open } from "./viewer";
 
 const SCROLLBACK_LINES = 5_000;
 
