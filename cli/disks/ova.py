@@ -27,10 +27,8 @@ from pool_master.shell.transfers.ovf import CORES_PER_SOCKET, OvfDisk, OvfVm, wr
 _BLOCK: Final = tarfile.BLOCKSIZE
 # The most that a header of the ustar format can say.
 _USTAR_BYTES_MAX: Final = 8 << 30
-_DESCRIPTION_BYTES_MAX: Final = 16 << 20
 _UNSAFE: Final = re.compile(r"[^\w.-]+")
 _NO_SECRETS: Final = "An OVA has nothing of what a TPM holds: encrypted disks ask for their recovery key. An XVA has it."
-_CHECKSUM: Final = re.compile(r"(SHA1|SHA256|SHA512)\s*\((.+?)\)\s*=\s*([0-9a-fA-F]+)")
 
 
 def export_ova(client: PoolClient, terminal: Terminal, vm: str, place: Path) -> None:

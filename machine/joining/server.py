@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import structlog
@@ -60,7 +60,6 @@ BODY_S_MAX: Final = 30.0
 # One or two a year are needed, and one for each change of address.
 CERTIFICATES_MAX: Final = 1_000
 
-T = TypeVar("T")
 
 log = structlog.get_logger(__name__)
 

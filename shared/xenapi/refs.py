@@ -54,7 +54,6 @@ NULL_VDI: Final = VdiRef(NULL)
 NULL_SR: Final = SrRef(NULL)
 NULL_NETWORK: Final = NetworkRef(NULL)
 NULL_VMSS: Final = VmssRef(NULL)
-NULL_VM_GROUP: Final = VmGroupRef(NULL)
 NULL_SUBJECT: Final = SubjectRef(NULL)
 
 _NAMESPACE: Final = uuid.UUID("6c1f9d5e-5d0b-4a36-9a57-7d6f2f1a8f10").bytes

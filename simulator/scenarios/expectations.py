@@ -18,7 +18,6 @@ from simulator.checks.invariants import Checks
 from simulator.checks.log_checks import PRESERVED
 from simulator.world.cluster import Cluster
 
-ALIVE: Final = ("Running", "Paused")
 STATES: Final = {DomainState.RUNNING: "Running", DomainState.PAUSED: "Paused"}
 
 

@@ -11,7 +11,6 @@ from shared.protocol.names import InterfaceName
 
 FOLDER: Final = Path("/etc/network/interfaces.d")
 TRIAL: Final = Path("/run/network/vmpool-interfaces")
-_STANZA: Final = re.compile(r"(auto|allow-\S+|iface|mapping|source\S*|no-auto-down|no-scripts)\b")
 
 
 def sets_up(text: str, interface: str) -> bool:

@@ -14,7 +14,7 @@ from pool_master.core.log import subject_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
 from pool_master.core.rules.calls import call, calls_in, message_of
-from pool_master.core.rules.lookup import subject_of
+from pool_master.core.rules.lookup import found
 from pool_master.core.rules.roles import ROLE_REFS, highest, role_of
 from pool_master.core.rules.scopes import assert_may_have, checked_scope
 from pool_master.core.schema.datamodel import (
@@ -140,7 +140,7 @@ def decide_set_password(
     pool: Pool, ref: SubjectRef, credential: str, *, is_same: bool = False
 ) -> list[Event]:
     """Return the events that give a user this hash of a password; XenAPI reference 4.4."""
-    subject = subject_of(pool, ref)
+    subject = found(pool.subjects, "subject", ref)
     if subject.is_token:
         raise InvalidValue("self", "an API token, which has no password")
     return [sev.SubjectPasswordSet(subject=ref, credential=credential, is_same=is_same)]

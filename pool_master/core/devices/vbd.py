@@ -215,6 +215,3 @@ def _set(vbd: Vbd, name: str, value: str | bool) -> ev.FieldSet:
 def get_allowed_VBD_devices(pool: Pool, vm: Vm) -> tuple[str, ...]:
     """Returns a list of the allowed values that a VBD device field can take. XenAPI reference 1.1."""
     return allowed_devices(pool, vm.ref)
-
-
-_OTHER: Final = "OTHER_OPERATION_IN_PROGRESS"

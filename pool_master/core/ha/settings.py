@@ -17,14 +17,13 @@ from shared.protocol.codec import moment_to_us
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     HaIsEnabled,
-    HandleInvalid,
     HaNotEnabled,
     HaOperationWouldBreakFailoverPlan,
     HostOffline,
     InvalidValue,
     VmHasVusbs,
 )
-from shared.xenapi.refs import PoolRef, SrRef
+from shared.xenapi.refs import SrRef
 
 # A longer time is refused as a mistake.
 HOLD_S_MAX: Final = 7 * 24 * 3600
@@ -109,18 +108,6 @@ def set_ha_host_failures_to_tolerate(
         raise HaOperationWouldBreakFailoverPlan()
     changed = ev.FieldSet(object_class="pool", ref=self.ref, field=name, value=value)
     return _with_plan(pool, [changed], context)
-
-
-def pool_of(pool: Pool, ref: PoolRef) -> PoolRecord:
-    """Return the pool's record.
-
-    Raises:
-        HandleInvalid: that is not its reference.
-    """
-    record = pool.pools.get(ref)
-    if record is None:
-        raise HandleInvalid("pool", ref)
-    return record
 
 
 @call(command, role=Role.POOL_OPERATOR, reaches_hosts=True, of="VM")

@@ -27,8 +27,6 @@ from shared.xenapi.errors import (
 )
 from shared.xenapi.refs import NULL_VM, MessageRef, VmRef, derive, derive_ref
 
-INT64_MAX: Final = 2**63 - 1
-
 
 class NewVm(VmConfig, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The record that VM.create takes: the VM's settings and a power state."""
