@@ -17,7 +17,15 @@ from pool_master.core.reconciler import host_death
 from pool_master.core.rules.calls import calls_in
 from pool_master.core.rules.host_operations import allowed_host_operations
 from pool_master.core.rules.vm_traits import Trait, those
-from pool_master.core.schema.datamodel import ClassModel, Field, derived, fields_of, inert
+from pool_master.core.schema.datamodel import (
+    ClassModel,
+    Field,
+    derived,
+    fields_of,
+    inert,
+    operations_allowed,
+    operations_under_way,
+)
 from pool_master.core.state.host import INERT_HOST_FIELDS, Host, HostCpu, HostMetrics
 from pool_master.core.state.network import (
     BOND_OF,
@@ -125,19 +133,9 @@ HOST_FIELDS: Final[tuple[Field, ...]] = (
         "the VM record that stands for the host's own system",
         lambda _pool, host: control_domain_of(host.ref),
     ),
-    derived(
-        "allowed_operations",
-        tuple[HostOperation, ...],
-        "operations allowed now",
-        allowed_host_operations,
-    ),
+    operations_allowed(allowed_host_operations),
     derived("PBDs", tuple[PbdRef, ...], "how it reaches SRs", linked("host.PBDs")),
-    derived(
-        "current_operations",
-        dict[TaskRef, HostOperation],
-        "running tasks that use this object",
-        _host_current,
-    ),
+    operations_under_way(_host_current),
     derived(
         "returning_VMs",
         tuple[VmRef, ...],

@@ -19,6 +19,8 @@ from pool_master.core.schema.datamodel import (
     derived,
     fields_of,
     inert,
+    operations_allowed,
+    operations_under_way,
 )
 from pool_master.core.schema.sizes import OF_VMS_MAX
 from pool_master.core.state.pool import Pool
@@ -38,26 +40,19 @@ from pool_master.core.storage import shared_access as sr_reach
 from pool_master.core.storage import sr as sr_messages
 from pool_master.core.storage import vdi as vdi_messages
 from pool_master.core.vm import disk_migration
-from shared.xenapi.enums import StorageOperation, VbdOperation, VdiOperation
 from shared.xenapi.refs import (
     NULL,
     CrashdumpRef,
     ForeignRef,
     PbdRef,
     PoolRef,
-    TaskRef,
     VbdRef,
     VdiRef,
 )
 
 SR_FIELDS: Final[tuple[Field, ...]] = (
     *fields_of(Sr),
-    derived(
-        "allowed_operations",
-        tuple[StorageOperation, ...],
-        "list of the operations allowed in this state",
-        allowed_sr_operations,
-    ),
+    operations_allowed(allowed_sr_operations),
     derived("VDIs", tuple[VdiRef, ...], "all disks in it", linked("SR.VDIs")),
     derived("PBDs", tuple[PbdRef, ...], "how hosts reach it", linked("SR.PBDs")),
     derived("virtual_allocation", int, "sum of its disks' virtual sizes", virtual_allocation),
@@ -121,12 +116,7 @@ VDI_FIELDS: Final[tuple[Field, ...]] = (
         replace(field, path=(), derive=_is_read_only) if field.name == "read_only" else field
         for field in fields_of(VdiConfig, under="config")
     ),
-    derived(
-        "allowed_operations",
-        tuple[VdiOperation, ...],
-        "list of the operations allowed in this state",
-        allowed_vdi_operations,
-    ),
+    operations_allowed(allowed_vdi_operations),
     derived("VBDs", tuple[VbdRef, ...], "the VBDs that name it", linked("VDI.VBDs")),
     derived("snapshots", tuple[VdiRef, ...], "its snapshots", linked("VDI.snapshots")),
     derived(
@@ -142,18 +132,8 @@ VDI_FIELDS: Final[tuple[Field, ...]] = (
 VBD_FIELDS: Final[tuple[Field, ...]] = (
     *fields_of(Vbd),
     *fields_of(VbdConfig, under="config"),
-    derived(
-        "allowed_operations",
-        tuple[VbdOperation, ...],
-        "list of the operations allowed in this state",
-        allowed_vbd_operations,
-    ),
-    derived(
-        "current_operations",
-        dict[TaskRef, VbdOperation],
-        "what is being done to it, by task",
-        current_vbd_operations,
-    ),
+    operations_allowed(allowed_vbd_operations),
+    operations_under_way(current_vbd_operations),
     inert("storage_lock", bool, False),
     inert("status_code", int, 0),
     inert("status_detail", str, ""),

@@ -8,6 +8,7 @@ depends on a particular class. Names and types are XenAPI's (XenAPI reference 3)
 """
 
 import dataclasses
+import re
 import types
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -148,44 +149,22 @@ REF_CLASSES: Final[Mapping[object, str]] = {
     refs.ForeignRef: "",
 }
 
+# XenAPI's names of enumerations, where they are not those of their classes: VbdMode is vbd_mode.
 ENUM_NAMES: Final[Mapping[str, str]] = {
     "PowerState": "vm_power_state",
-    "OnNormalExit": "on_normal_exit",
-    "OnCrashBehaviour": "on_crash_behaviour",
-    "OnSoftrebootBehavior": "on_softreboot_behavior",
-    "DomainType": "domain_type",
     "UefiMode": "vm_uefi_mode",
     "VmOperation": "vm_operations",
     "HostOperation": "host_allowed_operations",
     "TaskStatus": "task_status_type",
     "TaskOperation": "task_allowed_operations",
-    "EventOperation": "event_operation",
-    "ConsoleProtocol": "console_protocol",
-    "TristateType": "tristate_type",
     "NetworkOperation": "network_operations",
-    "NetworkPurpose": "network_purpose",
-    "NetworkDefaultLockingMode": "network_default_locking_mode",
     "VifOperation": "vif_operations",
-    "VifLockingMode": "vif_locking_mode",
-    "IpConfigurationMode": "ip_configuration_mode",
-    "BondMode": "bond_mode",
     "StorageOperation": "storage_operations",
     "VdiOperation": "vdi_operations",
     "VbdOperation": "vbd_operations",
-    "VdiType": "vdi_type",
-    "VbdType": "vbd_type",
-    "VbdMode": "vbd_mode",
     "VtpmOperation": "vtpm_operations",
     "VusbOperation": "vusb_operations",
-    "PersistenceBackend": "persistence_backend",
-    "OnBoot": "on_boot",
     "MessageClass": "cls",
-    "PlacementPolicy": "placement_policy",
-    "VmssType": "vmss_type",
-    "VmssFrequency": "vmss_frequency",
-    "CertificateType": "certificate_type",
-    "BackupState": "backup_state",
-    "ImportMode": "import_mode",
 }
 
 _SCALARS: Final[Mapping[object, WireType]] = {
@@ -205,7 +184,8 @@ def wire_type(annotation: Any) -> WireType:  # noqa: PLR0911 - one return a case
     if annotation in REF_CLASSES:
         return WireType(Kind.REF, REF_CLASSES[annotation])
     if isinstance(annotation, type) and issubclass(annotation, StrEnum):
-        return WireType(Kind.ENUM, ENUM_NAMES[annotation.__name__], enum=annotation)
+        usual = re.sub(r"\B(?=[A-Z])", "_", annotation.__name__).lower()
+        return WireType(Kind.ENUM, ENUM_NAMES.get(annotation.__name__, usual), enum=annotation)
     origin, arguments = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
         return wire_type(arguments[0])
@@ -305,6 +285,18 @@ def derived(name: str, annotation: Any, doc: str, derive: Callable[[Any, Any], A
     return Field(
         name=name, type=wire_type(annotation), qualifier=Qualifier.RUNTIME, doc=doc, derive=derive
     )
+
+
+def operations_allowed(derive: Callable[[Any, Any], Any]) -> Field:
+    """Declare a class's allowed_operations, of the type that `derive` returns."""
+    doc = "list of the operations allowed in this state"
+    return derived("allowed_operations", get_type_hints(derive)["return"], doc, derive)
+
+
+def operations_under_way(derive: Callable[[Any, Any], Any]) -> Field:
+    """Declare a class's current_operations, of the type that `derive` returns."""
+    doc = "links each of the running tasks using this object to the nature of the task"
+    return derived("current_operations", get_type_hints(derive)["return"], doc, derive)
 
 
 def inert(name: str, annotation: Any, default: Any, *, is_constructor: bool = False) -> Field:
