@@ -21,7 +21,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.caller import Caller
-from pool_master.shell.log.writer import Proposal, Writer
+from pool_master.shell.log.writer import Writer
 from pool_master.shell.sessions.credentials import (
     PASSWORD_CHARACTERS_MAX,
     PASSWORD_CHARACTERS_MIN,
@@ -66,7 +66,7 @@ async def _set_password(caller: Caller, subject: SubjectRef, password: str, writ
     def decide(pool: Pool) -> list[Event]:
         return decide_set_password(pool, subject, hashed)
 
-    await writer.submit(Proposal(decide, caller.actor, caller.command_id, caller.label))
+    await writer.submit(caller.proposal(decide))
 
 
 async def _own_subject(
@@ -96,5 +96,5 @@ async def _create_token(
     def decide(pool: Pool) -> list[Event]:
         return decide_create_token(pool, request, context, hash_token(token))
 
-    await writer.submit(Proposal(decide, caller.actor, caller.command_id, caller.label))
+    await writer.submit(caller.proposal(decide))
     return token

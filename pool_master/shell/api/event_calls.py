@@ -43,7 +43,6 @@ from pool_master.shell.api.sights import Sights
 from pool_master.shell.http.calls import ONLY_WAITING, Call, WireInt
 from pool_master.shell.log.audit import Audit
 from pool_master.shell.log.changes import ANY
-from pool_master.shell.log.writer import Proposal
 from pool_master.shell.sessions.sessions import Sessions, Watch
 from shared.xenapi.enums import EventOperation
 from shared.xenapi.errors import (
@@ -229,9 +228,7 @@ class EventCalls:
                 raise HandleInvalid(request.cls, request.ref)
             return [ev.ObjectTouched(object_class=object_class, ref=request.ref)]
 
-        recorded = await services.writer.submit(
-            Proposal(decide, caller.actor, caller.command_id, caller.label)
-        )
+        recorded = await services.writer.submit(caller.proposal(decide))
         return token_of(recorded[0].sequence - 1, _mark(caller.session, services.writer.pool))
 
     # --- event.register and event.next, the older interface without tokens

@@ -29,7 +29,6 @@ from pool_master.core.hosts.data_sources import MeasurementRequest
 from pool_master.core.hosts.findings import GetFindings, GetHostFindings
 from pool_master.core.hosts.machine_orders import HostPowerOn, MachineOrder
 from pool_master.core.hosts.membership import GetServerCertificate
-from pool_master.core.log.context import Context
 from pool_master.core.reconciler.host_death import DeclareDead
 from pool_master.core.schema.marshal import field_value, record_builder
 from pool_master.core.state.pool import Pool
@@ -55,7 +54,6 @@ from pool_master.shell.http.machines import JoinTokens
 from pool_master.shell.http.peers import Peer
 from pool_master.shell.log.audit import Audit
 from pool_master.shell.sessions.sessions import Sessions
-from shared.protocol.codec import moment_from_us
 from shared.xenapi.errors import (
     HandleInvalid,
     OperationNotAllowed,
@@ -121,7 +119,7 @@ class ShellCalls:
         if caller.message.asks_hosts or isinstance(request, HostRequest):
             return await self._ask_host(caller, request, services)
         if isinstance(request, ACCOUNT_REQUESTS):
-            context = self._context(caller, services)
+            context = caller.context(services.now)
             return await answer_account_call(
                 self._sessions, caller, request, context, services.writer
             )
@@ -160,22 +158,13 @@ class ShellCalls:
             raise OperationNotAllowed("this session shows the past, which cannot be changed")
         return await self._audit.past.ask(position, lambda pool: answer(pool, request))
 
-    @staticmethod
-    def _context(caller: Caller, services: LeaderServices) -> Context:
-        return Context(
-            command_id=caller.command_id,
-            now=moment_from_us(services.writer.now_us()),
-            actor=caller.actor,
-            label=caller.label,
-        )
-
     async def _ask_host(
         self,
         caller: Caller,
         request: HostRequest,
         services: LeaderServices,
     ) -> Any:
-        pool, now = services.writer.pool, self._context(caller, services).now
+        pool, now = services.writer.pool, services.now
         if caller.message.asks_hosts:
             name = caller.message.name
             return await answer_move_check(self._measurements, pool, name, request)
@@ -256,7 +245,7 @@ class ShellCalls:
         detector = services.failure_detector
         if isinstance(request, HostPowerOn):
             return await detector.power_on(request.host)
-        context = self._context(caller, services)
+        context = caller.context(services.now)
         return await detector.declare_dead(request.host, request.reason, context)
 
     async def _answer_about_session(

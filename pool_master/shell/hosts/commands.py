@@ -17,8 +17,6 @@ from pool_master.core.apply.begun_task import Accepted
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
-from pool_master.core.log.context import Context
-from pool_master.core.log.events import Actor, ActorKind
 from pool_master.core.reconciler.commands import plan, plan_all, plan_stale
 from pool_master.core.reconciler.reports import decide_unsendable
 from pool_master.core.rules.defects import text_of
@@ -29,7 +27,7 @@ from pool_master.shell.process.metrics import Metrics
 from shared.messaging.bus import Bus, BusUnavailable, MessageTooLarge
 from shared.messaging.topics import Topics
 from shared.process.event_loop import loop_time
-from shared.protocol.codec import encode, moment_from_us
+from shared.protocol.codec import encode
 from shared.protocol.messages import CommandBatch, HostCommand, MigrateDomain
 from shared.xenapi.errors import InternalError, ValueNotSupported, XenApiError
 from shared.xenapi.refs import HostRef, TaskRef
@@ -198,18 +196,13 @@ class CommandSender:
         """End a command that cannot be sent: left in the state, it would be planned for ever, by every next leader too."""
         action = type(command.action).__name__
         log.warning("host_link.command_unsendable", host=host, action=action, why=str(why))
-        context = Context(
-            command_id=f"unsendable/{command.command_id}",
-            now=moment_from_us(self._writer.now_us()),
-            actor=Actor(ActorKind.MASTER, self._pool.master),
-            label=action,
-        )
+        context = self._writer.context(f"unsendable/{command.command_id}", action)
 
         def decide(pool: Pool) -> list[ev.Event]:
             return decide_unsendable(pool, host, command, why, context)
 
         try:
-            self._writer.enqueue(Proposal(decide, context.actor, context.command_id, action))
+            self._writer.enqueue(Proposal.of(context, decide))
         except XenApiError as refusal:
             log.warning("host_link.failure_not_written", host=host, why=str(refusal))
 

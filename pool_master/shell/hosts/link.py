@@ -18,7 +18,6 @@ from pool_master.core.leases.first_lease import may_have_first_lease
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.leases.planned_restart import EXTRA_S
 from pool_master.core.log import events as ev
-from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind
 from pool_master.core.reconciler.inventory import decide_watchdog_seen
 from pool_master.core.reconciler.reports import UnknownHost, decide_report
@@ -38,7 +37,7 @@ from shared.messaging.bus import Bus, serve_until_cancelled
 from shared.messaging.topics import Topics, host_of
 from shared.process.background import shielded
 from shared.process.event_loop import loop_time
-from shared.protocol.codec import DecodeError, decode, encode, moment_from_us
+from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.fields import made_of
 from shared.protocol.machine import Machine
 from shared.protocol.messages import (
@@ -194,12 +193,8 @@ class HostLink:
         def decide(pool: Pool, report: HostReport = report) -> list[ev.Event]:
             if self._is_early(pool, report):
                 return []
-            context = Context(
-                command_id=identity,
-                # Not the last event's time, which may be long ago in a quiet pool.
-                now=moment_from_us(self._writer.now_us()),
-                actor=Actor(ActorKind.HOST, report.host),
-                label=type(report.body).__name__,
+            context = self._writer.context(
+                identity, type(report.body).__name__, Actor(ActorKind.HOST, report.host)
             )
             try:
                 events = decide_report(pool, report, context)

@@ -4,14 +4,13 @@ import asyncio
 from typing import Final
 
 from pool_master.core.log.context import Context
-from pool_master.core.log.events import Actor, ActorKind
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.answers import decide_answers, question_about, unanswered
 from pool_master.shell.hosts.measurements import HostMeasurements
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.jobs import periodic
-from shared.protocol.codec import DecodeError, decode, encode, moment_from_us
+from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.measurements import PortSeen
 from shared.xenapi.errors import CannotContactHost, XenApiError
 
@@ -38,12 +37,7 @@ async def ask_for_answers(writer: Writer, hosts: HostMeasurements) -> None:
     context = _context(writer)
     if decide_answers(writer.pool, context, answered):
         await writer.submit(
-            Proposal(
-                lambda pool: decide_answers(pool, context, answered),
-                context.actor,
-                context.command_id,
-                LABEL,
-            )
+            Proposal.of(context, lambda pool: decide_answers(pool, context, answered))
         )
 
 
@@ -58,9 +52,4 @@ async def _is_open(hosts: HostMeasurements, pool: Pool, vm: Vm) -> bool:
 
 
 def _context(writer: Writer) -> Context:
-    return Context(
-        command_id=f"answers/{writer.term}/{writer.tail.position}",
-        now=moment_from_us(writer.now_us()),
-        actor=Actor(ActorKind.MASTER, writer.pool.master),
-        label=LABEL,
-    )
+    return writer.context(f"answers/{writer.term}/{writer.tail.position}", LABEL)

@@ -16,8 +16,7 @@ from typing import Final
 import structlog
 
 from pool_master.core.api.message import create as create_alert
-from pool_master.core.log.context import Context
-from pool_master.core.log.events import Actor, ActorKind, Event
+from pool_master.core.log.events import Event
 from pool_master.core.log.hash_chain import is_foreign
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.caller import LeaderServices
@@ -30,7 +29,6 @@ from pool_master.shell.log.verify import Runbook, VerifyReport, verify
 from pool_master.shell.log.writer import FOREIGN_AT_ONCE, Proposal, Writer
 from pool_master.shell.process.metrics import Metrics
 from shared.process.jobs import periodic
-from shared.protocol.codec import moment_from_us
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.errors import XenApiError
 
@@ -125,12 +123,7 @@ async def raise_alert(
     priority: int = ALERT_PRIORITY,
 ) -> None:
     """Create an alert about the pool, unless there is the one with this command id. If that fails, it is only logged."""
-    context = Context(
-        command_id=command_id,
-        now=moment_from_us(writer.now_us()),
-        actor=Actor(ActorKind.MASTER, writer.pool.master),
-        label=name,
-    )
+    context = writer.context(command_id, name)
 
     def decide(pool: Pool) -> list[Event]:
         return create_alert(
@@ -145,6 +138,6 @@ async def raise_alert(
         )
 
     try:
-        await writer.submit(Proposal(decide, context.actor, command_id, name))
+        await writer.submit(Proposal.of(context, decide))
     except XenApiError as error:
         log.info("alert.not_created", name=name, why=str(error))

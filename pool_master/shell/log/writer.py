@@ -26,7 +26,7 @@ from pool_master.core.api.limits import assert_within_limits
 from pool_master.core.apply.begun_task import Accepted
 from pool_master.core.apply.transaction import Transaction
 from pool_master.core.log.codec import event_to_plain
-from pool_master.core.log.context import SLOWED
+from pool_master.core.log.context import SLOWED, Context
 from pool_master.core.log.events import Actor, ActorKind, Event, Recorded
 from pool_master.core.log.hash_chain import Break, Tail, UnsealedRecord, follow, seal
 from pool_master.core.rules.defects import alert_of_defect, text_of
@@ -37,7 +37,7 @@ from pool_master.shell.process.metrics import Metrics
 from shared.process.background import shielded
 from shared.process.defects import Defects
 from shared.process.event_loop import loop_time
-from shared.protocol.codec import encode
+from shared.protocol.codec import encode, moment_from_us
 from shared.xenapi.errors import HostStillBooting, InternalError, XenApiError
 
 log = structlog.get_logger(__name__)
@@ -75,6 +75,11 @@ class Proposal:
     cause: str
     otherwise: Callable[[Pool, InternalError], list[Event]] | None = None
     done: asyncio.Future[list[Recorded]] = field(init=False)
+
+    @staticmethod
+    def of(context: Context, decide: Callable[[Pool], list[Event]]) -> "Proposal":
+        """Return the proposal of the command that has this context."""
+        return Proposal(decide, context.actor, context.command_id, context.label)
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +187,12 @@ class Writer:
         elapsed_s = asyncio.get_running_loop().time() - self._applied_at
         slowed_us = self.pool.time_us + int(elapsed_s * 1_000_000 * SLOWED)
         return max(self._wall_clock_us(), slowed_us)
+
+    def context(self, command_id: str, label: str, actor: Actor | None = None) -> Context:
+        """Return the context of a command now; without an `actor` it is the leader's own."""
+        actor = actor or Actor(ActorKind.MASTER, self.pool.master)
+        now = moment_from_us(self.now_us())
+        return Context(command_id=command_id, now=now, actor=actor, label=label)
 
     async def room_for(self, count: int) -> None:
         """Wait until the inbox can take `count` proposals, and as many from others, or this writer has ended."""
