@@ -134,8 +134,8 @@ _GROUPS: Final = (
 def draw_faults(seed: int, setting: Setting) -> tuple[Fault, ...]:
     """Return the faults of a seed, by start time."""
     faults: list[Fault] = []
-    for name, kinds, bounds in _GROUPS:
-        faults += _Draw(random.Random(f"{name}/{seed}"), setting, seed).several(kinds, bounds)
+    for name, group, bounds in _GROUPS:
+        faults += _Draw(random.Random(f"{name}/{seed}"), setting, seed).several(group, bounds)
     moves = random.Random(f"disk moves/{seed}").random() < DISK_MOVES_SHARE
     moves &= DISK_MOVES[0] in setting.kinds_of(seed)
     transferring = random.Random(f"transfers/{seed}")
