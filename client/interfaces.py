@@ -61,9 +61,7 @@ def leading_out(client: PoolClient) -> str:
 def connect(client: PoolClient, vm: str, networks: Iterable[str]) -> None:
     """Give a new VM an interface in each of these networks."""
     for number, network in enumerate(networks):
-        record: dict[str, Any] = {"device": str(number), "network": network, "VM": vm, "MAC": ""}
-        record |= {"MTU": "1500", "other_config": {}}
-        client.call("VIF.create", {**record, "qos_algorithm_type": "", "qos_algorithm_params": {}})
+        client.call("VIF.create", {"VM": vm, "network": network, "device": str(number)})
 
 
 def counterpart(there: PoolClient, network: dict[str, Any], pool: str) -> str:

@@ -17,6 +17,7 @@ from client.output.render import Terminal
 from client.output.sizes import format_size, parse_capacity
 from client.pool_client import NULL, PoolClient
 from client.transfers import OnMoved, Source, download, upload
+from pool_master.core.state.plain import OWN_VBD, OWNER, disk_record
 from shared.protocol.disk_images import RAW, ImageError, ImageHeader, image_header
 from shared.protocol.image_files import named_image
 from shared.xenapi.chunks import CHUNKED
@@ -25,8 +26,6 @@ IMPORT_PATH: Final = "/import_raw_vdi"
 EXPORT_PATH: Final = "/export_raw_vdi"
 XVA_PATH: Final = "/import"
 REFERENCE: Final = re.compile(r"OpaqueRef:[\w-]+")
-# As XenServer marks the devices whose disks end with their VM.
-OWNER: Final = "owner"
 
 
 def new_vm(client: PoolClient, record: dict[str, Any], disk: str = "", *, sr: str = "") -> str:
@@ -78,15 +77,9 @@ def new_disk(
     other_config: Mapping[str, str] | None = None,
 ) -> str:
     """Create an empty disk, in the pool's default SR if none is given, and return its reference."""
-    wanted = {
-        "SR": sr or default_sr(client),
-        "name_label": name,
-        "virtual_size": size,
-        "type": use,
-        "sharable": False,
-        "read_only": False,
-        "other_config": dict(other_config or {}),
-    }
+    wanted = disk_record(
+        name, sr or default_sr(client), size, type=use, other_config=dict(other_config or {})
+    )
     return str(client.call("VDI.create", wanted))
 
 
@@ -113,18 +106,11 @@ def attach(
     client: PoolClient, vm: str, vdi: str, *, is_cd: bool = False, is_read_only: bool = False
 ) -> None:
     """Make an installer, or a disk that ends with the VM, the next device of the halted VM."""
-    device = {
-        "VM": vm,
-        "VDI": vdi,
-        "userdevice": "autodetect",
-        "bootable": not is_read_only,
-        "mode": "RO" if is_cd or is_read_only else "RW",
-        "type": "CD" if is_cd else "Disk",
-        "empty": False,
-        "other_config": {} if is_cd else {OWNER: ""},
-        "qos_algorithm_type": "",
-        "qos_algorithm_params": {},
-    }
+    device = {**OWN_VBD, "VM": vm, "VDI": vdi}
+    if is_read_only:
+        device |= {"mode": "RO", "bootable": False}
+    if is_cd:
+        device |= {"mode": "RO", "type": "CD", "other_config": {}}
     client.call("VBD.create", device)
 
 

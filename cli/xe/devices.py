@@ -23,6 +23,7 @@ from cli.xe.xe_classes import XE_CLASSES
 from client.errors import CliError, Failed
 from client.output.render import Terminal, put
 from client.pool_client import NULL, PoolClient
+from pool_master.core.state.plain import PLAIN_VBD, disk_record
 from shared.protocol.sr_places import ISO_SUFFIX
 
 ISO: Final = "iso"
@@ -109,16 +110,7 @@ def _add_disk(client: PoolClient, terminal: Terminal, arguments: Arguments) -> N
     sr = object_of(client, XE_CLASSES["sr"], rest) if named else default_sr(client)
 
     def add(vm: str) -> None:
-        record: dict[str, Any] = {
-            "name_label": "Created by xe",
-            "name_description": "Created by xe",
-            "SR": sr,
-            "virtual_size": size_bytes,
-            "type": "user",
-            "sharable": False,
-            "read_only": False,
-            "other_config": {},
-        }
+        record = disk_record("Created by xe", sr, size_bytes, name_description="Created by xe")
         vdi, _ = perform(client, terminal, "VDI.create", record)
         try:
             _attach(client, terminal, vm, {"VDI": vdi, "userdevice": device})
@@ -131,17 +123,7 @@ def _add_disk(client: PoolClient, terminal: Terminal, arguments: Arguments) -> N
 
 def _attach(client: PoolClient, terminal: Terminal, vm: str, device: dict[str, Any]) -> None:
     """Give a VM a device; a running guest has it at once, but a new drive only when it starts next."""
-    record = {
-        "VM": vm,
-        "bootable": False,
-        "mode": "RW",
-        "type": "Disk",
-        "empty": False,
-        "other_config": {},
-        "qos_algorithm_type": "",
-        "qos_algorithm_params": {},
-        **device,
-    }
+    record = {**PLAIN_VBD, "VM": vm, **device}
     vbd = client.call("VBD.create", record)
     if client.call("VM.get_power_state", vm) == "Running":
         if record["type"] == "CD":

@@ -1,4 +1,4 @@
-"""What VM.create wants to know of a guest that needs nothing special."""
+"""What VM.create, VDI.create and VBD.create want to know of a guest that needs nothing special."""
 
 from typing import Any, Final
 
@@ -30,3 +30,23 @@ PLAIN_VM: Final[dict[str, Any]] = {
     "other_config": {},
     "recommendations": "",
 }
+
+# As XenServer marks the devices whose disks end with their VM.
+OWNER: Final = "owner"
+# But for its VM and its VDI.
+PLAIN_VBD: Final[dict[str, Any]] = {
+    "userdevice": "autodetect",
+    "bootable": False,
+    "mode": "RW",
+    "type": "Disk",
+    "empty": False,
+    "other_config": {},
+}
+# The device from which a VM boots, and whose disk ends with it.
+OWN_VBD: Final = PLAIN_VBD | {"bootable": True, "other_config": {OWNER: ""}}
+
+
+def disk_record(name: str, sr: str, size: int | str, **others: Any) -> dict[str, Any]:
+    """Return the record of a new disk of `size` bytes."""
+    usual = {"type": "user", "sharable": False, "read_only": False, "other_config": {}}
+    return {"SR": sr, "name_label": name, "virtual_size": size, **usual, **others}

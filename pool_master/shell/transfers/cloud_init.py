@@ -15,6 +15,7 @@ from starlette.requests import Request
 from pool_master.core.rules.cloud_init import CloudInit, cloud_identity, host_name, seed_files
 from pool_master.core.rules.disks import disks_of, vdi_in
 from pool_master.core.rules.lookup import vm_of
+from pool_master.core.state.plain import OWN_VBD
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.vdi import created_vdi
@@ -24,7 +25,7 @@ from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.transfers.access import ClientTask, Taking, TransferAccess, TransferCaller
 from pool_master.shell.transfers.arriving import Arriving
 from pool_master.shell.transfers.http import reference_named
-from pool_master.shell.transfers.new_disk import DEVICE, new_disk_of
+from pool_master.shell.transfers.new_disk import new_disk_of
 from pool_master.shell.transfers.relay import body_of, length_of
 from pool_master.shell.transfers.vms import sr_named
 from shared.xenapi.errors import ImportFailed
@@ -79,7 +80,7 @@ async def _set_up(
     vdi = await new_disk_of(caller, file, name=label, sr=sr, made_by=made_by, task=task)
     await call("VM.remove_from_platform", vm.ref, CLOUD_INIT)
     await call("VM.add_to_platform", vm.ref, CLOUD_INIT, cloud_identity(name, vm.uuid))
-    await call("VBD.create", {**DEVICE, "VM": vm.ref, "VDI": vdi, "mode": "RO", "bootable": False})
+    await call("VBD.create", {**OWN_VBD, "VM": vm.ref, "VDI": vdi, "mode": "RO", "bootable": False})
     return vdi
 
 

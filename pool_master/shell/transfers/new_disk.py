@@ -1,8 +1,9 @@
 """Makes a disk of an image while it arrives, in any format: its header says how large the disk is."""
 
-from typing import Any, Final
+from typing import Final
 
 from pool_master.core.log.context import Context
+from pool_master.core.state.plain import disk_record
 from pool_master.core.storage.transfers import DiskTransfer, decide_import
 from pool_master.shell.transfers.access import ClientTask, TransferCaller
 from pool_master.shell.transfers.arriving import Arriving
@@ -13,15 +14,6 @@ from shared.protocol.image_files import named_image
 from shared.xenapi.errors import ImportFailed
 from shared.xenapi.refs import VdiRef
 
-# The device by which a VM has a disk that ends with it.
-DEVICE: Final = {
-    "userdevice": "autodetect",
-    "bootable": True,
-    "mode": "RW",
-    "type": "Disk",
-    "empty": False,
-    "other_config": {"owner": ""},
-}
 _HEAD_BYTES: Final = 256 * 1024
 # A VHDX says only behind its log how large it is.
 _VHDX_HEAD_BYTES: Final = 4 << 20
@@ -58,19 +50,6 @@ async def new_disk_of(
         async with relayed(content, file.length, disk.url, trusted):
             await caller.concluded(disk, task.progress)
     return vdi
-
-
-def disk_record(name: str, sr: str, size: int) -> dict[str, Any]:
-    """Return what VDI.create wants to know."""
-    return {
-        "SR": sr,
-        "name_label": name,
-        "virtual_size": size,
-        "type": "user",
-        "sharable": False,
-        "read_only": False,
-        "other_config": {},
-    }
 
 
 async def image_in(file: Arriving) -> ImageHeader:

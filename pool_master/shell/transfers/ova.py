@@ -18,12 +18,12 @@ from urllib.parse import unquote
 from pool_master.core.log.context import Context
 from pool_master.core.rules.counterparts import counterpart
 from pool_master.core.rules.sr_types import check_keeps_disks
-from pool_master.core.state.plain import PLAIN_VM
+from pool_master.core.state.plain import OWN_VBD, PLAIN_VM, disk_record
 from pool_master.core.storage.vdi import created_vdi
 from pool_master.core.vm.creation import created_vm
 from pool_master.shell.transfers.access import ClientTask, TransferCaller
 from pool_master.shell.transfers.arriving import Arriving
-from pool_master.shell.transfers.new_disk import DEVICE, disk_record, new_disk_of
+from pool_master.shell.transfers.new_disk import new_disk_of
 from pool_master.shell.transfers.ovf import OvfDisk, OvfError, OvfVm
 from pool_master.shell.transfers.ovf_apart import vms_described
 from pool_master.shell.transfers.ovf_reader import TAR_ERRORS, read_manifest
@@ -195,7 +195,7 @@ class OvaImport:
         call = self.caller.call
         ref = str(await call("VM.create", self._record(vm), command_id=made_by.command_id))
         for vdi in disks:
-            await call("VBD.create", {**DEVICE, "VM": ref, "VDI": vdi})
+            await call("VBD.create", {**OWN_VBD, "VM": ref, "VDI": vdi})
         for number, name in enumerate(vm.networks):
             network = counterpart(self.caller.pool, {"name_label": name})
             if network not in self.caller.pool.networks:
