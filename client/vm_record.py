@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from client.errors import Failed, Misused
-from pool_master.core.state.plain import PLAIN_VM
+from pool_master.core.schema.plain import PLAIN_VM
 
 MEMORY_DEFAULT: Final = 256 * 2**20
 BOOT_DEVICES: Final = frozenset("acdn")

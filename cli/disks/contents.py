@@ -17,7 +17,7 @@ from client.output.render import Terminal
 from client.output.sizes import format_size, parse_capacity
 from client.pool_client import NULL, PoolClient
 from client.transfers import OnMoved, Source, download, upload
-from pool_master.core.state.plain import OWN_VBD, OWNER, disk_record
+from pool_master.core.schema.plain import OWN_VBD, OWNER, disk_record
 from shared.protocol.disk_images import RAW, ImageError, ImageHeader, image_header
 from shared.protocol.image_files import named_image
 from shared.xenapi.chunks import CHUNKED

@@ -23,7 +23,7 @@ from cli.xe.xe_classes import XE_CLASSES
 from client.errors import CliError, Failed
 from client.output.render import Terminal, put
 from client.pool_client import NULL, PoolClient
-from pool_master.core.state.plain import PLAIN_VBD, disk_record
+from pool_master.core.schema.plain import PLAIN_VBD, disk_record
 from shared.protocol.sr_places import ISO_SUFFIX
 
 ISO: Final = "iso"
