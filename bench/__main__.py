@@ -18,6 +18,7 @@ from bench import (
     migrations,
     operations,
     records,
+    restarts,
 )
 from bench.figures import Figure, table
 
@@ -49,6 +50,8 @@ def main() -> None:
         figures += backups.backups(data / "b")
         console.print("migrations…")
         figures += migrations.migrations(data / "m")
+        console.print("hosts that are cut off…")
+        figures += restarts.restarts(data / "r")
         console.print("guests that are copied to another host…")
         figures += copied_guests.copied_guests(data / "copied")
     console.print(table(figures))

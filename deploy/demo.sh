@@ -72,12 +72,12 @@ say "The pool is to restart it when its host fails"
 run vmpool pool enable-ha --tolerate 1 || true # it may be on since an earlier run
 run vmpool vm protect demo
 
-say "host2 stops responding. Once the VM has certainly ended there, half a minute later, it starts elsewhere"
+say "host2 stops responding. Once the VM has certainly ended there, 6 s later, it starts elsewhere"
 signal_host2 -STOP
 SECONDS=0
 until FORCE_COLOR='' vmpool vm list | grep -q 'demo .*Running .*host[13]'; do
     ((SECONDS < RESTART_S_MAX)) || exit 1
-    sleep 1
+    sleep 0.5
 done
 run vmpool vm list
 

@@ -68,13 +68,15 @@ AGENT_EXAMPLE: Final = {
     "host_uuid": "3f8e6b1c-7d52-4a09-9c1e-5b2a8d4f6e70",
     "address": "192.0.2.21",
 }
-# Times that hold together; the first are the defaults, the third those of installed pools with fewer than three masters.
+# Times that hold together; the first are the defaults, the second what comes of them for late hosts.
 TIMES: Final = (
     LeaseTimes(),
-    LeaseTimes(heartbeat_s=0.5, lease_s=3.0, fence_s=2.0, margin_s=1.0, authority_s=12.0),
-    LeaseTimes(lease_s=20.0, authority_s=20.0),
-    LeaseTimes(heartbeat_s=2.0, lease_s=10.0, fence_s=5.0, margin_s=2.0, authority_s=15.0),
-    LeaseTimes(heartbeat_s=5.0, lease_s=30.0, fence_s=10.0, margin_s=3.0, authority_s=30.0),
+    LeaseTimes(lease_s=20.0, unheld_s=0.0),
+    LeaseTimes(heartbeat_s=1.0, lease_s=6.0, fence_s=3.0, unheld_s=0.0),
+    LeaseTimes(heartbeat_s=2.0, lease_s=10.0, fence_s=5.0, margin_s=2.0, unheld_s=0.0),
+    LeaseTimes(
+        heartbeat_s=5.0, lease_s=30.0, fence_s=10.0, margin_s=3.0, authority_s=30.0, unheld_s=0.0
+    ),
 )
 TIMES_HEADER: Final = (
     *("heartbeat", "lease", "fence", "margin", "authority"),
@@ -309,14 +311,15 @@ def _configuration_page() -> str:
         f"Environment: `{pool_master.config.ENVIRONMENT_PREFIX}` + key.",
         _table(("key", "default", "meaning"), _settings(MasterConfig)),
         "### Times",
-        "A host is declared lost, and its guests may start elsewhere, `lease_s + fence_s + margin_s` after its last lease:"
+        "A host is declared lost, and its guests may start elsewhere, `short_lease_s + fence_s + margin_s` after its"
+        " last lease:"
         f" {times.dead_after_s:g} s with the defaults ([why](../explanation/high-availability.md)). Checked at start:"
         " `lease_s` is at least 3 `heartbeat_s`, so that two lost requests do no harm; `authority_s` is at least `lease_s`,"
-        f" so that a short outage of the log does no harm; `fence_s` is at least {FENCE_S_MIN:g} s. While three masters or"
-        " more respond, `short_lease_s` counts in place of a longer `lease_s`. Installed pools have `lease_s = 20`.",
-        "`heartbeat_s` and `first_fence_s` of the agents must have the same values as those of the masters. Masters may"
+        f" so that a short outage of the log does no harm; `fence_s` is at least {FENCE_S_MIN:g} s. For hosts that are late,"
+        " or could not do without a leader, up to `lease_s` counts in place of `short_lease_s`.",
+        "`heartbeat_s` of the agents must have the same value as that of the masters. Masters may"
         " differ while you change them: a new leader uses its predecessor's times if those are longer.",
-        "Combinations that satisfy this, in seconds. With shorter times than in the second row, a busy machine is mistaken"
+        "Combinations that satisfy this, in seconds. With shorter times than in the first row, a busy machine is mistaken"
         " for a failed one. The last two columns apply if the leader fails together with the host: with three masters the"
         f" others remember for {ALONE_S:g} s what it granted ([ADR 19](../explanation/adr/0019-witnesses.md)). A new"
         f" leader is elected meanwhile, after {SILENCE_S:g} s.",

@@ -76,6 +76,7 @@ from shared.messaging.topics import Topics
 from shared.process import event_loop
 from shared.process.logs import log_as_json
 from shared.process.own_python import OWN_PYTHON
+from shared.process.precedence import pass_no_precedence_on
 from shared.process.settings import ConfigError
 from shared.process.tls import GUESTS_CA_FILE, TlsSettings
 from shared.protocol.machine import Machine
@@ -366,6 +367,7 @@ def main() -> None:
         "--config", type=Path, help="TOML file; see docs/reference/configuration.md"
     )
     arguments = parser.parse_args()
+    pass_no_precedence_on()
     logging.basicConfig(level=logging.WARNING, stream=sys.stderr)
     log_as_json()
     sys.exit(start(arguments.config))

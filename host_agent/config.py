@@ -134,7 +134,7 @@ class AgentConfig:
         "TCP port, on peer_listen, at which backup programs read snapshots by NBD, open only meanwhile; 0: any free one",
     )
     metrics_port: int = setting(0, "port of the Prometheus endpoint on 127.0.0.1; 0: none")
-    heartbeat_s: float = setting(1.0, "how often the lease is renewed (seconds)")
+    heartbeat_s: float = setting(0.5, "how often the lease is renewed (seconds)")
     first_lease_s: float = setting(6.0, "lease time until the first grant of a leader (seconds)")
     first_fence_s: float = setting(3.0, "fence time until the first grant of a leader (seconds)")
     lease_wait_s_max: float = setting(20.0, "how long a command may wait for a lease (seconds)")

@@ -87,6 +87,7 @@ from shared.process.files import write_whole
 from shared.process.hang import end_if_it_hangs
 from shared.process.jobs import Jobs
 from shared.process.logs import log_as_json
+from shared.process.precedence import pass_no_precedence_on
 from shared.process.settings import ConfigError
 from shared.process.tls import REVOKED_NAME, TlsSettings
 from shared.protocol.certificate import HostsAuthority
@@ -110,6 +111,7 @@ def main() -> None:
         "--config", type=Path, help="TOML file; see docs/reference/configuration.md"
     )
     arguments = parser.parse_args()
+    pass_no_precedence_on()
     log_as_json()
     try:
         config = load_config(arguments.config)

@@ -17,6 +17,8 @@ ENVIRONMENT_PREFIX: Final = "VMPOOL_MASTER_"
 RECORDS_KEPT_MIN: Final = 10_000
 POOL_NAME: Final = re.compile(r"[A-Za-z0-9-]{1,64}")
 
+_TIMES: Final = LeaseTimes()
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MasterConfig:
@@ -76,21 +78,22 @@ class MasterConfig:
     )
     ready_file: str = setting("", "file that is written when the API answers; empty: none")
     body_bytes_max: int = setting(1024 * 1024, "largest request (bytes)")
-    heartbeat_s: float = setting(1.0, "how often hosts renew their leases (seconds)")
+    heartbeat_s: float = setting(_TIMES.heartbeat_s, "how often hosts renew their leases (seconds)")
     lease_s: float = setting(
-        6.0, "how long a host may keep its guests after it was last granted a lease (seconds)"
+        _TIMES.lease_s + _TIMES.unheld_s,
+        "how long a host may keep its guests after it was last granted a lease, at most (seconds)",
     )
     short_lease_s: float = setting(
-        6.0,
-        "the same while three masters or more respond: these let hosts keep their guests while nobody leads; at most lease_s"
-        " (seconds)",
+        _TIMES.lease_s,
+        "the same for a host that renews on time, while it could keep its guests without a leader: three masters or more"
+        " respond, or there is one and all hosts do; at most lease_s (seconds)",
     )
     fence_s: float = setting(
-        3.0, "how long a host without lease may take to kill its guests (seconds)"
+        _TIMES.fence_s, "how long a host without lease may take to kill its guests (seconds)"
     )
-    margin_s: float = setting(1.0, "what clocks and schedulers may be off by (seconds)")
+    margin_s: float = setting(_TIMES.margin_s, "what clocks and schedulers may be off by (seconds)")
     authority_s: float = setting(
-        12.0,
+        _TIMES.authority_s,
         "how long a leader that cannot renew, but hears others, goes on granting leases (seconds)",
     )
 

@@ -23,7 +23,9 @@ Kinds = Mapping[str, int]
 HOST: Final = "host"  # the one with most protected guests
 SOURCE, DESTINATION = "source", "destination"  # of the guest that migrates
 ROLES: Final = (LEADER, STANDBY, LOG_LEADER, "log-follower", HOST, SOURCE, DESTINATION)
+# When a punctual host is given up, and one that has been late.
 GIVEN_UP_S: Final = LeaseTimes().dead_after_s
+GIVEN_UP_S_MAX: Final = GIVEN_UP_S + LeaseTimes().unheld_s
 # The weights of single faults.
 KINDS: Final[Kinds] = {
     "kill leader": 5,

@@ -19,6 +19,7 @@ import deploy
 from machine.config.certificates import is_due, new_key, public_of
 from machine.config.nats_config import CLIENT_PORT, CLUSTER_PORT, Seat, TlsFiles, nats_config
 from machine.config.plan import Machine, Plan, view_of, with_shared
+from pool_master.core.leases.lease import LeaseTimes
 from shared.messaging.nkeys import Nkey
 from shared.process.files import write_whole
 from shared.process.settings import as_toml
@@ -46,12 +47,9 @@ HOST_SEED: Final = ETC / "host.seed"
 MASTER_SEED: Final = ETC / "master.seed"
 CERTIFICATE: Final = ETC / "certificate.pem"
 KEY: Final = ETC / "key.pem"
-# For how long hosts may keep their guests after each lease where fewer than three masters respond. The loss of a machine
-# that is master, nats-server and host can take the leader, the log's leader and a host at once. The other hosts cannot vouch
-# for each other without that one, and no leader can be elected before nats-servers have one: each waits for 4 to 9 s, and if
-# two stand at the same moment, as after 6 of 240 losses, for as long again.
-LEASE_S: Final = 20.0
-AUTHORITY_S: Final = 20.0
+# For how long hosts may keep their guests after a lease at most, and a leader go on without its key.
+LEASE_S: Final = LeaseTimes().lease_s + LeaseTimes().unheld_s
+AUTHORITY_S: Final = LeaseTimes().authority_s
 # What programs learn while they run, or need only when they start.
 _LEARNT: Final = frozenset({"nats_urls", "nats_replicas", "has_history"})
 # Where agent.toml and master.toml have the machine's own address.
@@ -351,8 +349,6 @@ def _master(plan: Plan, machine: Machine, place: Place) -> dict[str, object]:
         "listen": "0.0.0.0:443",
         "address": machine.address,
         "password_file": place.path(ETC / "password"),
-        "lease_s": LEASE_S,
-        "authority_s": AUTHORITY_S,
         **place.tls,
         **place.master,
     }

@@ -1,7 +1,8 @@
 """Runs child processes and restarts them when they end.
 
 The pause before a restart grows with repeated failures. A child may name an exit code after which a restart is pointless. It
-is stopped with SIGTERM, then SIGKILL. If the parent dies, the kernel kills the child.
+is stopped with SIGTERM, then SIGKILL. If the parent dies, the kernel kills the child. Children are the programs on which
+leases depend, so they have precedence.
 """
 
 import asyncio
@@ -15,6 +16,8 @@ from pathlib import Path
 from typing import Final
 
 import structlog
+
+from shared.process.precedence import take_precedence
 
 log = structlog.get_logger(__name__)
 
@@ -132,6 +135,7 @@ class Child:
 
     def _prepare(self) -> None:
         die_with_parent()
+        take_precedence()
         _libc.prctl(PR_SET_TIMERSLACK, self._timer_slack_ns, 0, 0, 0)
 
     async def _stop(self) -> None:

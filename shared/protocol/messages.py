@@ -465,7 +465,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     `host_epoch` is that of the last grant, and `unbound_known` the version of the list of unbound guests by which the host
     acts. `returns`: this agent ends now, and the next one comes soon.
     `keeps_s_min`: its hardware watchdog would reset the machine if its guests could not be kept for so long after each lease
-    that is granted (seconds). `promised_s`: for so
+    that is granted (seconds). `late_s`: by so much its renewals have been late of late (seconds). `promised_s`: for so
     long it starts nothing, as it has promised to others when it had no lease; so they may keep their guests (seconds).
     `machine` is who asks. `is_copy`: its disk is from another one, so it only wants people to know.
     """
@@ -486,6 +486,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     machine: Machine = Machine()
     is_copy: bool = False
     promised_s: float = 0.0
+    late_s: float = 0.0
 
 
 class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

@@ -1,10 +1,13 @@
-"""Short digests of the peers that a host knows, which are part of every lease request."""
+"""What leader and hosts agree on about peers: digests of those that a host knows, and for how long their word counts."""
 
 import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Final
 
 DIGEST_CHARACTERS: Final = 16
+# When all its peers have promised to start nothing, a host keeps its guests for a lease, and for so long at least: after a
+# switch has restarted, its ports come up one after another. No restart after the loss of a single host waits for this.
+PROMISED_S_MIN: Final = 6.0
 
 
 def peers_digest(uuids: Iterable[str]) -> str:

@@ -42,7 +42,7 @@ from simulator.faults.schedule import (
     Protection,
     run_schedule,
 )
-from simulator.world.candidacy import INSTALLED_TIMES, USUAL_TIMES
+from simulator.world.candidacy import FIXED_TIMES, INSTALLED_TIMES
 from simulator.world.cluster import MIB, Cluster
 from simulator.world.port import ConnectionDropped
 from simulator.world.processes import SimulationLoop, run_world
@@ -161,7 +161,7 @@ class Simulation:
     def make_cluster(self) -> Cluster:
         """Return a new cluster."""
         masters = self.setting.masters_of(self.seed)
-        times = INSTALLED_TIMES if self.seed % 16 >= 8 else USUAL_TIMES
+        times = INSTALLED_TIMES if self.seed % 16 >= 8 else FIXED_TIMES
         cluster = Cluster(
             self.loop, self.seed, hosts=self.setting.hosts, masters=masters, lease_times=times
         )

@@ -26,6 +26,7 @@ from simulator.scenarios.actions import ALL_FAULTS, ActionRunner, NoEffect
 from simulator.scenarios.calls import make_call
 from simulator.scenarios.expectations import Expectations, ReferenceNames
 from simulator.scenarios.scenario import Scenario, Step, VmSpec
+from simulator.world.candidacy import FIXED_TIMES, INSTALLED_TIMES
 from simulator.world.cluster import MIB, Cluster
 from simulator.world.port import ConnectionDropped
 from simulator.world.processes import SimulationLoop, run_world
@@ -318,7 +319,8 @@ class _Play:
 
 def _cluster_of(loop: SimulationLoop, scenario: Scenario) -> Cluster:
     spec = scenario.pool
-    cluster = Cluster(loop, spec.seed, hosts=spec.hosts, masters=spec.masters)
+    times = INSTALLED_TIMES if spec.installed_times else FIXED_TIMES
+    cluster = Cluster(loop, spec.seed, hosts=spec.hosts, masters=spec.masters, lease_times=times)
     cluster.timings = SimulatedTimings(
         call_s=spec.call_s,
         start_s=spec.start_s,

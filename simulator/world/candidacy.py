@@ -12,9 +12,11 @@ from shared.messaging.topics import Topics
 from simulator.memory.bus import MemoryKeyValue
 from simulator.world.ports import LEADER_KEY, ProcessBus
 
-# The defaults, and those of installed pools, where hosts keep their guests for longer if fewer than three masters respond.
-USUAL_TIMES: Final = LeaseTimes()
-INSTALLED_TIMES: Final = LeaseTimes(authority_s=20.0, unheld_s=14.0)
+# Those of installed pools, and longer ones that are the same for all hosts at all times, as an operator may set them.
+INSTALLED_TIMES: Final = LeaseTimes()
+FIXED_TIMES: Final = LeaseTimes(
+    heartbeat_s=1.0, lease_s=6.0, fence_s=3.0, authority_s=12.0, unheld_s=0.0
+)
 
 
 @dataclass(frozen=True, slots=True)

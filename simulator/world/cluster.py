@@ -59,7 +59,7 @@ from simulator.memory.notes import MemoryNotes, SharedNotes
 from simulator.memory.peers import PeerNetwork
 from simulator.memory.received import MemoryReceivedFiles
 from simulator.memory.replica import MemoryLogReplica, MemoryReplicaDisk
-from simulator.world.candidacy import USUAL_TIMES, candidacy_of
+from simulator.world.candidacy import FIXED_TIMES, candidacy_of
 from simulator.world.direct_links import DirectLinks, MemoryStreamServer
 from simulator.world.history import History
 from simulator.world.host_bus import HostBus
@@ -179,7 +179,7 @@ class Cluster:
         hosts: int = 3,
         masters: int = 2,
         named: tuple[tuple[str, str], ...] = (),
-        lease_times: LeaseTimes = USUAL_TIMES,
+        lease_times: LeaseTimes = FIXED_TIMES,
     ) -> None:
         self.loop = loop
         self.lease_times = lease_times
@@ -332,7 +332,12 @@ class Cluster:
         self._watch(process, self._agents_life(host, process, self.hypervisor_of(host)))
 
     async def _agents_life(self, host: Host, process: Process, hypervisor: Hypervisor) -> None:
-        config = AgentConfig(pool=POOL, nats_urls=("memory",), host_uuid=host.uuid)
+        config = AgentConfig(
+            pool=POOL,
+            nats_urls=("memory",),
+            host_uuid=host.uuid,
+            heartbeat_s=self.lease_times.heartbeat_s,
+        )
         # Agents start at different times, so that they do not renew their leases at the same moment.
         await asyncio.sleep(host.number * 0.37 % config.heartbeat_s)
         bus = HostBus(self.broker, host.name, process, topics=self.topics, uuid=host.uuid)

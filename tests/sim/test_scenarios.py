@@ -90,6 +90,7 @@ def gives_hosts_up_late(patch: Patch) -> None:
 
 def grants_while_it_hears_nobody(patch: Patch) -> None:
     patch.setattr(authority, "LONE_S", math.inf)
+    patch.setattr(authority, "WITNESSED_LONE_S", math.inf)
 
 
 def asks_nobody_what_was_granted(patch: Patch) -> None:

@@ -16,8 +16,8 @@ Rules:
   after it has three parts: in the first the host keeps asking, in the second the agent kills its guests,
   in the third the watchdog does.
 - Failsafe: a peer that answers "no lease" promises to start nothing for `promise_s`, even if it gets a
-  lease meanwhile. If *all* peers answer so, no guest of this host can run elsewhere, which is worth as much
-  as a lease from the moment of the question. One missing answer, or one "I have a lease", extends nothing.
+  lease meanwhile. If *all* peers answer so, no guest of this host can run elsewhere, which lets it keep them
+  for `promised_s` from the moment of the question. One missing answer, or one "I have a lease", extends nothing.
 - A peer whose lease is no longer renewed answers "no lease" before it ends: hosts ask their leader at
   different moments, and the first to lose its lease could not wait for the last.
 - Guests that are not bound to the lease (`unbound`) are not killed when it ends: nobody starts them elsewhere by
@@ -40,6 +40,7 @@ from typing import Final
 from msgspec import Struct, structs
 
 from shared.protocol.messages import LeaseGranted
+from shared.protocol.peers import PROMISED_S_MIN
 from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests, common
 
 # Allowance for clock drift and scheduling delays between two hosts, on top of lease and fence.
@@ -127,6 +128,7 @@ class LeaseGuard:
     """The state of one host's lease.
     `host_epoch` is the newest grant's, -1 before the first of a host's life.
     `others` are the addresses of the pool's other hosts by uuid, None while they are unknown.
+    `counted_until` is what of `kept_until` leaders know of: all but the promises of peers.
     `promises` are until when this host has promised each peer to start nothing.
     `unbound` are the guests that outlive the lease.
     """
@@ -136,6 +138,7 @@ class LeaseGuard:
     fence_s: float
     kept_until: float
     valid_until: float = -math.inf
+    counted_until: float = -math.inf
     term: int = 0
     host_epoch: int = -1
     others: Mapping[str, str] | None = None
@@ -158,10 +161,15 @@ class LeaseGuard:
         """When the watchdog kills the guests if the agent has not: a third of the fence time before they must be dead."""
         return math.inf if self.is_alone else self.kept_until + self.fence_s * 2 / 3
 
+    @property
+    def promised_s(self) -> float:
+        """For how long guests are kept once all peers have promised to start nothing."""
+        return max(self.lease_s, PROMISED_S_MIN)
+
     def question(self, now: float, *, is_release: bool = False) -> PeerQuestion:
         """Return what to ask the peers now: to start nothing for longer than the guests here can live."""
         is_over = isinstance(self.result(now), MustFence)
-        promise_s = 0.0 if is_over else self.lease_s + self.fence_s + PROMISE_MARGIN_S
+        promise_s = 0.0 if is_over else self.promised_s + self.fence_s + PROMISE_MARGIN_S
         return PeerQuestion(asker=self.host, promise_s=promise_s, is_release=is_release)
 
     def result(self, now: float) -> LeaseStatus:
@@ -201,7 +209,7 @@ class LeaseGuard:
     @property
     def loss_at(self) -> float:
         """When the lease counts as lost: from then on the leader may consider the host dead, failsafe or not."""
-        return self.valid_until + self.fence_s
+        return max(self.valid_until, self.counted_until) + self.fence_s
 
     def losses_at(self, now: float) -> int:
         """Return the number of losses, including one at `now`."""
@@ -236,6 +244,7 @@ class LeaseGuard:
         return replace(
             self,
             valid_until=-math.inf,
+            counted_until=-math.inf,
             kept_until=now - self.fence_s,
             host_epoch=-1,
             others=None,
@@ -257,6 +266,8 @@ class LeaseGuard:
         valid_until = sent_at + grant.lease_s
         if valid_until <= self.valid_until:
             return self
+        # What a new host allows itself before its first grant no leader knows of.
+        kept_until = self.kept_until if self.host_epoch >= 0 else -math.inf
         others = named
         if not grant.keeps_peers:
             others = {uuid: address for uuid, address in grant.peers.items() if uuid != self.host}
@@ -265,7 +276,8 @@ class LeaseGuard:
             lease_s=grant.lease_s,
             fence_s=grant.fence_s,
             valid_until=valid_until,
-            kept_until=max(self.kept_until, valid_until + grant.extra_s),
+            counted_until=max(self.counted_until, valid_until + grant.extra_s),
+            kept_until=max(kept_until, valid_until + grant.extra_s),
             term=max(self.term, grant.term),
             host_epoch=max(self.host_epoch, grant.host_epoch),
             others=others,
@@ -282,13 +294,18 @@ class LeaseGuard:
         """Return the state once all peers have promised to start nothing, when asked at `asked_at` or later."""
         if not self.others or asked_at >= self.fence_at:
             return self
-        return replace(self, kept_until=max(self.kept_until, asked_at + self.lease_s))
+        return replace(self, kept_until=max(self.kept_until, asked_at + self.promised_s))
 
     def held(self, hold_s: float, *, sent_at: float) -> "LeaseGuard":
         """Return the state after masters have answered a request of `sent_at` in the place of a leader, as there is none."""
         if sent_at >= self.fence_at:
             return self
-        return replace(self, kept_until=max(self.kept_until, sent_at + hold_s))
+        return replace(
+            self,
+            kept_until=max(self.kept_until, sent_at + hold_s),
+            counted_until=max(self.counted_until, sent_at + hold_s),
+            losses=self.losses_at(sent_at),
+        )
 
     def with_peer_answers(
         self, answers: Mapping[str, PeerAnswer | None], *, asked_at: float

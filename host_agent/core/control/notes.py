@@ -8,7 +8,7 @@ mean over the network (lease.py): an answer is a promise to start nothing for th
 Rules: an answer names its question, and counts from when that was asked, however late it was written or is read. So storage
 that is slow, or shows what was there before, only makes guests end that could have gone on. A question is answered only if
 another has been seen before it, as the last one of a dead host stays. With a lease a host forgets its questions: the
-promises that they were given are released. It forgets what it has seen, too, and begins anew when it has none again.
+promises that they were given are released. What it has seen it forgets, too, unless it goes on reading the notes.
 """
 
 import math
@@ -65,7 +65,8 @@ class NoteExchange:
         )
         return min(asked, default=-math.inf)
 
-    def forget(self) -> None:
+    def forget(self, *, keeps_reading: bool = False) -> None:
         """Count on no answer any more."""
         self.asked_at.clear()
-        self.seen.clear()
+        if not keeps_reading:
+            self.seen.clear()

@@ -19,6 +19,7 @@ import structlog
 from msgspec import structs
 
 from host_agent.core.control.journal_state import NoteKept, TermSeen
+from host_agent.core.control.lateness import Lateness
 from host_agent.core.control.lease import (
     PROMISE_S_MAX,
     Expiring,
@@ -54,11 +55,17 @@ LEASE_NOTE: Final = "lease"
 PROMISES_NOTE: Final = "promises"
 # A leader that fails has a successor by then. How often it was asked says nothing: without one, the answer may come at once.
 ARRIVAL_S_MAX: Final = 25.0
+# A leader may be late by so much before its answers count as lost.
+ANSWER_S_MIN: Final = 2.0
 # The leader says so in its key first.
 TIME_S_MAX: Final = 4.0
 # How often notes are written and read, and for how long after masters have answered none is needed.
 NOTES_PAUSE_S: Final = 0.2
+FIRST_NOTES_PAUSE_S: Final = 0.05
 HELD_S: Final = 3.0
+TRY_NOTES_S: Final = 5.0
+# A peer connects by TLS, and writes its promise to disk.
+PEER_S_MIN: Final = 0.5
 LEASE_REPLY: Final = cast("type[LeaseReply]", LeaseReply)
 
 log = structlog.get_logger(__name__)
@@ -127,6 +134,8 @@ class LeaseKeeper:
         self._metrics = metrics
         self._clock = clock
         self._heartbeat_s = heartbeat_s
+        self._first_fence_s = first_fence_s
+        self._lateness = Lateness()
         self._kill_guests = kill_guests
         self._on_reply = on_reply
         self.guard = LeaseGuard(
@@ -220,6 +229,12 @@ class LeaseKeeper:
                 asking.create_task(self._ask_leader_once(sent_at))
                 while (left_s := sent_at + self._pause_s - self._clock()) > 0.0:
                     await self.changed.wait(timeout_s=left_s)
+                self._note_delay(-left_s)
+
+    def _note_delay(self, delay_s: float) -> None:
+        now = self._clock()
+        self._lateness = self._lateness.after(delay_s, now)
+        self._metrics.lease_late.set(self._lateness.seconds(now))
 
     @property
     def _pause_s(self) -> float:
@@ -266,10 +281,11 @@ class LeaseKeeper:
             answers_heard=self._answers_received,
             arriving=arriving,
             returns=returns,
+            late_s=self._lateness.seconds(sent_at),
         )
         try:
             data = await self._bus.request(
-                self._topic, encode(request), timeout_s=2 * self._heartbeat_s
+                self._topic, encode(request), timeout_s=max(2 * self._heartbeat_s, ANSWER_S_MIN)
             )
             reply = read_reply(data)
         except BusUnavailable:
@@ -280,9 +296,14 @@ class LeaseKeeper:
             return None
         async with self._reply_lock:
             await self._handle_reply(reply, sent_at, known)
+        if isinstance(reply, LeaseGranted):
+            self._note_delay(self._clock() - sent_at)
         return reply
 
     def _request(self) -> LeaseRequest:
+        if keeps_s_min := self._watchdog.keeps_s_min:
+            # The timeout of the hardware is from before the first grant: what the fence time lacks now must be made up for.
+            keeps_s_min += self._first_fence_s - self.guard.fence_s
         return LeaseRequest(
             host=self._host,
             journal=self._journal.state.journal,
@@ -293,7 +314,7 @@ class LeaseKeeper:
             has_watchdog=self._watchdog.is_enabled,
             host_epoch=self.guard.host_epoch,
             unbound_known=self._unbound_known,
-            keeps_s_min=self._watchdog.keeps_s_min,
+            keeps_s_min=keeps_s_min,
             machine=self._machine,
             promised_s=max(0.0, self.guard.promised_until - self._clock()),
         )
@@ -324,7 +345,7 @@ class LeaseKeeper:
             # In failsafe they may have lived longer than the leader assumes.
             await self._kill_guests(self.guard.kept_by(grant))
         if self._by_storage is not None:
-            self._by_storage.forget()
+            self._by_storage.forget(keeps_reading=self._tries_notes)
         before = self.guard
         was_valid = isinstance(before.result(self._clock()), Valid)
         self.guard = before.granted(grant, sent_at=sent_at, named=known.others)
@@ -375,11 +396,17 @@ class LeaseKeeper:
 
     async def _ask_by_storage(self, questions: NoteQuestions) -> None:
         """Ask the peers by notes, too, while neither a leader nor masters answer: the network may be gone for all."""
+        tried_at = -math.inf
         while True:
             now, others = self._clock(), tuple(self.guard.others or ())
             late_at = max(self.guard.late_at, self._held_at + HELD_S)
             if now < late_at or not 0 < len(others) < HOSTS_MAX:
-                questions.forget()
+                questions.forget(keeps_reading=self._tries_notes)
+                if self._tries_notes and now >= tried_at + TRY_NOTES_S:
+                    tried_at = now
+                    await questions.read(others, now=now)
+                    self._note_delay(self._clock() - now)
+                    continue
                 await anyio.sleep(max(NOTES_PAUSE_S, min(late_at - now, self._heartbeat_s)))
                 continue
             since = await questions.ask(others, self.guard.question(now), self._promise, now=now)
@@ -387,7 +414,17 @@ class LeaseKeeper:
                 self.guard, self._was_in_failsafe = self.guard.with_promises(asked_at=since), True
                 await self._update_watchdog()
                 self.changed.notify()
-            await anyio.sleep(NOTES_PAUSE_S)
+            # Until all have answered once, the lease may end any moment: theirs, too.
+            await anyio.sleep(NOTES_PAUSE_S if since > -math.inf else FIRST_NOTES_PAUSE_S)
+
+    @property
+    def _tries_notes(self) -> bool:
+        """Whether notes are written and read now and then with a lease, too, as guests may come to depend on them.
+
+        So new questions are known at first sight, and where storage is slow the lease lasts for as long as asking takes.
+        """
+        guard = self.guard
+        return 0 < len(guard.others or ()) < HOSTS_MAX and EVERY not in guard.unbound.vms
 
     async def _promise(self, asker: str, promise_s: float) -> None:
         await self._keep_promises(self.guard.promising(asker, promise_s, self._clock()))
@@ -400,7 +437,7 @@ class LeaseKeeper:
 
         async def ask(uuid: str, address: str) -> None:
             answers[uuid] = await self._peers.ask(
-                address, question, timeout_s=self._heartbeat_s / 2
+                address, question, timeout_s=max(self._heartbeat_s / 2, PEER_S_MIN)
             )
 
         async with anyio.create_task_group() as tasks:

@@ -52,15 +52,22 @@ class NoteQuestions:
 
         Their own questions are answered by `promise(host, promise_s)`.
         """
-        mine = self._exchange.ask(question.promise_s, now)
-        found = {}
-        for host, data in (await self._notes.exchange(encode(mine), others)).items():
-            with contextlib.suppress(DecodeError):
-                found[host] = decode(data, HostNote)
+        found = await self._exchanged(self._exchange.ask(question.promise_s, now), others)
         for asker, note in self._exchange.to_answer(found).items():
             await promise(asker, note.promise_s)
             self._exchange.answers[asker] = note.question
         return self._exchange.promised_since(found, others, self._host)
+
+    async def read(self, others: Collection[str], *, now: float) -> None:
+        """See what the others have written, without asking for a promise or giving one."""
+        self._exchange.to_answer(await self._exchanged(self._exchange.ask(0.0, now), others))
+
+    async def _exchanged(self, mine: HostNote, others: Collection[str]) -> dict[str, HostNote]:
+        found = {}
+        for host, data in (await self._notes.exchange(encode(mine), others)).items():
+            with contextlib.suppress(DecodeError):
+                found[host] = decode(data, HostNote)
+        return found
 
 
 class FolderNotes:

@@ -27,6 +27,8 @@ ALONE_S: Final = 1.2
 # For how long a leader grants after it has last renewed its key or heard another machine: for longer than it takes to do so
 # again, and much less than a lease, which the other hosts must survive without the word of its own.
 LONE_S: Final = 1.5
+# The same for one that has witnesses: they answer more often than it renews.
+WITNESSED_LONE_S: Final = 0.9
 # With a single witness, the store's leader and the witness could fail at once, and the leader could no longer grant.
 WITNESSES_MIN: Final = 2
 
@@ -166,7 +168,8 @@ class Authority:
 
     def may_grant(self, now: float, heard_at: float) -> bool:
         """Return whether this leader grants now; `heard_at` is when it has last heard another machine."""
-        return now < min(self.grants_until, max(self.renewed_at, heard_at) + LONE_S)
+        lone_s = WITNESSED_LONE_S if self.witnesses else LONE_S
+        return now < min(self.grants_until, max(self.renewed_at, heard_at) + lone_s)
 
     @property
     def extra_s(self) -> float:

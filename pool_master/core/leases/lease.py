@@ -20,10 +20,15 @@ from dataclasses import astuple, dataclass, field
 from typing import Final
 
 from pool_master.core.leases.authority import Predecessor
+from shared.protocol.peers import PROMISED_S_MIN
 
 FENCE_S_MIN: Final = 1.5
 # After so long without a grant to any host (seconds), it is no longer certain that some host held a lease all the time.
 NOBODY_S: Final = 2.0
+# A host that has lost its nats-server needs so long to find another one and ask.
+HEARD_S: Final = 3.0
+# A host keeps its guests for so many times as long as its renewals have been late.
+LATE_TIMES: Final = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,25 +38,38 @@ class LeaseTimes:
     `heartbeat_s`: interval of an agent's requests. `lease_s`: validity of a grant. `fence_s`: time that an agent without
     lease may take to kill its guests. `margin_s`: tolerance for clocks and schedulers. `authority_s`: how long a leader that
     cannot renew its leadership continues to grant. `unheld_s`: for how much longer than its lease a host may keep its guests
-    while there are too few masters to let it do so without a leader (holds.py).
+    while nobody could let it do so without a leader (holds.py), and at most if its renewals are late.
     """
 
-    heartbeat_s: float = 1.0
-    lease_s: float = 6.0
-    fence_s: float = 3.0
+    heartbeat_s: float = 0.5
+    lease_s: float = 3.5
+    fence_s: float = 1.5
     margin_s: float = 1.0
-    authority_s: float = 12.0
-    unheld_s: float = 0.0
+    authority_s: float = 20.0
+    # 20 s in all. No leader can be elected before nats-servers have one: each waits for 4 to 9 s, and if two stand at the
+    # same moment, as after 6 of 240 losses, for as long again.
+    unheld_s: float = 16.5
 
     @property
     def heard_after_s(self) -> float:
         """How long a live host may take to send its first request to a new leader."""
-        return 3 * self.heartbeat_s
+        return max(3 * self.heartbeat_s, min(self.lease_s, HEARD_S))
 
     @property
     def dead_after_s(self) -> float:
         """How long after its last grant a host's guests are certainly dead."""
         return self.lease_s + self.fence_s + self.margin_s
+
+    @property
+    def promised_dead_after_s(self) -> float:
+        """How long after the last promise of its peers a host's guests are certainly dead."""
+        return self.dead_after_s + max(0.0, PROMISED_S_MIN - self.lease_s)
+
+    def extra_s(self, late_s: float) -> float:
+        """Return for how long after a lease a host may keep its guests, whose renewals have been late by so much."""
+        wanted_s = min(self.unheld_s, LATE_TIMES * late_s - self.lease_s)
+        # In steps, so that most answers to a host are the same.
+        return min(self.unheld_s, math.ceil(max(0.0, wanted_s)))
 
     def problems(self) -> list[str]:
         """Return what is wrong with these times, in words; empty if they are valid."""
@@ -157,6 +175,10 @@ class LeaseTable:
         asked_at = self.granted.get(host_uuid, -math.inf)
         return now < max(asked_at + self.times.heard_after_s, self._all_heard_at)
 
+    def are_all_heard(self, host_uuids: Iterable[str], now: float) -> bool:
+        """Whether all of these hosts hold leases, or this leader is too new to know."""
+        return now < self._all_heard_at or self.left_s(host_uuids, now) > 0
+
     def left_s(self, host_uuids: Iterable[str], now: float) -> float:
         """Return for how many seconds all of these hosts certainly hold leases; 0 if one holds none."""
         oldest = min((self.granted.get(uuid, -math.inf) for uuid in host_uuids), default=now)
@@ -165,7 +187,7 @@ class LeaseTable:
     def is_steady(self, host_uuid: str, now: float) -> bool:
         """Whether the host has held leases for so long that no other still keeps its guests because this one had none."""
         since = self.steady_since.get(host_uuid, math.inf)
-        return self.holds(host_uuid, now) and now - since >= self.times.dead_after_s
+        return self.holds(host_uuid, now) and now - since >= self.times.promised_dead_after_s
 
     def may_hold(self, host_uuid: str, now: float) -> bool:
         """Whether the host may hold a lease, from this leader or its predecessor."""
@@ -173,8 +195,11 @@ class LeaseTable:
 
     def surely_dead_at(self, host_uuid: str) -> float:
         """Return when the host's guests are certainly dead, if it is granted no further lease."""
-        counted_from = max(self._last_grant(host_uuid), self.nobody_until)
-        return max(counted_from + self.times.dead_after_s, self._all_heard_at)
+        return max(
+            self._last_grant(host_uuid) + self.times.dead_after_s,
+            self.nobody_until + self.times.promised_dead_after_s,
+            self._all_heard_at,
+        )
 
     def silent_since(self, host_uuid: str) -> float:
         """Return since when this leader has had no request from the host, whether or not that proves anything."""

@@ -169,6 +169,8 @@ class Leadership:
         self._dead_after_s = times.dead_after_s
         # Until when a host that was granted extra time may rely on it, not counting its lease.
         self._extra_until = 0.0
+        # The extra time that the predecessor's hosts needed counts until this leader has heard what they need.
+        self._inherited_s, self._inherited_until, self._inherited_s_max = 0.0, 0.0, times.unheld_s
 
     def has_authority(self) -> bool:
         """Return whether this master may continue as the leader while it tries to renew the key."""
@@ -287,6 +289,8 @@ class Leadership:
         sent = asyncio.get_running_loop().time()
         self._heritage = heritage
         self._predecessor = Predecessor(heritage.stopped_at({}))
+        self._inherited_s = min(heritage.longer_s, self._inherited_s_max)
+        self._inherited_until = math.inf
         last = self.leader
         is_takeover = last is not None and not last.released and last.process != self._me.process
         # No witness has been asked yet in this term.
@@ -295,7 +299,7 @@ class Leadership:
             encode(self._me), revision=revision, timeout_s=ANSWER_S_MAX
         )
         self._authority.end()
-        self._authority.sent(Renewal(beat=self._me.beat, sent=sent))
+        self._authority.sent(self._renewal(sent))
         self.leader = self._me
         log.info("leadership.won", term=self._revision, grace_s=self._owed_s())
         return Election(
@@ -303,19 +307,29 @@ class Leadership:
         )
 
     def _next_beat(self, witnesses: tuple[str, ...]) -> LeaderKey:
-        relied_on_s = self._extra_until - asyncio.get_running_loop().time()
+        now = asyncio.get_running_loop().time()
+        inherited_s = self._inherited_s if now < self._inherited_until else 0.0
+        relied_on_s = max(self._extra_until - now, inherited_s)
         return structs.replace(
             self._me,
             beat=self._me.beat + 1,
-            dead_after_s=self._dead_after_s + max(self.wanted_extra_s(), relied_on_s, 0.0),
+            dead_after_s=self._dead_after_s + max(self.wanted_extra_s(), relied_on_s),
             grace_s=self._owed_s(),
             witnesses=witnesses,
         )
 
-    async def keep(self) -> None:
-        """Renew the key until it is lost or authority ends, then return: this master does not lead any more."""
+    def _renewal(self, sent: float) -> Renewal:
+        me = self._me
+        extra_s = me.dead_after_s - self._dead_after_s
+        return Renewal(beat=me.beat, sent=sent, witnesses=me.witnesses, extra_s=extra_s)
+
+    async def keep(self, is_serving: asyncio.Event | None = None) -> None:
+        """Renew the key until it is lost or authority ends, then return: this master does not lead any more.
+
+        Until it `is_serving` hosts, for which it needs the log, it asks no witnesses, so that they answer in its place.
+        """
         async with asyncio.TaskGroup() as group:
-            asking = group.create_task(self._ask_witnesses())
+            asking = group.create_task(self._ask_witnesses(is_serving))
             await self._renew_until_lost()
             asking.cancel()
         log.warning("leadership.lost")
@@ -327,14 +341,7 @@ class Leadership:
             await asyncio.sleep(pause_s)
             pause_s, sent = RENEW_S, loop.time()
             self._me = self._next_beat(self._authority.living(sent))
-            self._authority.sent(
-                Renewal(
-                    beat=self._me.beat,
-                    sent=sent,
-                    witnesses=self._me.witnesses,
-                    extra_s=self._me.dead_after_s - self._dead_after_s,
-                )
-            )
+            self._authority.sent(self._renewal(sent))
             self._is_renewing.set()
             try:
                 self._revision = await self._key.put(
@@ -373,11 +380,14 @@ class Leadership:
         self._revision = held[0]
         return key
 
-    async def _ask_witnesses(self) -> None:
+    async def _ask_witnesses(self, is_serving: asyncio.Event | None) -> None:
         """Ask other masters to witness this leader, and first until when they have promised that to earlier leaders."""
         witnesses = self.witnesses
         witnesses.begin(self._term)
         promises = dict(witnesses.own_promise())
+        if is_serving is not None:
+            await is_serving.wait()
+        self._inherited_until = asyncio.get_running_loop().time() + RENEW_S
         while True:
             missing = [name for name in self._heritage.witnesses if name not in promises]
             if missing:

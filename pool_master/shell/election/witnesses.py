@@ -13,6 +13,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
+import anyio
 import structlog
 
 from pool_master.core.leases.authority import Witness, WitnessAnswer, WitnessQuestion
@@ -89,7 +90,9 @@ class Witnesses:
         """Answer hosts that ask for leases while no leader does, until cancelled."""
         clock, holds = asyncio.get_running_loop().time, self._witness.holds
         while True:
-            await asyncio.sleep(LOOK_S)
+            # Not later than that: a short lease ends soon after.
+            left_s = holds.quiet_until - clock()
+            await asyncio.sleep(left_s if 0 < left_s < LOOK_S else LOOK_S)
             if clock() < holds.quiet_until:
                 continue
             try:
@@ -120,10 +123,16 @@ class Witnesses:
             return None
         agreed = [self._name]
         question = WitnessQuestion(term=0, authority_s=0.0, held_host=host)
-        await self.ask(others, question, lambda name, _asked_at: agreed.append(name))
-        if not is_held(len(agreed), len(others) + 1):
-            return None
-        return encode(LeaseHeld(hold_s=HOLD_S))
+
+        def note(name: str, _asked_at: float) -> None:
+            agreed.append(name)
+            if is_held(len(agreed), len(others) + 1):
+                asking.cancel()  # The host cannot wait for the master that is lost.
+
+        with anyio.CancelScope() as asking:
+            await self.ask(others, question, note)
+        is_agreed = is_held(len(agreed), len(others) + 1)
+        return encode(LeaseHeld(hold_s=HOLD_S)) if is_agreed else None
 
     def kept_until(self, host_uuid: str, now: float) -> float:
         """Return until when a host may keep its guests by the masters' word; infinity while this leader does not know."""

@@ -48,6 +48,8 @@ from shared.xenapi.refs import HostRef
 log = structlog.get_logger(__name__)
 
 WATCH_S: Final = 0.25
+# Timers may fire a little early.
+TICK_S: Final = 0.005
 FENCE_AGAIN_S: Final = 10.0
 
 
@@ -98,10 +100,12 @@ class FailureDetector:
             group.create_task(self._fence(host, me))
 
     def _pause_s(self) -> float:
-        """Return for how long no lease can expire; hosts that join meanwhile have later expiries."""
-        hosts = self._writer.pool.hosts.values()
-        left_s = self._leases.left_s((host.uuid for host in hosts), loop_time())
-        return max(WATCH_S, left_s)
+        """Return for how long no lease can expire, nor a host be found dead; those that join meanwhile are due later."""
+        now, uuids = loop_time(), [host.uuid for host in self._writer.pool.hosts.values()]
+        if (left_s := self._leases.left_s(uuids, now)) > 0:
+            return max(WATCH_S, left_s)
+        due_s = (self._leases.surely_dead_at(uuid) - now for uuid in uuids)
+        return min((max(TICK_S, each) for each in due_s if 0 < each < WATCH_S), default=WATCH_S)
 
     def _suspects(self) -> list[Host]:
         """Return the hosts without a lease from this leader; all others are certainly running."""

@@ -273,7 +273,8 @@ class HostLink:
         if request.returns:
             own_s, until = EXTRA_S, now + EXTRA_S
         else:
-            own_s, until = request.keeps_s_min - times.lease_s, now + times.lease_s
+            hardware_s = min(EXTRA_S, request.keeps_s_min - times.lease_s)
+            own_s, until = max(hardware_s, times.extra_s(request.late_s)), now + times.lease_s
         self._extra[request.host] = own_s, until
         return self._grant_extra(max(own_s, self._usual_extra_s()))
 

@@ -260,7 +260,42 @@ class Master:
             await follower.copy_all()
         # If the key's bucket was lost and created again, its revisions restart at 1, but terms must never decrease.
         election = replace(election, term=max(election.term, follower.tail.term + 1))
-        writer = Writer(
+        writer = self._writer(election)
+        changes, is_serving = Changes(), asyncio.Event()
+        writer.listeners.append(changes.on_commit)
+        async with _running(
+            writer.run(),
+            follower.keep_copy(),
+            parts.leadership.keep(is_serving),
+            self._until_stopped(),
+        ) as first:
+            await self._begin_term(writer, election, first)
+            link = self._host_link(writer, election)
+            notifier = Notifier(writer, changes, parts.alerts, parts.wall_clock_us)
+            async with in_background(
+                link.run,
+                EventPublisher(parts.bus, parts.topics, self._log, writer).run,
+                ReconcileLoop(writer).run,
+                *self._periodic_jobs(writer, changes, notifier),
+                *parts.while_leading,
+                defects=writer.defects,
+            ):
+                is_serving.set()
+                parts.api.start_leading(self._leader_services(writer, changes, link, notifier))
+                parts.metrics.is_leader.set(1)
+                parts.on_leading()
+                log.info("master.leads", term=election.term, position=writer.tail.position)
+                done, _ = await asyncio.wait(first, return_when=asyncio.FIRST_COMPLETED)
+                parts.api.depose()
+                # The writer is checked first: when its append is refused, the other tasks fail as a consequence.
+                for task in first:
+                    if task in done:
+                        task.result()
+        await follower.end_term()
+
+    def _writer(self, election: Election) -> Writer:
+        parts, follower = self._parts, self._follower
+        return Writer(
             self._log,
             follower.pool,
             follower.tail,
@@ -275,41 +310,20 @@ class Master:
             metrics=parts.metrics,
             applied_at=follower.applied_at,
         )
-        changes = Changes()
-        writer.listeners.append(changes.on_commit)
-        async with _running(
-            writer.run(), follower.keep_copy(), parts.leadership.keep(), self._until_stopped()
-        ) as first:
-            await self._begin_term(writer, election, first)
-            link = self._host_link(writer, election)
-            notifier = Notifier(writer, changes, parts.alerts, parts.wall_clock_us)
-            async with in_background(
-                link.run,
-                EventPublisher(parts.bus, parts.topics, self._log, writer).run,
-                ReconcileLoop(writer).run,
-                *self._periodic_jobs(writer, changes, notifier),
-                *parts.while_leading,
-                defects=writer.defects,
-            ):
-                parts.api.start_leading(self._leader_services(writer, changes, link, notifier))
-                parts.metrics.is_leader.set(1)
-                parts.on_leading()
-                log.info("master.leads", term=election.term, position=writer.tail.position)
-                done, _ = await asyncio.wait(first, return_when=asyncio.FIRST_COMPLETED)
-                parts.api.depose()
-                # The writer is checked first: when its append is refused, the other tasks fail as a consequence.
-                for task in first:
-                    if task in done:
-                        task.result()
-        await follower.end_term()
 
     def _host_link(self, writer: Writer, election: Election) -> HostLink:
         parts = self._parts
 
         def usual_extra_s() -> float:
             planned_s = wanted_extra_s(writer.pool.record.other_config, writer.now_us())
-            can_hold = parts.leadership.witnesses.can_hold_hosts()
-            return max(planned_s, 0.0 if can_hold else parts.lease_times.unheld_s)
+            return max(planned_s, 0.0 if can_do_without_leader() else parts.lease_times.unheld_s)
+
+        def can_do_without_leader() -> bool:
+            """Return whether hosts would keep their guests: by the masters' word, or by each other's where there is one."""
+            if parts.master_registry.others():
+                return parts.leadership.witnesses.can_hold_hosts()
+            hosts = (host.uuid for host in writer.pool.hosts.values() if host.has_lived)
+            return leases.are_all_heard(hosts, asyncio.get_running_loop().time())
 
         leases = self._leases(election)
         link = HostLink(

@@ -14,6 +14,7 @@ from shared.protocol.messages import (
 )
 from shared.protocol.migration import Arrival
 from shared.protocol.unbound import EVERY, UnboundGuests
+from simulator.memory.watchdog import MemoryWatchdog
 from simulator.world.virtual_time import virtual
 from tests.support.agents import (
     FENCE_S,
@@ -380,3 +381,15 @@ async def test_a_guest_on_its_way_waits_for_the_successor_of_a_leader_that_fails
 
         group.start_soon(be_elected)
         assert await agent.lease.arrivals(VM) == (arrival,)
+
+
+@virtual
+async def test_a_host_with_a_hardware_watchdog_asks_for_what_a_shorter_fence_time_lacks() -> None:
+    async with stage() as pool:
+        pool.config = replace(pool.config, first_fence_s=FENCE_S + 2.0)
+        watchdog = pool.watchdogs[1] = MemoryWatchdog(lambda _unbound: None)
+        watchdog.keeps_s_min = 6.0
+        async with pool.agent():
+            await anyio.sleep(3.0)
+        first, *_, last = pool.leader.requests
+        assert (first.keeps_s_min, last.keeps_s_min) == (6.0, 8.0)

@@ -79,7 +79,7 @@ def test_leases_outlast_the_election_after_the_loss_of_a_whole_machine(tmp_path:
     assert longest_s == agent.first_lease_s
     assert longest_s - times.heartbeat_s > 11.0
     # Unless masters can let hosts keep their guests meanwhile.
-    assert times.dead_after_s == 10.0
+    assert times.dead_after_s == 6.0
 
 
 def test_a_pool_that_began_alone_keeps_its_one_log(tmp_path: Path) -> None:

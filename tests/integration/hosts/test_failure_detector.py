@@ -10,7 +10,7 @@ import pytest
 from pool_master.core.ha.restart_throttle import awaited
 from pool_master.core.hosts.membership import destroy as destroy_host
 from pool_master.core.leases.authority import Predecessor
-from pool_master.core.leases.lease import LeaseTable, LeaseTimes
+from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind
@@ -26,10 +26,11 @@ from shared.protocol.codec import moment_from_us
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import HostIsLive, OperationNotAllowed
 from simulator.memory.log import MemoryLog, MemoryRecords
+from simulator.world.candidacy import FIXED_TIMES
 from simulator.world.virtual_time import virtual
 from tests.support.facts import HOST, HOST_2, HOST_3, MASTER, POOL, VM, a_pool, host_uuid, running
 
-TIMES = LeaseTimes()
+TIMES = FIXED_TIMES
 NOW_US = 1_713_614_400 * 1_000_000
 OPERATOR = Context(
     command_id="word",

@@ -1,6 +1,7 @@
 """Guests are sent, and hosts come back, only where there is a lease: whoever has none is killing its guests."""
 
 import asyncio
+import dataclasses
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -10,7 +11,7 @@ from structlog.testing import capture_logs
 
 from host_agent.core.control.outcomes import failed
 from pool_master.core.leases.authority import Predecessor
-from pool_master.core.leases.lease import LeaseTable, LeaseTimes
+from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.hash_chain import Tail
@@ -46,6 +47,7 @@ from shared.xenapi.refs import HostRef, VmRef
 from simulator.memory.broker import MemoryBroker
 from simulator.memory.bus import MemoryBus
 from simulator.memory.log import NO_FAULT, CallOutcome, MemoryLog, MemoryRecords
+from simulator.world.candidacy import FIXED_TIMES
 from simulator.world.virtual_time import virtual
 from tests.support.facts import (
     MASTER,
@@ -64,7 +66,7 @@ from tests.support.facts import (
 )
 from tests.support.storage import a_disk, storage_seen
 
-TIMES = LeaseTimes(authority_s=20.0, unheld_s=14.0)
+TIMES = dataclasses.replace(FIXED_TIMES, authority_s=20.0, unheld_s=14.0)
 NOW_US = 1_713_614_400 * 1_000_000
 
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from pool_master.core.leases.lease import LeaseTimes
 from pool_master.shell.election.leadership import LeaderKey, Leadership
 from pool_master.shell.election.witnesses import Witnesses
 from pool_master.shell.log import follower
@@ -20,6 +19,7 @@ from pool_master.shell.log.verify import verify
 from shared.messaging.jetstream import JetStream
 from shared.messaging.nats_bus import NatsBus, NatsKeyValue
 from simulator.memory.log import MemoryLog, MemoryRecords
+from simulator.world.candidacy import FIXED_TIMES
 from tests.integration.log.test_log_verify import RECORDS, TOPICS, copy_all, history
 from tests.support.nats import ANSWER_S_MAX, connected, running_nats
 from tests.support.pool import WAIT_S_MAX
@@ -113,7 +113,7 @@ async def test_a_leader_that_renews_is_seen_and_one_that_is_gone_is_not(tmp_path
             key,
             probe,
             me,
-            times=LeaseTimes(),
+            times=FIXED_TIMES,
             witnesses=Witnesses(bus, TOPICS, me.master, known=list),
         )
         await leadership.campaign()

@@ -191,6 +191,7 @@ def grants_on_nobodys_word(patch: Patch) -> None:
 
 def grants_while_it_hears_nobody(patch: Patch) -> None:
     patch.setattr(authority, "LONE_S", math.inf)
+    patch.setattr(authority, "WITNESSED_LONE_S", math.inf)
 
 
 def waits_for_no_fence(patch: Patch) -> None:

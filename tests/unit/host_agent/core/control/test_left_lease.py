@@ -4,10 +4,10 @@ from dataclasses import replace
 
 from host_agent.core.control.lease import LeaseGuard
 from host_agent.core.control.left_lease import LeftLease, renewed
-from pool_master.core.leases.lease import LeaseTimes
 from shared.protocol.messages import LeaseGranted, LeaseHeld, LeaseRefused, LeaseRequest
+from simulator.world.candidacy import FIXED_TIMES
 
-TIMES = LeaseTimes()
+TIMES = FIXED_TIMES
 REQUEST = LeaseRequest(host="h1", journal="j", epoch=1, host_epoch=2)
 GRANT = LeaseGranted(term=5, lease_s=TIMES.lease_s, fence_s=TIMES.fence_s, host_epoch=2)
 LIVING = LeaseGuard(

@@ -13,8 +13,9 @@ from pool_master.core.leases.lease import LeaseTable, LeaseTimes
 from pool_master.core.leases.planned_restart import EXTRA_S, wanted_extra_s
 from shared.process.settings import ConfigError
 from shared.protocol.settings import RESTARTS_UNTIL
+from simulator.world.candidacy import FIXED_TIMES
 
-TIMES: Final = LeaseTimes()
+TIMES: Final = FIXED_TIMES
 HOST: Final = "host"
 
 
@@ -42,8 +43,10 @@ def test_times_that_are_not_safe_are_named(times: LeaseTimes, text: str) -> None
 
 
 def test_a_master_with_times_that_are_not_safe_does_not_start_and_gives_the_numbers() -> None:
-    with pytest.raises(ConfigError, match=r"lease_s \(6.0\) must be at least 3 heartbeats \(9.0\)"):
-        load_config(None, {"VMPOOL_MASTER_HEARTBEAT_S": "3"})
+    with pytest.raises(
+        ConfigError, match=r"lease_s \(20.0\) must be at least 3 heartbeats \(21.0\)"
+    ):
+        load_config(None, {"VMPOOL_MASTER_HEARTBEAT_S": "7"})
 
 
 def test_a_host_is_dead_once_lease_fence_and_margin_are_over() -> None:

@@ -6,9 +6,10 @@ import pytest
 
 from pool_master.core.leases.authority import Predecessor
 from pool_master.core.leases.first_lease import may_have_first_lease
-from pool_master.core.leases.lease import LeaseTable, LeaseTimes
+from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log import events as ev
 from shared.protocol.peers import peers_digest
+from simulator.world.candidacy import FIXED_TIMES
 from tests.support.facts import HOST, HOST_2, a_pool, host_joined, host_uuid
 from tests.support.spec import Example, given
 
@@ -78,7 +79,7 @@ def test_a_host_that_has_lived_is_no_newcomer() -> None:
 
 
 def test_a_host_is_steady_after_holding_leases_as_long_as_a_host_takes_to_die() -> None:
-    leases = LeaseTable(LeaseTimes(), since=0.0, predecessor=Predecessor(0.0))
+    leases = LeaseTable(FIXED_TIMES, since=0.0, predecessor=Predecessor(0.0))
     for second in range(100, 110):
         leases.grant("h", second)
         assert not leases.is_steady("h", second)

@@ -25,10 +25,11 @@ from pool_master.shell.election.witnesses import Witnesses
 from shared.messaging.topics import Topics
 from simulator.memory.broker import LinkFaults, MemoryBroker
 from simulator.memory.bus import MemoryBus, MemoryKeyValue
+from simulator.world.candidacy import FIXED_TIMES
 from simulator.world.virtual_time import run_virtual
 
 TOPICS = Topics("sim")
-TIMES = LeaseTimes()
+TIMES = FIXED_TIMES
 LONG = LeaseTimes(lease_s=30.0, fence_s=10.0, authority_s=30.0)
 
 
@@ -364,8 +365,8 @@ def test_nothing_is_known_of_a_leader_that_says_less_of_itself(process: str) -> 
 def test_hosts_keep_their_guests_for_longer_only_once_a_successor_would_know() -> None:
     async def story(candidate: Stage) -> None:
         first = candidate("first")
-        first.wanted_extra_s = lambda: 120.0
         await first.campaign()
+        first.wanted_extra_s = lambda: 120.0
         assert first.extra_s() == 0.0
         keeping = asyncio.create_task(first.keep())
         await asyncio.sleep(2.5)
@@ -394,5 +395,46 @@ def test_what_hosts_were_granted_for_a_restart_counts_when_the_setting_is_gone()
         assert first.extra_s() == 0.0
         await first.release()
         assert await stopped_at(candidate("second"), 0.0) >= granted + 120.0
+
+    on_one_key(story)
+
+
+def test_a_successor_grants_the_extra_time_of_its_predecessor_until_it_has_heard_the_hosts() -> (
+    None
+):
+    """A hardware watchdog would reset a host that gets none, if the store fails before the key can say so."""
+
+    async def story(candidate: Stage) -> None:
+        first, second = candidate("first", LeaseTimes()), candidate("second", LeaseTimes())
+        first.wanted_extra_s = lambda: 4.0
+        await first.campaign()
+        await led_for(2.5, first)
+        await first.release()
+        await second.campaign()
+        second.wanted_extra_s = lambda: 4.0
+        assert second.extra_s() == 4.0
+        second.wanted_extra_s = lambda: 0.0
+        await led_for(2.5, second)
+        assert second.grant_extra(4.0) == 0.0
+
+    on_one_key(story)
+
+
+def test_the_others_answer_hosts_until_a_new_leader_serves_them() -> None:
+    """Between its election and its first grant it needs the log, which may be electing, too."""
+
+    async def story(candidate: Stage) -> None:
+        first, second, other = candidate("first"), candidate("second"), candidate("other")
+        await first.campaign()
+        await led_for(2.5, first)
+        await first.release()
+        await second.campaign()
+        keeping = asyncio.create_task(second.keep(is_serving := asyncio.Event()))
+        await asyncio.sleep(5.0)
+        assert not other.witnesses.hears_leader()
+        is_serving.set()
+        await asyncio.sleep(0.1)
+        assert other.witnesses.hears_leader()
+        keeping.cancel()
 
     on_one_key(story)

@@ -1,0 +1,103 @@
+"""Short leases cost no healthy guest: not on busy machines, not when leaders change, not when the only master restarts."""
+
+import os
+import signal
+import time
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from deploy.lab.preflight import lab_unavailable_reason
+from tests.e2e.lab.test_joining import client_of, live
+from tests.support.lab.machines import CleanMachine
+from tests.support.lab.protected import busy, events_of, leader_of, protected_pool
+from tests.support.pool import until
+
+pytestmark = [
+    pytest.mark.lab,
+    pytest.mark.nightly,
+    pytest.mark.timeout(1800),
+    pytest.mark.skipif(bool(lab_unavailable_reason()), reason="needs root and namespaces"),
+]
+LOAD = 10 * (os.cpu_count() or 2)
+BUSY_S = 60.0
+CHANGES = 100
+RESTARTS = 10
+
+
+def test_no_guest_ends_under_a_sudden_load_nor_at_a_hundred_changes_of_leader(
+    tmp_path: Path,
+) -> None:
+    with protected_pool(tmp_path, "short", masters=3) as machines:
+        # First: a load would make leases longer for minutes.
+        for number in range(CHANGES):
+            change_leader(machines, is_killed=number % 4 == 0)
+        with busy(LOAD):
+            time.sleep(BUSY_S)
+            for number in range(4):
+                change_leader(machines, is_killed=number % 2 == 0)
+        assert_no_guest_has_ended(machines, elections=CHANGES)
+
+
+def test_no_guest_ends_when_the_only_master_restarts(tmp_path: Path) -> None:
+    with protected_pool(tmp_path, "alone", masters=1) as machines:
+        for load in (0, LOAD):
+            with busy(load):
+                for number in range(RESTARTS // 2):
+                    restart_master(machines, stands_still_s=5.0 * (number % 2))
+        assert_no_guest_has_ended(machines, elections=RESTARTS)
+
+
+def change_leader(machines: list[CleanMachine], *, is_killed: bool) -> None:
+    leader = until(partial(leader_of, machines), what="a master leads")
+    assert leader is not None
+    master = master_of(leader)
+    if is_killed:
+        # Frozen first: a master that starts again at once would lead again at once.
+        os.kill(master, signal.SIGSTOP)
+    else:
+        with client_of(machines) as client:
+            client.call("pool.step_down_master", "", True)
+    others = [each for each in machines if each is not leader]
+    until(lambda: leader_of(others) is not None, what="another master leads")
+    if is_killed:
+        os.kill(master, signal.SIGKILL)
+    until(partial(are_all_masters_there, machines), what="all masters are there")
+
+
+def restart_master(machines: list[CleanMachine], *, stands_still_s: float) -> None:
+    os.kill(master := master_of(machines[0]), signal.SIGSTOP)
+    time.sleep(stands_still_s)
+    os.kill(master, signal.SIGKILL)
+    until(partial(leader_of, machines[:1]), what="it leads again")
+    time.sleep(3.0)
+
+
+def are_all_masters_there(machines: list[CleanMachine]) -> bool:
+    with client_of(machines) as client:
+        states = [master["state"] for master in client.call("pool.get_masters").values()]
+    return sorted(states) == ["follows", "follows", "leads"]
+
+
+def master_of(machine: CleanMachine) -> int:
+    """Return the process of the master that has this machine's network."""
+    network = machine.command("readlink", "/proc/self/ns/net").strip()
+    for process in Path("/proc").glob("[0-9]*"):
+        try:
+            is_master = b"vmpool-master\0--config" in (process / "cmdline").read_bytes()
+            if is_master and str((process / "ns/net").readlink()) == network:
+                return int(process.name)
+        except OSError:
+            continue
+    raise AssertionError(f"{machine.name} has no master")
+
+
+def assert_no_guest_has_ended(machines: list[CleanMachine], *, elections: int) -> None:
+    until(lambda: live(machines) == 3, what="all hosts live")
+    time.sleep(5.0)  # For the report of a guest that has just ended.
+    events = events_of(machines[0])
+    assert [
+        x["text"] for x in events if x["type"] in {"HostLost", "VmHalted", "VmRestartTried"}
+    ] == []
+    assert sum(x["type"] == "MasterElected" for x in events) > elections
