@@ -28,5 +28,5 @@ def _(pool: Pool, event: gev.VmGroupDestroyed, _recorded: Recorded) -> Touched:
 @applies
 def _(pool: Pool, event: gev.VmGrouped, _recorded: Recorded, vm: Vm) -> Touched:
     there = tuple(group for group in event.groups if group in pool.vm_groups)
-    # A wish that is younger than the user's last word on the VM's host counts more.
+    # A rule that is younger than the user's last word on the VM's host counts more.
     return pool.put(changed(vm, groups=there, chosen_host=NULL_HOST))

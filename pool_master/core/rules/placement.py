@@ -157,7 +157,7 @@ class Needs:
     hosts: tuple[str, ...] | None  # uuids; None: any
     ties: tuple[Tie, ...]
     members: Members
-    is_plain: bool  # it has no wishes for hosts, and no hardware that some hosts lack
+    is_plain: bool  # it has no affinity rules, and no hardware that some hosts lack
     is_alone: bool = False
 
 
@@ -354,8 +354,8 @@ def room_of(pool: Pool, hosts: Iterable[HostRef], groups: Iterable[VmGroupRef]) 
 
 def guest_to_place(pool: Pool, vm: Vm, need: int, hosts: Iterable[HostRef]) -> Guest:
     """Return a VM as a guest that needs so much memory (bytes) on one of these hosts."""
-    wishes = preferred_hosts(pool, vm), ties_of(pool, vm)
-    return Guest(vm.ref, need, frozenset(hosts), cpu_used(pool, vm), *wishes)
+    affinity = preferred_hosts(pool, vm), ties_of(pool, vm)
+    return Guest(vm.ref, need, frozenset(hosts), cpu_used(pool, vm), *affinity)
 
 
 def choose_among(pool: Pool, vm: Vm, hosts: Sequence[HostRef], chance: float = 0.0) -> HostRef:

@@ -31,7 +31,7 @@ class Tie(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Guest:
-    """A VM to place: its memory (bytes), where it may run, how much it uses of processors (percent of one), and wishes."""
+    """A VM to place: its memory (bytes), where it may run, how much it uses of processors (percent of one), and affinity."""
 
     vm: VmRef
     need: int
@@ -120,7 +120,7 @@ class Room:
         return has_room and not is_forbidden(guest.ties, self.members, host)
 
     def best_for(self, guest: Guest) -> list[HostRef]:
-        """Return the hosts that are best by the VM's wishes, none if it can go nowhere."""
+        """Return the hosts that are best by the VM's affinity rules, none if it can go nowhere."""
         need, homes, ties = guest.need, guest.may_boot_on, guest.ties
         fitting = [host for host, free in self.memory.items() if free >= need and host in homes]
         if ties:
@@ -163,7 +163,7 @@ class Room:
 def place(guests: Iterable[Guest], room: Room) -> Places | None:
     """Return a host for each guest, biggest first; None if not all fit.
 
-    If the guests do not fit otherwise, their wishes are ignored, unless they are strict; and then other combinations are
+    If the guests do not fit otherwise, affinity rules are ignored, unless they are strict; and then other combinations are
     tried, for a limited number of steps.
     """
     biggest_first = sorted(guests, key=lambda guest: guest.need, reverse=True)
