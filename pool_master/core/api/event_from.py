@@ -32,6 +32,11 @@ class Subscription:
     classes: frozenset[str]
     objects: frozenset[tuple[str, str]]
 
+    @property
+    def names_only_objects(self) -> bool:
+        """Whether it includes no whole class."""
+        return not (self.is_everything or self.classes)
+
     def covers(self, object_class: str, ref: str) -> bool:
         """Whether the subscription includes this object."""
         if self.is_everything:
@@ -116,7 +121,7 @@ def changes_since(pool: Pool, subscription: Subscription, since: int) -> list[Ch
 
 def _latest_first(pool: Pool, subscription: Subscription) -> Iterable[tuple[str, Stamp]]:
     """Return the objects of which the subscription may include some; where it names single ones, only these."""
-    if subscription.is_everything or subscription.classes:
+    if not subscription.names_only_objects:
         return reversed(pool.stamps.items())
     refs = dict.fromkeys(ref for _, ref in sorted(subscription.objects))
     named = [(ref, pool.stamps[ref]) for ref in refs if ref in pool.stamps]

@@ -1,7 +1,8 @@
 """Answers the messages of the event class: changes of the pool for clients, and the log itself.
 
 `event.from` answers from the pool's state and the sequence numbers in it, so its tokens stay valid across sessions and
-masters. A waiting call ends with its session. An answer is delayed briefly, so that a burst of changes arrives as one.
+masters. A waiting call ends with its session. An answer about whole classes is delayed briefly, so that a burst of changes
+arrives as one; one about single objects, such as a task that somebody waits for, is not.
 """
 
 import asyncio
@@ -163,7 +164,10 @@ class EventCalls:
         if rights := sight_of(session, pool):
             before = await self._sights.at(rights, since, services.writer)
             find = self._following(rights, subscription, before)
-        await self._wait(session, find, services, timeout_s)
+        if not find():
+            has_changed = await self._wait(session, find, services, timeout_s)
+            if has_changed and not subscription.names_only_objects:
+                await asyncio.sleep(GATHER_S)
         return find()
 
     def _following(
@@ -187,8 +191,8 @@ class EventCalls:
         find: Callable[[], list[Change]],
         services: LeaderServices,
         timeout_s: float,
-    ) -> None:
-        """Wait until there are changes to find, or the time is up.
+    ) -> bool:
+        """Wait until there are changes to find; return False if the time is up before.
 
         Raises:
             SessionInvalid: the session has ended.
@@ -196,8 +200,6 @@ class EventCalls:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        if find():
-            return
         end = asyncio.create_task(self._sessions.ended(session.ref).wait())
         # Each wait is registered before the changes are checked, so that none in between is missed.
         change = services.changes.next(ANY)
@@ -212,11 +214,11 @@ class EventCalls:
                 change.cancel()
                 change = services.changes.next(ANY)
                 if find():
-                    await asyncio.sleep(GATHER_S)
-                    return
+                    return True
         finally:
             end.cancel()
             change.cancel()
+        return False
 
     async def _inject(self, caller: Caller, request: EventInject, services: LeaderServices) -> str:
         """Return a token from just before the event that this call causes (XenAPI reference 4.6)."""

@@ -1,15 +1,14 @@
 """event.from waits for a change: whenever that comes, it is told at once."""
 
 import asyncio
-from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
-from pool_master.core.api.event_from import changes_since, parse_subscription
+from pool_master.core.api.event_from import parse_subscription, token_of
 from pool_master.core.log import events as ev
-from pool_master.shell.api.event_calls import EventCalls
+from pool_master.shell.api.event_calls import GATHER_S, EventCalls
 from pool_master.shell.log.changes import ANY, Changes
 from simulator.world.virtual_time import run_virtual
 from tests.support.facts import VM, a_pool, vm_created
@@ -21,17 +20,27 @@ TIMEOUT_S = 20.0
 @pytest.mark.parametrize("steps", range(6))
 def test_a_change_is_told_of_however_soon_it_comes(steps: int) -> None:
     """`steps` turns of the event loop after the call: a wait is made of several."""
+    assert heard_after_s("VM", steps) < 1.0
+
+
+def test_only_the_changes_of_whole_classes_are_gathered() -> None:
+    assert heard_after_s(f"VM/{VM}", 3) == 0
+    assert heard_after_s("VM", 3) == pytest.approx(GATHER_S)
+
+
+def heard_after_s(subscribed: str, steps: int) -> float:
+    """Return how long a call waits, in virtual time, if the VM changes so many turns of the event loop after it."""
     example, changes = given(*a_pool(1), vm_created()), Changes()
 
     async def story() -> float:
         loop = asyncio.get_running_loop()
         began = loop.time()
-        waiting = asyncio.create_task(wait_for_a_change(example, changes))
+        waiting = asyncio.create_task(wait_for_a_change(example, changes, subscribed))
         loop.call_soon(after, steps, lambda: rename(example, changes))
         await waiting
         return loop.time() - began
 
-    assert run_virtual(story()) < 1.0
+    return run_virtual(story())
 
 
 def after(steps: int, action: Any) -> None:
@@ -46,10 +55,10 @@ def rename(example: Example, changes: Changes) -> None:
     changes.wake(ANY)
 
 
-async def wait_for_a_change(example: Example, changes: Changes) -> None:
+async def wait_for_a_change(example: Example, changes: Changes, subscribed: str) -> None:
     sessions = SimpleNamespace(ended=lambda _ref: asyncio.Event())
     writer = SimpleNamespace(pool=example.pool, is_open=True)
-    services, session = SimpleNamespace(writer=writer, changes=changes), SimpleNamespace(ref="s")
+    services, session = SimpleNamespace(writer=writer, changes=changes), SimpleNamespace(ref="s", grants={})
     api = EventCalls(cast("Any", sessions), cast("Any", None))
-    find = partial(changes_since, example.pool, parse_subscription(["VM"]), example.pool.sequence)
-    await api._wait(cast("Any", session), find, cast("Any", services), TIMEOUT_S)
+    asked = parse_subscription([subscribed]), token_of(example.pool.sequence)
+    assert await api._changes(cast("Any", session), *asked, cast("Any", services), TIMEOUT_S)
