@@ -36,6 +36,7 @@ from pool_master.core.rules.placement import (
 from pool_master.core.rules.scheduler import Tie, misplaced
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.selection import vms_where
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.migration import destination_error
@@ -59,7 +60,7 @@ def decide_moves(pool: Pool, context: Context) -> list[ev.Event]:
     if not wait_s or pool.restarts or pool.in_flight(Evacuation):
         return []
     before_us = moment_to_us(context.now) - wait_s * 1_000_000
-    vms = [vm for vm in pool.vms.values() if has_affinity(vm) and _has_stayed(vm, before_us)]
+    vms = [vm for vm in vms_where(pool, _may_belong_elsewhere) if _has_stayed(vm, before_us)]
     if not vms:
         return []
     hosts = [
@@ -81,6 +82,11 @@ def decide_moves(pool: Pool, context: Context) -> list[ev.Event]:
             draft.add(*events)
             room -= 1
     return draft.events
+
+
+def _may_belong_elsewhere(vm: Vm) -> bool:
+    # A control domain's affinity is its host.
+    return has_affinity(vm) and not vm.is_control_domain
 
 
 def _has_stayed(vm: Vm, before_us: int) -> bool:

@@ -27,6 +27,7 @@ from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.schedule import PowerOrder
+from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.boot import start
 from pool_master.core.vm.shutdown import TURN_S_MAX, shutdown
@@ -51,7 +52,8 @@ REASON: Final = f"it is the time of its {START_AT.key}"
 
 def decide_power_orders(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the starts and stops that are due, and what has become of those that were begun."""
-    vms = [vm for vm in pool.vms.values() if any(_times_of(vm)) or vm.ref in pool.power_orders]
+    ordered = (pool.vms[ref] for ref in pool.power_orders if ref in pool.vms)
+    vms = [*vms_where(pool, _has_times), *(vm for vm in ordered if not _has_times(vm))]
     if not (vms or pool.power_orders):
         return []
     draft = Draft(pool, context)
@@ -62,6 +64,10 @@ def decide_power_orders(pool: Pool, context: Context) -> list[ev.Event]:
         draft.add(*despite_defects(draft.pool, f"schedule of {vm.config.name_label}", step))
     draft.add(*despite_defects(draft.pool, "scheduled stops", partial(_begin_stops, draft)))
     return draft.events
+
+
+def _has_times(vm: Vm) -> bool:
+    return any(_times_of(vm))
 
 
 def _times_of(vm: Vm) -> tuple[str, str]:

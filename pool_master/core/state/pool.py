@@ -132,6 +132,13 @@ class Promised(NamedTuple):
     cpu: int
 
 
+class Selection(NamedTuple):
+    """The VMs that `selection.vms_where` found at a sequence of the log, in their order."""
+
+    sequence: int
+    refs: dict[VmRef, None]
+
+
 # Marks a host's `promised` as out of date: it is added up at the next read. Stored as a value instead of deleting the
 # entry, so that settling a fork also invalidates what was added up in its base meanwhile.
 UNKNOWN: Final = Promised(-1, 0)
@@ -198,6 +205,8 @@ class Pool:
     # `shape` is replaced by a new object at each event that may change where VMs can boot.
     shape: object = attribute(default_factory=object, repr=False, compare=False)
     planned: dict[VmRef, Planned] = attribute(default_factory=dict, repr=False, compare=False)
+    # By the function that says which VMs are wanted.
+    selections: dict[object, Selection] = attribute(default_factory=dict, repr=False, compare=False)
     # Records as they were last sent to clients, by reference, until their objects change.
     wire_records: dict[str, Any] = attribute(default_factory=dict, repr=False, compare=False)
     tables: dict[str, Records[str, Any]] = attribute(init=False, repr=False, compare=False)

@@ -13,6 +13,7 @@ from pool_master.core.rules.needs import answer_due, has_answered, is_guest, is_
 from pool_master.core.rules.vifs import nics_on
 from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from shared.protocol.measurements import ADDRESSES_MAX, LookForPort
 from shared.protocol.names import is_guest_address
@@ -27,7 +28,7 @@ TOLD_WITHIN: Final = timedelta(seconds=30)
 
 def unanswered(pool: Pool, context: Context) -> list[Vm]:
     """Return the VMs that others need, that were started a short while ago, and have not answered."""
-    needing = (x for x in pool.vms.values() if NEEDS.key in x.config.other_config and is_guest(x))
+    needing = vms_where(pool, _needs_others)
     needed = {each.ref: each for vm in needing for each in needed_by(pool, vm)}
     return [
         vm
@@ -35,6 +36,10 @@ def unanswered(pool: Pool, context: Context) -> list[Vm]:
         if is_running(pool, vm) and not has_answered(pool, vm)
         if context.now < answer_due(vm) + TOLD_WITHIN
     ]
+
+
+def _needs_others(vm: Vm) -> bool:
+    return NEEDS.key in vm.config.other_config and is_guest(vm)
 
 
 def question_about(pool: Pool, vm: Vm) -> LookForPort | None:

@@ -14,6 +14,7 @@ from pool_master.core.rules.balloons import balloon_target, is_dynamic, share_on
 from pool_master.core.rules.vm_operations import operation_error
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.operations import accept
 from shared.xenapi.enums import PowerState, VmOperation
@@ -27,8 +28,8 @@ def decide_balloons(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the events that begin to change the memory of guests which have another share by now."""
     shares = dict[HostRef, int]()
     less, more = list[tuple[Vm, int]](), list[tuple[Vm, int]]()
-    for vm in pool.vms.values():
-        if vm.power_state is not PowerState.RUNNING or not is_dynamic(vm.config):
+    for vm in vms_where(pool, _is_dynamic):
+        if vm.power_state is not PowerState.RUNNING:
             continue
         host = vm.resident_on
         if host not in shares:
@@ -41,6 +42,10 @@ def decide_balloons(pool: Pool, context: Context) -> list[ev.Event]:
         if told := [_told(pool, *each, context) for each in islice(possible, TOLD_MAX)]:
             return [event for events in told for event in events]
     return []
+
+
+def _is_dynamic(vm: Vm) -> bool:
+    return is_dynamic(vm.config)
 
 
 def _is_possible(pool: Pool, vm: Vm) -> bool:

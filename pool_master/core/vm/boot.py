@@ -7,7 +7,7 @@ from pool_master.core.ha.desired_state import desired_after
 from pool_master.core.ha.overcommit import preserving_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.balloons import balloon_target, share_on
+from pool_master.core.rules.balloons import balloon_target, is_dynamic, share_on
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.compatibility import common_cpu, common_version
 from pool_master.core.rules.disks import attach_error, media_error
@@ -157,12 +157,14 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
     """Return all that a host needs to define the VM's domain; its memory target is its share of the host's."""
     config, host = vm.config, pool.hosts[operation.host]
     images = boot_images(pool, vm.ref, operation.host)
+    # For the share, all guests of the host are looked at.
+    share = share_on(pool, operation.host) if is_dynamic(config) else 0
     return DomainConfig(
         vm_uuid=vm.uuid,
         name_label=config.name_label,
         incarnation=operation.incarnation,
         memory_static_max=config.memory_static_max,
-        memory_target=balloon_target(config, share_on(pool, operation.host)),
+        memory_target=balloon_target(config, share),
         vcpus_max=config.VCPUs_max,
         vcpus_at_startup=config.VCPUs_at_startup,
         vcpus_params=config.VCPUs_params,

@@ -26,6 +26,7 @@ from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.replication import Replication
+from pool_master.core.state.selection import vms_where
 from pool_master.core.state.storage import StorageTask, Vbd
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.storage.operations import begin_storage, choose_storage_host
@@ -239,8 +240,8 @@ def decide_old_replicas(pool: Pool, context: Context) -> list[ev.Event]:
     """
     events: list[ev.Event] = []
     full: dict[SrRef, OperationNotAllowed] = {}
-    for vm in pool.vms.values():
-        if vm.is_a_snapshot or not source_of(vm):
+    for vm in vms_where(pool, source_of):
+        if vm.is_a_snapshot:
             continue
         for replica in _outdated(pool, vm, context.now):
             events += _ended(pool, replica)

@@ -17,6 +17,7 @@ from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.replication import Order, Replication
+from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.backup_schedules import is_backed_up, is_late, next_due
 from pool_master.core.vm.replication import hosts_of_copy, next_at, shown_time
@@ -102,7 +103,7 @@ def pool_of(order: Order) -> str:
 def decide_late_copies(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the alerts about VMs whose replicas are too old to protect them, once for each."""
     events: list[ev.Event] = []
-    for vm in pool.vms.values():
+    for vm in vms_where(pool, orders_of):
         for order in orders_of(vm):
             if not _is_late(order, context.now) or is_unchanged(pool, vm, order):
                 continue
