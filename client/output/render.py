@@ -7,11 +7,14 @@ remarks to standard error.
 
 import json
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, is_dataclass
-from functools import cached_property
+from functools import cached_property, partial
+from itertools import zip_longest
+from operator import le
 from typing import Any, Final
 
+from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
 from rich.segment import Segment
 from rich.table import Table
@@ -23,6 +26,8 @@ PIPE_COLUMNS: Final = 400
 UUID_SHORT: Final = 8
 # Between two columns.
 GAP: Final = 2
+# A column that wraps is not made narrower.
+WRAPPED_COLUMNS_MIN: Final = 6
 WIDE_COLUMNS: Final = 110
 STATE_STYLES: Final = {
     "Running": "green",
@@ -87,38 +92,76 @@ class _Console(Console):
 
 
 class _Table(Table):
-    """A table with one line for each name; where all fits into its lines, thousands are drawn at once."""
+    """A table with one line for each name, which draws its rows itself: rich needs a millisecond for each.
+
+    Only where the terminal is too narrow for the columns that do not wrap, rich does it.
+    """
 
     def add_row(self, *cells: RenderableType | None, **row: Any) -> None:
         super().add_row(*map(_one_line, cells), **row)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        cells = [
-            [Text(column.header, "bold") if isinstance(column.header, str) else None, *column.cells]
+        columns = [
+            [Text(str(column.header), "bold"), *map(_cell_of, column.cells)]
             for column in self.columns
         ]
-        texts = [[_text_of(cell) for cell in column] for column in cells]
-        widths = [max(text.cell_len for text in column) + GAP for column in texts]
-        if sum(widths) > options.max_width:
+        lengths = [[cell_len(str(cell)) for cell in column] for column in columns]
+        widths = self._widths([*map(max, lengths)], options.max_width)
+        if widths is None:
             yield from super().__rich_console__(console, options)
             return
         is_right = [column.justify == "right" for column in self.columns]
-        for row in zip(*texts, strict=True):
+        for row, needed in zip(zip(*columns, strict=True), zip(*lengths, strict=True), strict=True):
+            if all(map(le, needed, widths)):
+                yield from _line(console, zip(row, needed, widths, is_right, strict=True))
+                continue
+            wrapped = map(partial(_wrapped, console), row, widths)
+            for line in zip_longest(*wrapped, fillvalue=Text()):
+                yield from _line(
+                    console, zip(line, (x.cell_len for x in line), widths, is_right, strict=True)
+                )
+
+    def _widths(self, needed: list[int], room: int) -> list[int] | None:
+        """Return the columns' widths: the widest of those that wrap give up what is missing; None if they cannot."""
+        widths = [min(width, room) for width in needed]
+        wrapping = [place for place, column in enumerate(self.columns) if not column.no_wrap]
+        for _ in range(sum(widths) + GAP * len(widths) - room):
+            widest = max(wrapping, key=widths.__getitem__, default=None)
+            if widest is None or widths[widest] <= WRAPPED_COLUMNS_MIN:
+                return None
+            widths[widest] -= 1
+        return widths
+
+
+def _cell_of(cell: RenderableType | None) -> Text | str:
+    return cell if isinstance(cell, Text) else str(cell or "")
+
+
+def _wrapped(console: Console, cell: Text | str, width: int) -> Sequence[Text]:
+    text = cell if isinstance(cell, Text) else Text(cell)
+    return [*text.wrap(console, width, overflow="fold")]
+
+
+def _line(
+    console: Console, cells: Iterable[tuple[Text | str, int, int, bool]]
+) -> Iterator[Segment]:
+    """Yield one line of a table, given each cell with its length, its column's width, and whether it stands on the right."""
+    plain = ""
+    for cell, length, width, is_right in cells:
+        space = " " * (width - length)
+        plain += space if is_right else ""
+        if isinstance(cell, str) or not (length and (cell.style or cell.spans)):
+            plain += str(cell)
+        else:
+            yield Segment(plain)
+            yield from (
+                cell.render(console)
+                if cell.spans
+                else [Segment(cell.plain, console.get_style(cell.style))]
+            )
             plain = ""
-            for text, width, right in zip(row, widths, is_right, strict=True):
-                space = " " * (width - GAP - text.cell_len)
-                plain += space if right else ""
-                if text.style or text.spans:
-                    yield from (Segment(plain), *text.render(console))
-                    plain = ""
-                else:
-                    plain += text.plain
-                plain += " " * GAP if right else space + " " * GAP
-            yield Segment(plain + "\n")
-
-
-def _text_of(cell: RenderableType | None) -> Text:
-    return cell if isinstance(cell, Text) else Text(str(cell or ""))
+        plain += " " * GAP if is_right else space + " " * GAP
+    yield Segment(plain + "\n")
 
 
 def _one_line(cell: RenderableType | None) -> RenderableType | None:
@@ -128,10 +171,9 @@ def _one_line(cell: RenderableType | None) -> RenderableType | None:
 
 
 def _console(*, is_error: bool) -> Console:
-    console = _Console(stderr=is_error, markup=False, highlight=False, soft_wrap=False)
-    if not console.is_terminal:
-        console = _Console(stderr=is_error, markup=False, highlight=False, width=PIPE_COLUMNS)
-    return console
+    plain = partial(_Console, stderr=is_error, markup=False, emoji=False, highlight=False)
+    console = plain()
+    return console if console.is_terminal else plain(width=PIPE_COLUMNS)
 
 
 def put(text: str, end: str = "\n") -> None:
@@ -174,7 +216,12 @@ def styled(word: str, shown: str = "") -> Text:
 
 def shown_uuid(uuid: str, console: Console) -> str:
     """Return as much of a uuid as the terminal is wide enough for; commands take such a beginning too."""
-    return uuid if console.width >= WIDE_COLUMNS else uuid[:UUID_SHORT]
+    return uuid[uuid_part(console)]
+
+
+def uuid_part(console: Console) -> slice:
+    """Return which part that is, for long lists: the terminal is asked for its width each time."""
+    return slice(None if console.width >= WIDE_COLUMNS else UUID_SHORT)
 
 
 def bar(share: float, width: int = 16) -> Text:

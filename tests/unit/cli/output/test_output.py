@@ -17,7 +17,7 @@ from client.errors import Misused, Refused
 from client.output import views as view
 from client.output.advice import ADVICE, explain
 from client.output.records import plain_record
-from client.output.render import Terminal, as_json, bar, put, table
+from client.output.render import Terminal, as_json, bar, put, styled, table
 from client.output.sizes import (
     format_size,
     format_span,
@@ -303,6 +303,26 @@ def printed(renderable: Any, width: int = 120) -> str:
 def test_a_name_is_never_read_as_markup() -> None:
     rows = view.vm_rows({"1": vm_of("[bold red]x[/]", "h1")}, HOSTS, frozenset())
     assert "[bold red]x[/]" in printed(vm._vm_table(rows, Terminal()))
+
+
+def test_a_long_name_is_wrapped_in_its_column() -> None:
+    rows = table("NAME", "VCPUS", "STATE", right=("VCPUS",))
+    rows.add_row("the database of 会计", "2", Text("Halted", "dim"))
+    rows.add_row("x" * 13, "16", "Running")
+    assert [line.rstrip() for line in printed(rows, width=30).splitlines()] == [
+        "NAME          VCPUS  STATE",
+        "the database      2  Halted",
+        "of 会计",
+        "xxxxxxxxxxxx     16  Running",
+        "x",
+    ]
+
+
+def test_a_terminal_shows_the_states_in_a_table_in_their_colours() -> None:
+    rows, shown = table("NAME", "STATE"), io.StringIO()
+    rows.add_row("web", styled("Running"))
+    Console(file=shown, color_system="standard", no_color=False, width=80).print(rows)
+    assert "web   \x1b[32mRunning\x1b[0m" in shown.getvalue()
 
 
 def test_a_bar_is_as_full_as_its_share() -> None:
