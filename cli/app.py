@@ -4,30 +4,32 @@ Exit codes: 0 done; 1 refused by the pool, or not to be found in it; 2 the comma
 130 interrupted, and what was asked for goes on. By the name xe all failures are 1.
 
 Rules: xe's spellings are translated before typer sees them; whatever goes wrong is one line, never a traceback; what is
-heavy is imported by the command that needs it.
+heavy is imported by the command that needs it, and typer only once there is a command.
 """
 
+import gc
 import io
 import os
 import sys
-from functools import cache
+from copy import copy
 from importlib import import_module
 from pathlib import Path
-from typing import Annotated, Any, Final
-
-import typer
+from typing import TYPE_CHECKING, Any, Final
 
 from client.errors import EXIT_REFUSED, CliError, Interrupted, Misused, Refused
-from client.options import JsonFlag, pool_of
-from client.settings import GlobalOptions
+from shared.process.version import own_version
+
+if TYPE_CHECKING:
+    import typer
 
 AT: Final = "--at"
 VALUED: Final = ("--server", "--user", "--password", "--password-file", "--data", "--ca-file", AT)
 XE: Final = "xe"
 OWN_DASHED: Final = frozenset({"seed-demo", "support-bundle"})
 DEBUG: Final = "VMPOOL_DEBUG"
-OWN: Final = ("status", "seed-demo", "completion", XE)
-# Where the others are, below cli. Only what is called is imported: all of it takes longer than most commands.
+# Set by the shell when it asks for completions.
+COMPLETE: Final = "_VMPOOL_COMPLETE"
+# Where the commands are, below cli. Only what is called is imported: all of it takes longer than most commands.
 GROUPS: Final = {
     "vm": "vm.command:app",
     "vdi": "disks.vdi:app",
@@ -48,16 +50,29 @@ GROUPS: Final = {
     "log": "log.verify:app",
     "lab": "up.lab:app",
 }
-# Commands of these groups that are in other folders than their group.
+# Commands of these groups that are in other files than their group.
 MORE: Final = {
     "vm": {
+        "create": "vm.create:create",
+        "install": "vm.install:install",
+        "snapshot": "vm.copies:snapshot",
+        "revert": "vm.copies:revert",
+        "clone": "vm.copies:clone",
+        "copy": "vm.copies:copy",
+        "replicate": "vm.replicas:replicate",
+        "copies": "vm.replicas:copies",
+        "failover": "vm.replicas:failover",
         "protect": "commands.ha:protect",
         "set": "vm.settings:set_vm",
         "import": "disks.vm_import:import_vm",
         "export": "disks.vm_export:export_vm",
     },
     "network": {"bridge": "up.bridge:bridge", "set": "commands.settings:set_network"},
-    "host": {"revoke": "up.machine:revoke", "remove": "up.removal:remove"},
+    "host": {
+        "adopt": "commands.adoption:adopt",
+        "revoke": "up.machine:revoke",
+        "remove": "up.removal:remove",
+    },
     "pool": {
         "init": "up.machine:init",
         "token": "up.machine:token",
@@ -73,6 +88,9 @@ MORE: Final = {
     },
 }
 COMMANDS: Final = {
+    "status": "commands.status:status",
+    "seed-demo": "commands.demo:seed_demo",
+    "completion": "root:completion",
     "top": "commands.top:top",
     "events": "log.events:events",
     "audit": "log.events:audit",
@@ -82,16 +100,6 @@ COMMANDS: Final = {
     "support-bundle": "log.support_bundle:support_bundle",
     "sim": "sim.command:sim",
 }
-HELP: Final = "A pool of libvirt hosts with XenServer's API: run it, watch it, ask its history."
-
-app = typer.Typer(
-    name="vmpool",
-    help=HELP,
-    no_args_is_help=True,
-    pretty_exceptions_enable=False,
-    epilog="xe's spellings work too: vmpool vm-start uuid=… on=…, vm-list params=…, vm-param-set …",
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -103,12 +111,10 @@ def main(arguments: list[str] | None = None) -> None:
     try:
         words = translated([XE, *words] if is_called_xe(sys.argv[0]) else words)
         words = moment_first(words)
-        place = command_place(words)
-        if place is None and "--version" in words:
-            _print_version()  # without all that commands need
+        if command_place(words) is None and "--version" in words:
+            print(f"vmpool {own_version()}")  # without all that commands need
             return
-        wire(*([] if place is None else words[place : place + 2]))
-        app(words, prog_name="vmpool")
+        _run(words)
     except CliError as error:
         complain(error_text(error))
         # XenServer's xe has one for everything.
@@ -128,6 +134,17 @@ def main(arguments: list[str] | None = None) -> None:
             f"internal error of vmpool, please report it: {error!r} ({DEBUG}=1 prints a traceback)"
         )
         sys.exit(1)
+
+
+def _run(words: list[str]) -> None:
+    # Nothing that is imported is garbage: looking for some in it, now and at the exit, takes a sixth of a command's time.
+    gc.disable()
+    try:
+        app = app_for(*typed_so_far()) if COMPLETE in os.environ else app_for(words)
+    finally:
+        gc.freeze()
+        gc.enable()
+    app(words, prog_name="vmpool")
 
 
 def error_text(error: CliError) -> str:
@@ -189,207 +206,60 @@ def command_place(words: list[str]) -> int | None:
     return None
 
 
-MomentOption = Annotated[
-    str,
-    typer.Option(
-        metavar="MOMENT",
-        help="Show the pool as it was: 2h or 15m ago, ISO 8601, or the number of an event.",
-    ),
-]
-
-
-def _print_version() -> None:
-    from importlib.metadata import version
-
-    print(f"vmpool {version('vmpool')}")
-
-
-def _version(is_asked: bool) -> None:
-    if is_asked:
-        _print_version()
-        raise typer.Exit
-
-
-InsecureFlag = Annotated[
-    bool, typer.Option("--insecure", help="Do not verify the server's certificate.")
-]
-VersionFlag = Annotated[
-    bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version.")
-]
-
-
-@app.callback()
-def _global(
-    context: typer.Context,
-    *,
-    server: Annotated[
-        str,
-        typer.Option(
-            metavar="URL",
-            help="The pool: http://HOST:PORT, https://HOST or unix:/PATH; several with commas. Else VMPOOL_SERVER,"
-            " else the pool of `vmpool up` in the data folder, else http://127.0.0.1:8080.",
-        ),
-    ] = "",
-    user: Annotated[
-        str, typer.Option(help="User to log in as; else the data folder's, else root.")
-    ] = "",
-    password: Annotated[str, typer.Option(hidden=True, help="For xe's -pw.")] = "",
-    password_file: Annotated[
-        str,
-        typer.Option(
-            metavar="FILE",
-            help="File with the password on its first line; else VMPOOL_PASSWORD_FILE.",
-        ),
-    ] = "",
-    data: Annotated[
-        str,
-        typer.Option(
-            metavar="DIR",
-            help="Data folder with vmpool.json; else VMPOOL_DATA, else ./.vmpool, else ~/.vmpool.",
-        ),
-    ] = "",
-    ca_file: Annotated[
-        str,
-        typer.Option(
-            metavar="FILE", help="CA certificate of the server (PEM); else the one of `vmpool up`."
-        ),
-    ] = "",
-    insecure: InsecureFlag = False,
-    at: MomentOption = "",
-    version: VersionFlag = False,
-) -> None:
-    context.obj = GlobalOptions(
-        server=server,
-        user=user,
-        password=password,
-        password_file=password_file,
-        data=data,
-        ca_file=ca_file,
-        is_insecure=insecure,
-        at=_moment(at),
-    )
-
-
-def _moment(text: str) -> str:
-    if not text or text.isdecimal():
-        return text
-    from datetime import UTC, datetime
-
-    from client.output.sizes import parse_moment
-
-    return parse_moment(text, datetime.now(UTC)).isoformat()
-
-
-@app.command()
-def status(context: typer.Context, *, as_json: JsonFlag = False) -> None:
-    """Show a summary of the pool."""
-    from cli.commands import status as glance
-    from client.output.render import Terminal
-
-    terminal = Terminal(is_json=as_json)
-    with pool_of(context) as client:
-        pool, server = glance.read_pool(client), client.server
-    if terminal.is_json:
-        terminal.show(pool)
+def typed_so_far() -> tuple[list[str], str]:
+    """Return the whole words before the cursor of a shell that asks for completions, and the one that is begun."""
+    if "COMP_CWORD" in os.environ:  # bash
+        words, cursor = os.environ.get("COMP_WORDS", "").split(), int(os.environ["COMP_CWORD"])
     else:
-        terminal.out.print(glance.draw(pool, server, terminal))
+        line = os.environ.get("_TYPER_COMPLETE_ARGS", "")
+        words = line.split()
+        cursor = len(words) if line.endswith(" ") else len(words) - 1
+    return words[1:cursor], "".join(words[cursor : cursor + 1])
 
 
-@app.command("seed-demo")
-def seed_demo(context: typer.Context, *, as_json: JsonFlag = False) -> None:
-    """Create two templates and a few halted VMs, unless they exist."""
-    from cli.commands.demo import seed
-    from client.output.render import Terminal
+def app_for(words: list[str], begun: str = "") -> "typer.Typer":
+    """Return `vmpool` with the command that these arguments name.
 
-    terminal = Terminal(is_json=as_json)
-    with pool_of(context) as client:
-        seeded = seed(client)
-    if terminal.is_json:
-        terminal.show(seeded)
-        return
-    for one in seeded:
-        kind = "template" if one["is_a_template"] else "VM"
-        terminal.say(
-            f"{one['name_label']:<12} {kind:<9} {'created' if one['made'] else 'exists already'}"
-        )
+    If they name none, it has all that begin with `begun`: for help, suggestions and completion.
+    """
+    from cli import root
 
-
-@app.command()
-def completion(
-    shell: Annotated[str, typer.Argument(help="bash, zsh or fish; else yours.")] = "",
-) -> None:
-    """Print the script for shell completion: source <(vmpool completion bash)."""
-    import subprocess
-
-    from shared.process.own_python import OWN_PYTHON
-
-    name = shell or Path(os.environ.get("SHELL", "bash")).name
-    if name not in {"bash", "zsh", "fish"}:
-        raise Misused(f"{name} is not supported: bash, zsh or fish")
-    environment = {**os.environ, "_VMPOOL_COMPLETE": f"source_{name}"}
-    argv = [*OWN_PYTHON, "-c", "from cli.app import main; main([])"]
-    printed = subprocess.run(argv, env=environment, check=False, capture_output=True, text=True)
-    print(printed.stdout, end="")
-    raise typer.Exit(printed.returncode)
+    place = command_place(words)
+    name, command = [*([] if place is None else words[place:]), "", ""][:2]
+    app = _with_commands(root.app, [XE])
+    for each in _meant([*COMMANDS, *GROUPS, XE], name, begun):
+        if each in COMMANDS:
+            app.command(each)(_load(COMMANDS[each]))
+        elif each in GROUPS:
+            app.add_typer(_group(each, command, begun), name=each)
+    return app
 
 
-@app.command(
-    XE,
-    hidden=True,
-    context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
-    epilog="Every message of the API is a verb, <class>-<message>, its parameters are keys; uuid= also takes a name.",
-)
-def xe_command(
-    context: typer.Context,
-    verb: Annotated[
-        str,
-        typer.Argument(
-            help="Like vm-list, vm-start, vm-param-set; `help` lists all, `help WORD` those with it."
-        ),
-    ],
-) -> None:
-    """Do what XenServer's xe would: VERB key=value… [--minimal] [--multiple] [--json]."""
-    from cli.xe import command as xe
-    from cli.xe.arguments import parse_arguments
-
-    if verb == "help":
-        print("\n".join(xe.help_on(context.args)))
-        return
-    xe.check(verb)  # Report a typing error before asking for a password.
-    parse_arguments(context.args)
-    with pool_of(context) as client:
-        xe.run(client, verb, context.args)
-
-
-def wire(name: str = "", command: str = "") -> None:
-    """Add the command of this name, or of its group; all of them where there is none, for help and suggestions."""
-    is_known = name in OWN or name in GROUPS or name in COMMANDS
-    app.registered_groups.clear()
-    for group in GROUPS:
-        if group == name or not is_known:
-            app.add_typer(_group(group, command), name=group)
-    for each in COMMANDS:
-        if each == name or not is_known:
-            _add_command(each)
-
-
-@cache
-def _group(name: str, wanted: str) -> typer.Typer:
-    group: typer.Typer = _load(GROUPS[name])
-    own = {
-        each.name or each.callback.__name__.replace("_", "-")
-        for each in group.registered_commands
-        if each.callback
-    }
-    for command, place in MORE.get(name, {}).items():
-        if command not in own and (command == wanted or wanted not in {*own, *MORE[name]}):
-            group.command(command)(_load(place))
+def _group(name: str, command: str, begun: str) -> "typer.Typer":
+    whole, more = _load(GROUPS[name]), MORE.get(name, {})
+    meant = _meant([*map(_name_of, whole.registered_commands), *more], command, begun)
+    group = _with_commands(whole, meant)
+    for each in more:
+        if each in meant:
+            group.command(each)(_load(more[each]))
     return group
 
 
-@cache
-def _add_command(name: str) -> None:
-    app.command(name)(_load(COMMANDS[name]))
+def _meant(names: list[str], typed: str, begun: str) -> list[str]:
+    return [typed] if typed in names else [name for name in names if name.startswith(begun)]
+
+
+def _with_commands(whole: "typer.Typer", names: list[str]) -> "typer.Typer":
+    """Return a copy with only these of its commands: typer reads the parameters of all, which takes milliseconds."""
+    part = copy(whole)
+    part.registered_commands = [x for x in whole.registered_commands if _name_of(x) in names]
+    part.registered_groups = [*whole.registered_groups]
+    return part
+
+
+def _name_of(command: "typer.models.CommandInfo") -> str:
+    assert command.callback is not None
+    return command.name or command.callback.__name__.replace("_", "-")
 
 
 def _load(place: str) -> Any:

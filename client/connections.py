@@ -16,7 +16,7 @@ import orjson
 
 from client.errors import Failed, Refused, Silent, Unreachable
 from client.settings import Target
-from shared.process.trust import OUT_OF_DATE, STRICT, trusting, why_refused
+from shared.process.trust import OUT_OF_DATE, STRICT, why_refused
 
 CONNECT_S_MAX: Final = 5.0
 # Above what a master lets a host take.
@@ -158,7 +158,10 @@ def _context(target: Target) -> ssl.SSLContext:
         # The user's own word: --insecure.
         return ssl._create_unverified_context()  # noqa: S323
     try:
-        return trusting(file=target.ca_file, text=target.authority)
+        # With an authority, it is without the machine's own: see `_SecureConnection.connect`.
+        return ssl.create_default_context(
+            cafile=target.ca_file or None, cadata=target.authority or None
+        )
     except OSError as error:
         raise Failed(f"--ca-file {target.ca_file} cannot be read: {error}") from error
 
@@ -202,10 +205,17 @@ class _SecureConnection(http.client.HTTPSConnection):
 
     def __init__(self, host: str, port: int, context: ssl.SSLContext, answer_s_max: float) -> None:
         super().__init__(host, port, timeout=CONNECT_S_MAX, context=context)
+        self._trusted = context
         self.answer_s_max = answer_s_max
 
     def connect(self) -> None:
-        super().connect()
+        try:
+            super().connect()
+        except ssl.SSLCertVerificationError:
+            # The machine's own authorities count too, as for `trusting`. But to load them takes a fifth of a command's time,
+            # and only a certificate that an administrator has brought needs them.
+            self._trusted.load_default_certs()
+            super().connect()
         _be_patient(self.sock, self.answer_s_max)
 
 

@@ -9,6 +9,7 @@ import typer
 from client.errors import CliError
 from client.pool_client import PoolClient, logged_in
 from client.settings import GlobalOptions, target_of
+from client.tables import read_tables
 
 COMPLETION_S_MAX = 2.0
 
@@ -39,7 +40,7 @@ def _names(context: typer.Context, class_name: str, start: str) -> list[str]:
     )
     try:
         with logged_in(target_of(options), answer_s_max=COMPLETION_S_MAX) as client:
-            records = client.call(f"{class_name}.get_all_records")
+            records = read_tables(client, {class_name: ["name_label"]})[class_name]
     except CliError:
         return []
     names = {record["name_label"] for record in records.values()}

@@ -58,8 +58,7 @@ def wrong(command: Any, arguments: str) -> str:
 
 
 def test_every_command_that_somebody_is_told_to_type_exists() -> None:
-    cli.wire()
-    vmpool = typer.main.get_command(cli.app)
+    vmpool = typer.main.get_command(cli.app_for([]))
     assert wrong(vmpool, "vm shut web") == "shut"
     assert wrong(vmpool, "vm stop web --kill") == "--kill"
     assert wrong(vmpool, "vm-cd-throw vm=web") == "vm-cd-throw"

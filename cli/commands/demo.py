@@ -2,6 +2,10 @@
 
 from typing import Any, Final
 
+import typer
+
+from client.options import JsonFlag, pool_of
+from client.output.render import Terminal
 from client.pool_client import PoolClient
 from client.vm_record import vm_record
 
@@ -14,6 +18,21 @@ DEMO: Final = (
     ("demo-web-2", 96, 1, False, "the other web server"),
     ("demo-db", 256, 2, False, "the database behind them"),
 )
+
+
+def seed_demo(context: typer.Context, *, as_json: JsonFlag = False) -> None:
+    """Create two templates and a few halted VMs, unless they exist."""
+    terminal = Terminal(is_json=as_json)
+    with pool_of(context) as client:
+        seeded = seed(client)
+    if terminal.is_json:
+        terminal.show(seeded)
+        return
+    for one in seeded:
+        kind = "template" if one["is_a_template"] else "VM"
+        terminal.say(
+            f"{one['name_label']:<12} {kind:<9} {'created' if one['made'] else 'exists already'}"
+        )
 
 
 def seed(client: PoolClient) -> list[dict[str, Any]]:

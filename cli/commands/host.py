@@ -8,7 +8,6 @@ from typing import Annotated, Final
 import typer
 from rich.text import Text
 
-from cli.commands.adoption import adopt
 from client.errors import Refused
 from client.lookup import find
 from client.options import (
@@ -29,8 +28,6 @@ from client.pool_client import NULL, PoolClient, logged_in, name_of
 from client.settings import target_of
 
 app = typer.Typer(no_args_is_help=True, help="Hosts: list, add, evacuate, reboot, remove.")
-app.command()(adopt)
-
 
 # A host that is added is live as soon as its agent has asked for a lease.
 HEARD_S_MAX: Final = 5.0

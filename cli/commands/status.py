@@ -4,12 +4,14 @@ from collections.abc import Mapping
 from typing import Final
 from urllib.parse import urlsplit
 
+import typer
 from rich.console import Group
 from rich.text import Text
 
 from cli.commands.host import read_hosts, read_rejected_hosts, refused_lines
 from cli.commands.task import task_table
 from client.errors import Refused
+from client.options import JsonFlag, pool_of
 from client.output import views as view
 from client.output.render import STATE_STYLES, Terminal, bar, styled, table
 from client.output.sizes import format_size
@@ -21,6 +23,17 @@ LEFT: Final = "has left the pool, and no other machine has taken its place as a 
 HELP: Final = (
     "`vmpool doctor` there says what to do; if the machine is gone for good, let another join."
 )
+
+
+def status(context: typer.Context, *, as_json: JsonFlag = False) -> None:
+    """Show a summary of the pool."""
+    terminal = Terminal(is_json=as_json)
+    with pool_of(context) as client:
+        pool, server = read_pool(client), client.server
+    if terminal.is_json:
+        terminal.show(pool)
+    else:
+        terminal.out.print(draw(pool, server, terminal))
 
 
 def read_pool(client: PoolClient) -> view.PoolView:

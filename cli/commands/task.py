@@ -10,6 +10,7 @@ from client.options import JsonFlag, pool_of
 from client.output import views as view
 from client.output.progress import print_task
 from client.output.render import Terminal, bar, shown_uuid, table
+from client.tables import read_tables
 
 app = typer.Typer(no_args_is_help=True, help="Tasks: list, cancel.")
 
@@ -27,7 +28,8 @@ def list_tasks(
     terminal = Terminal(is_json=as_json)
     with pool_of(context) as client:
         tasks = client.call("task.get_all_records")
-        rows = view.task_rows(tasks, client.call("VM.get_all_records"))
+        vms = read_tables(client, {"vm": ["name_label", "current_operations"]})["vm"]
+        rows = view.task_rows(tasks, vms)
     rows = tuple(row for row in rows if row.is_running or not running)
     if terminal.is_json:
         terminal.show(rows)

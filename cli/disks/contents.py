@@ -11,13 +11,14 @@ from typing import Any, Final
 
 from cli.disks.chunks import Chunks, chunked
 from cli.disks.input_file import InputFile, open_input, pieces_of, read_once, unpacked
+from cli.disks.lookup import default_sr, own_disks
 from client.errors import CliError, Failed, Interrupted, Refused
 from client.output.progress import bytes_meter
 from client.output.render import Terminal
 from client.output.sizes import format_size, parse_capacity
 from client.pool_client import NULL, PoolClient
 from client.transfers import OnMoved, Source, download, upload
-from pool_master.core.schema.plain import OWN_VBD, OWNER, disk_record
+from pool_master.core.schema.plain import OWN_VBD, disk_record
 from shared.protocol.disk_images import RAW, ImageError, ImageHeader, image_header
 from shared.protocol.image_files import named_image
 from shared.xenapi.chunks import CHUNKED
@@ -114,30 +115,6 @@ def attach(
     client.call("VBD.create", device)
 
 
-def disks_of(client: PoolClient, vm: str, *, is_written: bool = False) -> list[str]:
-    """Return the VM's disks in the order of its devices, but no drives; `is_written`: only what it may write to."""
-    devices = [client.call("VBD.get_record", vbd) for vbd in client.call("VM.get_VBDs", vm)]
-    return [
-        str(device["VDI"])
-        for device in sorted(devices, key=lambda device: int(device["userdevice"]))
-        if device["type"] == "Disk" and not device["empty"]
-        if device["mode"] == "RW" or not is_written
-    ]
-
-
-def own_disks(client: PoolClient, vm: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    """Return the disks that end with the VM: it writes to them or is marked as their owner, and no other has them."""
-    found = {}
-    for ref in vm["VBDs"]:
-        vbd = client.call("VBD.get_record", ref)
-        is_own = vbd["mode"] == "RW" or OWNER in vbd["other_config"]
-        if vbd["type"] == "Disk" and vbd["VDI"] != NULL and is_own:
-            disk = client.call("VDI.get_record", vbd["VDI"])
-            if disk["VBDs"] == [ref]:
-                found[vbd["VDI"]] = disk
-    return found
-
-
 def destroy_with_disks(client: PoolClient, vms: list[str]) -> None:
     """Destroy halted VMs or snapshots, and their disks. These first: without their VM nobody would find them again.
 
@@ -160,19 +137,6 @@ def _destroy_with_disks(client: PoolClient, vm: str) -> None:
         if vbd["type"] == "Disk" and vbd["VDI"] != NULL:
             client.call("VDI.destroy", vbd["VDI"])
     client.call("VM.destroy", vm)
-
-
-def default_sr(client: PoolClient) -> str:
-    """Return the pool's default SR.
-
-    Raises:
-        Refused: it has none.
-    """
-    (pool,) = client.call("pool.get_all")
-    sr = str(client.call("pool.get_default_SR", pool))
-    if sr == NULL:
-        raise Refused(["DEFAULT_SR_NOT_FOUND", sr])
-    return sr
 
 
 @dataclass(frozen=True, slots=True)

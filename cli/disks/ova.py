@@ -12,11 +12,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from cli.disks.contents import (
-    EXPORT_PATH,
-    disks_of,
-    shown,
-)
+from cli.disks.contents import EXPORT_PATH, shown
+from cli.disks.lookup import disks_of
 from cli.disks.vmdk import VmdkWriter
 from client.errors import Failed
 from client.output.render import Terminal

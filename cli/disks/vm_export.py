@@ -5,7 +5,8 @@ from typing import Annotated, Final
 
 import typer
 
-from cli.disks.contents import disks_of, export_disk, shown
+from cli.disks.contents import export_disk, shown
+from cli.disks.lookup import disks_of
 from cli.disks.ova import export_ova
 from client.errors import Failed, Misused
 from client.lookup import find

@@ -5,7 +5,7 @@ from typing import Any
 
 from rich.text import Text
 
-from cli.disks.contents import disks_of
+from cli.disks.lookup import disks_of
 from client.errors import Failed, Refused
 from client.interfaces import counterpart
 from client.output import views as view

@@ -6,7 +6,8 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from cli.disks.contents import add_tpm, attach, default_sr, new_vm, whole_or_gone
+from cli.disks.contents import add_tpm, attach, new_vm, whole_or_gone
+from cli.disks.lookup import default_sr
 from cli.disks.vdi import SrOption
 from cli.vm.actions import act
 from cli.vm.console import SCREEN, consoles_of

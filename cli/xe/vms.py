@@ -6,7 +6,7 @@ from xml.etree import ElementTree
 
 import defusedxml.ElementTree
 
-from cli.disks.contents import own_disks
+from cli.disks.lookup import own_disks
 from cli.xe.arguments import Arguments
 from cli.xe.messages import perform
 from cli.xe.params import object_of

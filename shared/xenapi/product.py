@@ -5,9 +5,10 @@ XenServer release whose API vmpool implements; `product_brand` and `build_number
 """
 
 import platform
-from importlib.metadata import version
 from pathlib import Path
 from typing import Final
+
+from shared.process.version import own_version
 
 # What systemd and dpkg write where they run, and have installed vmpool.
 _INSTALLED: Final = (Path("/run/systemd/system"), Path("/var/lib/dpkg/info/vmpool.list"))
@@ -28,7 +29,7 @@ PRODUCT: Final = {
     "product_version": "8.4.0",
     "platform_version": "3.4.0",
     # Clients show it beside the version.
-    "build_number": version("vmpool"),
-    "vmpool": version("vmpool"),
+    "build_number": own_version(),
+    "vmpool": own_version(),
     "system": _system(),
 }

@@ -1,9 +1,15 @@
 """What the command line makes of its arguments before any command sees them."""
 
+import os
+import subprocess
+import sys
+from importlib.metadata import version
+
 import pytest
 
 from cli.app import moment_first
 from client.errors import Misused
+from shared.process.version import own_version
 
 
 @pytest.mark.parametrize(
@@ -25,3 +31,57 @@ def test_the_moment_of_a_look_back_may_stand_behind_the_command(
 def test_a_look_back_without_a_moment_is_refused() -> None:
     with pytest.raises(Misused, match="needs a moment"):
         moment_first(["status", "--at"])
+
+
+def test_the_version_is_that_which_is_installed() -> None:
+    assert own_version() == version("vmpool")
+
+
+def run(words: list[str], **environment: str) -> tuple[str, set[str]]:
+    """Return what a new Python prints for these arguments, and which modules it has imported then."""
+    script = "import atexit, sys; atexit.register(lambda: print(*sys.modules)); import cli.app; cli.app.main()"
+    argv = [sys.executable, "-c", script, *words]
+    done = subprocess.run(
+        argv, env=os.environ | environment, capture_output=True, text=True, check=False
+    )
+    printed, _, modules = done.stdout.rstrip().rpartition("\n")
+    return printed, set(modules.split())
+
+
+def test_the_version_is_told_without_what_commands_need() -> None:
+    printed, modules = run(["--version"])
+    assert printed == f"vmpool {own_version()}"
+    assert not modules & {"typer", "rich", "importlib.metadata"}
+
+
+@pytest.mark.parametrize(
+    "command", ["status", "vm list", "vm show web", "vm start web", "host list"]
+)
+def test_an_everyday_command_imports_nothing_that_is_slow_and_of_no_use_to_it(command: str) -> None:
+    """Each of these takes 5 to 20 ms."""
+    _, modules = run(["--server", "unix:/nowhere", *command.split()])
+    assert "client.connections" in modules
+    assert not modules & {"msgspec", "shared.xenapi.enums", "logging", "importlib.metadata"}
+
+
+@pytest.mark.parametrize(
+    ("typed", "offered"),
+    [
+        ("vmpool v", ["vm", "vdi"]),
+        ("vmpool --data x sta", ["status"]),
+        ("vmpool vm re", ["reboot", "resume", "reset", "revert", "replicate"]),
+        ("vmpool host a", ["add", "adopt"]),
+        ("vmpool vm list --s", ["--state", "--snapshots"]),
+        ("vmpool task ", ["list", "cancel"]),
+    ],
+)
+def test_shells_complete_words_without_importing_other_commands(
+    typed: str, offered: list[str]
+) -> None:
+    by_bash = {"COMP_WORDS": typed, "COMP_CWORD": str(typed.count(" "))}
+    printed, modules = run([], _VMPOOL_COMPLETE="complete_bash", **by_bash)
+    assert printed.split() == offered
+    by_fish = {"_TYPER_COMPLETE_ARGS": typed, "_TYPER_COMPLETE_FISH_ACTION": "get-args"}
+    printed, more = run([], _VMPOOL_COMPLETE="complete_fish", **by_fish)
+    assert [line.split()[0] for line in printed.splitlines()] == offered
+    assert not (modules | more) & {"cli.backup.command", "cli.disks.vm_import"}

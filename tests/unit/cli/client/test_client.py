@@ -9,7 +9,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
@@ -19,6 +21,8 @@ from client.connections import LOST_MS, open_connection, wire_errors
 from client.errors import Refused, Unreachable
 from client.pool_client import PoolClient, logged_in
 from client.settings import Target
+from shared.process.certificates import kept_or_self_signed
+from shared.process.tls import TlsSettings
 
 Answer = Callable[[str, tuple[Any, ...]], list[str] | Any]
 
@@ -61,8 +65,10 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def serving(answer: Answer) -> Iterator[_Server]:
+def serving(answer: Answer, tls: ssl.SSLContext | None = None) -> Iterator[_Server]:
     with _Server(answer) as server:
+        if tls is not None:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
         try:
@@ -260,9 +266,29 @@ def test_who_waits_for_news_soon_leaves_a_master_whose_machine_has_lost_its_powe
         is_over.set()
 
 
+def test_the_authorities_of_the_machine_count_beside_the_pools_own(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They are loaded only when the pool's own has not signed, as that takes long."""
+    shown, other = (kept_or_self_signed(tmp_path / name, ["127.0.0.1"]) for name in "ab")
+    tls = TlsSettings(certificate=str(shown.certificate), key=str(shown.key)).server()
+
+    def name_by(address: str, ca_file: Path) -> Any:
+        trusting = replace(target(), servers=(f"https://{address}",), ca_file=str(ca_file))
+        with logged_in(trusting) as client:
+            return client.call("VM.get_name_label", "x")
+
+    with serving(master, tls) as server:
+        assert name_by(server.address, shown.certificate) == "web"
+        with pytest.raises(Unreachable, match="untrusted certificate"):
+            name_by(server.address, other.certificate)
+        monkeypatch.setenv("SSL_CERT_FILE", str(shown.certificate))
+        assert name_by(server.address, other.certificate) == "web"
+
+
 def test_a_command_begins_without_the_pools_own_code() -> None:
     """It takes longer to import than most commands take; the master's classes alone a second."""
-    script = "from cli.app import wire; wire(); import sys; print(*sys.modules)"
+    script = "from cli.app import app_for; app_for([]); import sys; print(*sys.modules)"
     loaded = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True
     ).stdout.split()

@@ -242,8 +242,7 @@ def test_all_advice_to_change_something_is_followed_here() -> None:
 
 @pytest.mark.parametrize("name", ["VM", "VBD", "VM_group", "host"])
 def test_every_command_in_advice_exists_once_the_names_are_in_it(name: str) -> None:
-    cli.wire()
-    vmpool = typer.main.get_command(cli.app)
+    vmpool = typer.main.get_command(cli.app_for([]))
     for code in ADVICE:
         text = explain(Refused([code, name, "x", "y", "z"]))
         for arguments in named(text):

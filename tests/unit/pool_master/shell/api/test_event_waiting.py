@@ -58,7 +58,10 @@ def rename(example: Example, changes: Changes) -> None:
 async def wait_for_a_change(example: Example, changes: Changes, subscribed: str) -> None:
     sessions = SimpleNamespace(ended=lambda _ref: asyncio.Event())
     writer = SimpleNamespace(pool=example.pool, is_open=True)
-    services, session = SimpleNamespace(writer=writer, changes=changes), SimpleNamespace(ref="s", grants={})
+    services, session = (
+        SimpleNamespace(writer=writer, changes=changes),
+        SimpleNamespace(ref="s", grants={}),
+    )
     api = EventCalls(cast("Any", sessions), cast("Any", None))
     asked = parse_subscription([subscribed]), token_of(example.pool.sequence)
     assert await api._changes(cast("Any", session), *asked, cast("Any", services), TIMEOUT_S)
