@@ -15,9 +15,9 @@ from bench import (
     copied_guests,
     disks,
     in_memory,
+    large_pool,
     migrations,
     operations,
-    records,
     restarts,
 )
 from bench.figures import Figure, table
@@ -32,7 +32,7 @@ def main() -> None:
     # The path of QEMU's socket may have 107 characters.
     with tempfile.TemporaryDirectory(prefix="v") as folder:
         data = Path(folder)
-        for name in ("log", "simulated", "records", "disks", "copied", "commands", "b", "m"):
+        for name in ("log", "simulated", "large", "disks", "copied", "commands", "b", "m"):
             (data / name).mkdir()
         console.print("append…")
         figures.append(append.run_append(data / "log"))
@@ -40,10 +40,10 @@ def main() -> None:
         figures += [in_memory.replay(), in_memory.memory_per_vm()]
         console.print("operations on simulated hosts…")
         figures += operations.simulated(data / "simulated", append_ms=figures[0].value)
-        console.print("records of 10 000 VMs…")
-        figures += records.records(data / "records")
         console.print("commands…")
         figures += commands.commands(data / "commands")
+        console.print("a pool of 10,000 VMs…")
+        figures += large_pool.large_pool(data / "large")
         console.print("disks in and out…")
         figures += disks.disks(data / "disks")
         console.print("backups…")
