@@ -96,6 +96,7 @@ COMMANDS: Final = {
     "audit": "log.events:audit",
     "why": "log.why:why",
     "up": "up.command:up",
+    "work": "up.work:work",
     "doctor": "up.machine:doctor",
     "support-bundle": "log.support_bundle:support_bundle",
     "sim": "sim.command:sim",

@@ -15,15 +15,10 @@ from client.output.render import Terminal
 from client.pool_client import PoolClient, add_names
 from shared.xenapi.vm_keys import BACKUP_FAILED, backups_of
 
-# The error of a task that failed.
-FAILED: Final = "BACKUP_FAILED"
 COPIED: Final = "VM_BACKUPS_COPIED"
 PROVEN: Final = "VM_BACKUP_PROVEN"
 NOT_PROVEN: Final = "VM_BACKUP_NOT_PROVEN"
 INFORMATION, ALERT = 5, 3
-
-# What is to be done with backups, by VM_backup.get_work.
-Work = dict[str, str]
 
 
 def report(
@@ -100,9 +95,3 @@ class Attempts:
         """
         if self.failed:
             raise Failed(f"{what}: {', '.join(self.failed)}")
-
-
-def end_task(client: PoolClient, task: str, error_info: list[str]) -> None:
-    """Let the task fail."""
-    client.call("task.set_error_info", task, error_info)
-    client.call("task.set_status", task, "failure")

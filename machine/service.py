@@ -21,7 +21,7 @@ from msgspec import structs
 from starlette.applications import Starlette
 
 from client.errors import CliError
-from client.pool_client import logged_in
+from client.pool_client import PoolClient, logged_in
 from client.settings import Target
 from host_agent.shell.arrivals.foreign import added
 from host_agent.shell.machine import COPY_ADVICE, IS_COPY, is_copy
@@ -77,12 +77,10 @@ from machine.system.programs import (
     has_systemd,
     unit_file,
 )
-from machine.work.backups import BackupWishes
-from machine.work.ejection import is_ordered
+from machine.work.ejection import look_for_machines
 from machine.work.installation import due, install
-from machine.work.leaders_work import LeadersWork, whenever
+from machine.work.leaders_work import ANSWER_S_MAX, LeadersWork
 from machine.work.new_versions import look_for_new_versions
-from machine.work.pool_update import is_under_way
 from machine.work.shutdown import announce
 from pool_master.shell.http.machines import PORT
 from pool_master.shell.process.tls import server_context
@@ -178,11 +176,15 @@ async def _run() -> None:
 def _masters_jobs(
     store: PlanStore, member: "Member", plan: Plan, programs: Programs, jobs: Jobs
 ) -> dict[str, Callable[[], Awaitable[None]]]:
+    own_api = member.own_api(plan)
+    work = LeadersWork(own_api, COMMAND, secrets=ROOT / ETC / "backup.env")
+    leader = PoolClient(replace(own_api, is_fixed=True), answer_s_max=ANSWER_S_MAX)
     return {
         "answers to other machines": partial(_serve, store),
         "copies of the log": jobs.of(member.replicate_log),
-        "new versions": jobs.of(look_for_new_versions, member.own_api(plan)),
-        "the leader's work": partial(member.leaders_work(plan).run, jobs),
+        "new versions": jobs.of(look_for_new_versions, own_api),
+        "removable machines": jobs.of(look_for_machines, leader, store),
+        "the leader's work": partial(work.run, jobs),
         "the log's store": partial(look_after_store, store, member.machine(plan), programs),
     }
 
@@ -322,16 +324,6 @@ class Member:
             self._replicated = masters
             await asyncio.to_thread(self._store.change, without_arbiter)
             log.info("machine.log_replicated", masters=[each.name for each in masters])
-
-    def leaders_work(self, plan: Plan) -> LeadersWork:
-        """Return what has done here what this machine's master cannot do itself, while that leads."""
-        wishes = (
-            BackupWishes(ROOT / ETC / "backup.env"),
-            whenever(lambda client: client.call("VM.get_site_work"), "site", "work", "--here"),
-            whenever(is_under_way, "pool", "update", "--carry-on"),
-            whenever(partial(is_ordered, self._store), "host", "remove"),
-        )
-        return LeadersWork(self.own_api(plan), COMMAND, wishes)
 
     async def install_what_is_due(self, plan: Plan) -> None:
         """Install the package that it is this machine's turn to install."""

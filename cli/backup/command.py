@@ -26,7 +26,6 @@ from cli.backup.in_pool import (
     run_in_pool,
     schedule,
     verify_in_pool,
-    work,
 )
 from cli.backup.jobs import (
     all_vms,
@@ -60,7 +59,6 @@ app = typer.Typer(
     no_args_is_help=True, help="Backups of VMs: schedule, run, list, restore, verify, prune."
 )
 app.command()(schedule)
-app.command(hidden=True)(work)
 
 VARIABLE: Final = "VMPOOL_BACKUPS"
 PLACES: Final = "DIR|s3://BUCKET/PATH"

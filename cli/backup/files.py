@@ -21,11 +21,11 @@ from cli.backup.images import place_of
 from cli.backup.store import Backup, Disk, Store
 from client.errors import Failed
 from client.pool_client import PoolClient
-from client.reports import Work
 from client.transfers import upload
 from host_agent.shell.images.nbd import opened_image
 from shared.xenapi.errors import SrBackendFailure
 from shared.xenapi.paths import BACKUP_FILES_PATH
+from shared.xenapi.work import TargetWork
 
 T = TypeVar("T")
 
@@ -102,18 +102,18 @@ def _name_of(path: str, kind: str) -> str:
     return path.rstrip("/").rpartition("/")[2] + (".tar" if kind == "folder" else "")
 
 
-def send(client: PoolClient, work: Work, store: Store, backup: Backup) -> None:
+def send(client: PoolClient, work: TargetWork, store: Store, backup: Backup) -> None:
     """Send what the pool wants to know of the files in a backup to whoever waits for it there.
 
     Raises:
         CliError: they cannot be read, or nobody waits any more.
     """
-    path, takes = work["path"], work["action"] == "take"
+    path, takes = work.path, work.action == "take"
     with tempfile.TemporaryFile(dir=store.folder) as found:
         name = _name_of(path, _read(store, backup, path, found, takes=takes))
         size = found.seek(0, os.SEEK_END)
         found.seek(0)
-        whose = {"work": work["task"], "name": name}
+        whose = {"work": work.task, "name": name}
         upload(client, BACKUP_FILES_PATH, found, lambda _moved, _all: None, size=size, **whose)
 
 

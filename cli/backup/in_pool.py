@@ -2,7 +2,6 @@
 
 import io
 import os
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -10,19 +9,15 @@ import msgspec
 import typer
 from rich.text import Text
 
-from cli.backup.jobs import all_vms, interruptible
-from cli.backup.store import Store
+from cli.backup.jobs import all_vms
 from cli.backup.targets import target_named
-from cli.backup.work import Worker
 from cli.disks.contents import show_new_vm
-from client.errors import CliError, Interrupted, NotFound, Unreachable
+from client.errors import NotFound
 from client.lookup import find
-from client.options import JsonFlag, options_of, pool_of
+from client.options import JsonFlag, pool_of
 from client.output.progress import carry_out
 from client.output.render import Terminal, table
-from client.pool_client import NULL, PoolClient, logged_in
-from client.reports import report_failure
-from client.settings import target_of
+from client.pool_client import NULL, PoolClient
 from client.transfers import read
 from shared.protocol.names import is_share
 from shared.xenapi.paths import BACKUP_FILES_PATH
@@ -133,38 +128,6 @@ def _show(terminal: Terminal, held: dict[str, dict[str, str]]) -> None:
             terminal.say(f"  {key}: {value}")
     if not held:
         terminal.remark("the pool makes no backups by itself: --to says where")
-
-
-def work(
-    context: typer.Context,
-    target: str,
-    task: Annotated[
-        str, typer.Argument(help="None: only tell the pool which backups there are.")
-    ] = "",
-    *,
-    schedule_name: Annotated[str, typer.Option("--schedule")] = "",
-    share: Annotated[str, typer.Option(help="What is mounted there.")] = "",
-) -> None:
-    """Do what the pool wants done with a schedule's backups; vmpool-machine starts this where the master leads."""
-    # Under the next leader, another machine does this.
-    own = replace(target_of(options_of(context)), is_fixed=True)
-    with logged_in(own) as client, interruptible("the next leader's machine goes on"):
-        if target.startswith("s3:"):
-            os.environ |= client.call("pool.get_backup_secrets", schedule_name)
-            worker = Worker(client, target_named(target), schedule_name)
-        else:
-            folder = Path(target)
-            home = folder.parent if schedule_name else folder
-            worker = Worker(client, Store(folder, home=home, share=share), schedule_name)
-        if task:
-            worker.carry_out(task)
-            return
-        try:
-            worker.look()
-        except (Interrupted, Unreachable):
-            raise
-        except CliError as error:
-            report_failure(client, schedule_name, error)
 
 
 def run_in_pool(

@@ -1,4 +1,4 @@
-"""What the pool wants done with its backups, which `vmpool backup work` does on the machine whose master leads.
+"""What the pool wants done with its backups, which `vmpool work` does on the machine whose master leads.
 
 Rules: if it is stopped, its task stays as it is, and the next leader's machine begins that anew. VMs that were backed up
 under the task already are then left out, and what was made of a VM that is half restored is removed.
@@ -8,30 +8,28 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 from cli.backup.copy import REPOSITORY, copy
 from cli.backup.jobs import back_up_each, outdated, prove_each
+from cli.backup.processes import NOT_DONE, in_processes
 from cli.backup.restore import restore
 from cli.backup.store import Backup, Busy, Store
-from cli.backup.targets import BackupTarget
+from cli.backup.targets import BackupTarget, target_named
 from cli.backup.verify import Signs, remove_marked
-from client.errors import (
-    CliError,
-    Interrupted,
-    NotFound,
-    Refused,
-    Unreachable,
-)
+from client.errors import EXIT_UNREACHABLE, Failed, NotFound, Unreachable
 from client.output.render import Terminal
-from client.patience import is_away
-from client.pool_client import NULL, PoolClient
-from client.reports import COPIED, FAILED, NOT_PROVEN, Attempts, Work, end_task, report
+from client.pool_client import NULL, PoolClient, logged_in
+from client.reports import COPIED, NOT_PROVEN, Attempts, report
+from client.settings import Target
+from machine.work.backups import share_and_folder
 from shared.protocol.retention import Retention
 from shared.protocol.settings import RESTORES
 from shared.xenapi.vm_keys import BACKUP_FAILED, backups_of
+from shared.xenapi.work import SCAN, TargetWork
 
 # How long another process may keep the folder: an NFS server keeps the locks of a machine that has died for 90 s.
 BUSY_S_MAX: Final = 300.0
@@ -39,32 +37,60 @@ BUSY_PAUSE_S: Final = 1.0
 TOLD_S_MIN: Final = 3.0
 
 
-class TaskTerminal(Terminal):
-    """Shows progress as that of a task of so many steps."""
+def work_on_backups(pool: Target, work: TargetWork) -> str:
+    """Do an entry of the queue, and return the result of its task. A share that is its target must be mounted.
 
-    def __init__(self, client: PoolClient, task: str, steps: int = 1) -> None:
+    Raises:
+        CliError: it has failed, or was broken off.
+    """
+    share, place = share_and_folder(work.target, work.schedule)
+    with logged_in(pool) as client:
+        if place.startswith("s3:"):
+            os.environ |= client.call("pool.get_backup_secrets", work.schedule)
+            target = target_named(place)
+        else:
+            home = Path(place).parent if work.schedule else Path(place)
+            target = Store(Path(place), home=home, share=work.target if share else "")
+        return Worker(pool, client, target, work.schedule).carry_out(work)
+
+
+class StepsTerminal(Terminal):
+    """Tells how much of so many steps is done, 0 to 1, instead of showing it."""
+
+    def __init__(self, on_progress: Callable[[float], None], steps: int) -> None:
         super().__init__(is_json=True)
-        self._client, self._task = client, task
-        self.steps = steps
-        self._step, self._doing, self._told_at = -1, "", 0.0
+        self._on_progress, self._steps = on_progress, steps
+        self._step, self._doing = -1, ""
 
     def show(self, value: Any) -> None:
         """Print nothing: the task has the result."""
 
     def progressed(self, doing: str, share: float) -> None:
-        """Tell the pool, but not all the time: each time is an event in the log."""
+        """Count a step whenever something else is being done."""
         if doing != self._doing:
             self._doing, self._step = doing, self._step + 1
+        self._on_progress(min(0.99, (self._step + share) / self._steps))
+
+
+class TaskTerminal(StepsTerminal):
+    """Shows progress as that of a task of so many steps."""
+
+    def __init__(self, client: PoolClient, task: str, steps: int = 1) -> None:
+        super().__init__(self._tell, steps)
+        self._client, self._task, self._told_at = client, task, 0.0
+
+    def _tell(self, progress: float) -> None:
+        """Tell the pool, but not all the time: each time is an event in the log."""
         if time.monotonic() - self._told_at >= TOLD_S_MIN:
             self._told_at = time.monotonic()
-            progress = min(0.99, (self._step + share) / self.steps)
             self._client.call("task.set_progress", self._task, progress)
 
 
 @dataclass(frozen=True, slots=True)
 class Worker:
-    """Does one thing after the other with the backups of a schedule."""
+    """Works on the backups of a schedule in its `target`; `client` is logged in to `pool`."""
 
+    pool: Target
     client: PoolClient
     target: BackupTarget
     schedule: str = ""
@@ -91,73 +117,84 @@ class Worker:
             if states_of(backups) != known.get(vm):
                 self._introduce(vm, backups)
 
-    def carry_out(self, task: str) -> None:
-        """Do what this task is for, and end it.
+    def carry_out(self, work: TargetWork) -> str:
+        """Do it, and return the result of its task.
 
         Raises:
-            Interrupted: it was told to stop; the task goes on elsewhere.
-            Unreachable: the master is away, which does not end the task either.
+            CliError: it has failed, or was broken off.
         """
-        work = next((x for x in self.client.call("VM_backup.get_work") if x["task"] == task), None)
-        if work is None:
-            return
-        actions = {"run": self._run, "restore": self._restore, "verify": self._verify}
+        actions: dict[str, Callable[[TargetWork], str]] = {SCAN: self._scan, "run": self._run}
+        actions |= {"restore": self._restore, "verify": self._verify}
         actions |= dict.fromkeys(("list", "take"), self._read_files)
-        try:
-            result = actions[work["action"]](work)
-        except (Interrupted, Unreachable):
-            raise
-        except Refused as refusal:
-            if is_away(refusal):
-                raise Unreachable(str(refusal)) from refusal
-            end_task(self.client, task, refusal.description)
-        except CliError as error:
-            end_task(self.client, task, [FAILED, str(error)])
-        else:
-            self.client.call("task.set_result", task, result)
-            self.client.call("task.set_status", task, "success")
+        return actions[work.action](work)
 
-    def _run(self, work: Work) -> str:
-        whose = backups_of(self.schedule)
-        quiet = Terminal(is_json=True)
-        with Attempts(self.client, quiet, BACKUP_FAILED, whose, self.schedule).each():
+    def _scan(self, _work: TargetWork) -> str:
+        with self._attempts(self.client, Terminal(is_json=True)).each():
             self.look()
+        return ""
+
+    def _attempts(self, client: PoolClient, terminal: Terminal) -> Attempts:
+        return Attempts(client, terminal, BACKUP_FAILED, backups_of(self.schedule), self.schedule)
+
+    def _run(self, work: TargetWork) -> str:
+        self._scan(work)
         schedules = self.client.call("pool.get_backup_schedules", *self.client.call("pool.get_all"))
         schedule = schedules[self.schedule]
-        if work["is_scheduled"] == "true":
+        if work.is_scheduled:
             self._prune(schedule)
         vms = self._wanted(work)
-        steps = self._disks(vms) + (0 if isinstance(self.target, Store) else len(vms))
-        terminal = TaskTerminal(self.client, work["task"], steps)
-        attempts = Attempts(self.client, terminal, BACKUP_FAILED, whose, self.schedule)
+        terminal = TaskTerminal(self.client, work.task)
+        attempts = self._attempts(self.client, terminal)
         with attempts.each(), patiently(self.target.adding):
-            back_up_each(attempts, self.target, vms, lambda backup: self._tell(backup.vm))
+            self._back_up(attempts, vms, work)
             if isinstance(self.target, Store) and (repository := os.environ.get(REPOSITORY)):
                 copy(self.target, repository)
                 report(self.client, COPIED, f"{self.target.name} is copied to {repository}.")
-        if work["is_scheduled"] == "true":
+        if work.is_scheduled:
             self._prove(terminal, self.target.unproven()[: int(schedule["verify"])])
         attempts.end("not backed up")
         return ""
 
-    def _wanted(self, work: Work) -> dict[str, Any]:
+    def _back_up(self, attempts: Attempts, vms: dict[str, Any], work: TargetWork) -> None:
+        """Back up the VMs, several at once into a folder: each has one of its own there.
+
+        On its way to a bucket all of a VM lies on this machine, which need have room for only one.
+        """
+        is_folder = isinstance(self.target, Store)
+
+        def back_up(ref: str, on_progress: Callable[[float], None]) -> bool:
+            with logged_in(self.pool) as client:
+                steps = StepsTerminal(on_progress, 1 if is_folder else 2)
+                own, tell = self._attempts(client, steps), replace(self, client=client)._tell
+                back_up_each(own, self.target, {ref: vms[ref]}, lambda made: tell(made.vm))
+            return not own.failed
+
+        at_once = work.at_once if is_folder else 1
+        on_progress = partial(attempts.terminal.progressed, "Backing up")
+        for ref, code in in_processes(back_up, list(vms), at_once, on_progress).items():
+            name, uuid = vms[ref]["name_label"], vms[ref]["uuid"]
+            if code == EXIT_UNREACHABLE:
+                raise Unreachable(f"the master was away while {name} was backed up")
+            if code == NOT_DONE:  # Its process has said why.
+                attempts.failed.append(name)
+            elif code:
+                with attempts.each(name, uuid):
+                    raise Failed(f"the process of its backup has ended with {code}")
+
+    def _wanted(self, work: TargetWork) -> dict[str, Any]:
         """Return the records of the VMs that are to be backed up, and were not yet since the task began."""
-        uuids = {*filter(None, work["VMs"].split(","))}
+        uuids = {*filter(None, work.vms.split(","))}
         refs = (
             {*self.client.call("VM_backup.get_scheduled_VMs", self.schedule)}
             if not uuids
             else set()
         )
-        done = {backup.vm for backup in self.target.backups() if backup.made >= work["since"]}
+        done = {backup.vm for backup in self.target.backups() if backup.made >= work.since}
         return {
             ref: vm
             for ref, vm in self.client.call("VM.get_all_records").items()
             if (ref in refs or vm["uuid"] in uuids) and vm["uuid"] not in done
         }
-
-    def _disks(self, vms: dict[str, Any]) -> int:
-        devices = self.client.call("VBD.get_all_records").values()
-        return sum(1 for vbd in devices if vbd["VM"] in vms and vbd["type"] == "Disk") or 1
 
     def _prune(self, schedule: dict[str, str]) -> None:
         """Make room. That somebody reads from the folder is no reason to make no backups."""
@@ -171,8 +208,8 @@ class Worker:
         for vm in {backup.vm for backup in old}:
             self._tell(vm)
 
-    def _restore(self, work: Work) -> str:
-        client, task = self.client, work["task"]
+    def _restore(self, work: TargetWork) -> str:
+        client, task = self.client, work.task
         result = str(client.call("task.get_result", task))
         if not result:
             remove_marked(client, RESTORES.key, task)
@@ -188,32 +225,32 @@ class Worker:
         client.configure("VM", vm, RESTORES.key, "")
         return result
 
-    def _new_vm(self, work: Work) -> str:
+    def _new_vm(self, work: TargetWork) -> str:
         def make(store: Store, backup: Backup) -> str:
             return restore(
                 self.client,
-                TaskTerminal(self.client, work["task"], len(backup.disks) or 1),
+                TaskTerminal(self.client, work.task, len(backup.disks) or 1),
                 store,
                 backup,
-                name=work["new_name"],
-                sr="" if work["SR"] == NULL else work["SR"],
-                network="" if work["network"] == NULL else work["network"],
-                other_config={RESTORES.key: work["task"]},
+                name=work.new_name,
+                sr="" if work.sr == NULL else work.sr,
+                network="" if work.network == NULL else work.network,
+                other_config={RESTORES.key: work.task},
             )
 
         with patiently(self.target.reading):
             return self.target.using(self._last(work), make)
 
-    def _read_files(self, work: Work) -> str:
+    def _read_files(self, work: TargetWork) -> str:
         from cli.backup.files import send
 
         with patiently(self.target.reading):
             self.target.using(self._last(work), partial(send, self.client, work))
         return ""
 
-    def _verify(self, work: Work) -> str:
+    def _verify(self, work: TargetWork) -> str:
         backup = self._last(work)
-        terminal = TaskTerminal(self.client, work["task"], len(backup.disks) or 1)
+        terminal = TaskTerminal(self.client, work.task, len(backup.disks) or 1)
         self._prove(terminal, [backup]).end("not proven")
         return ""
 
@@ -225,12 +262,12 @@ class Worker:
             self._tell(backup.vm)
         return attempts
 
-    def _last(self, work: Work) -> Backup:
+    def _last(self, work: TargetWork) -> Backup:
         """Return the backup that is meant: the VM's last one, if none is named."""
-        for backup in reversed(self.target.backups(work["VMs"])):
-            if backup.made.startswith(work["made"]):
+        for backup in reversed(self.target.backups(work.vms)):
+            if backup.made.startswith(work.made):
                 return backup
-        raise NotFound(f"there is no backup {work['made']} of {work['VMs']} in {self.target.name}")
+        raise NotFound(f"there is no backup {work.made} of {work.vms} in {self.target.name}")
 
     def _tell(self, vm: str) -> None:
         self._introduce(vm, self.target.backups(vm))

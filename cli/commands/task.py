@@ -12,7 +12,9 @@ from client.output.progress import print_task
 from client.output.render import Terminal, bar, shown_uuid, table
 from client.tables import read_tables
 
-app = typer.Typer(no_args_is_help=True, help="Tasks: list, cancel.")
+app = typer.Typer(
+    no_args_is_help=True, help="Tasks: list, cancel; the queue of the leader's machine."
+)
 
 _STYLES = {"success": "green", "failure": "red", "cancelled": "yellow", "cancelling": "yellow"}
 
@@ -53,6 +55,25 @@ def task_table(rows: tuple[view.TaskRow, ...], terminal: Terminal) -> object:
             Text(shown_uuid(row.uuid, terminal.out), style="dim"),
         )
     return made
+
+
+@app.command()
+def queue(context: typer.Context, *, as_json: JsonFlag = False) -> None:
+    """List what the leader's machine does and is to do: backups, replicas in other pools, failovers, updates, removals."""
+    terminal = Terminal(is_json=as_json)
+    with pool_of(context) as client:
+        entries = client.call("task.get_work")
+    if terminal.is_json:
+        terminal.show(entries)
+    elif not entries:
+        terminal.say("Nothing is to be done.", "dim")
+    else:
+        made = table("WHAT", "STATUS", "NEWS", "ID")
+        for work in entries:
+            status = Text(work["status"], style=_STYLES.get(work["status"], "cyan"))
+            identity = Text(shown_uuid(work["id"], terminal.out), style="dim")
+            made.add_row(Text(work["name"]), status, Text(work["note"]), identity)
+        terminal.out.print(made)
 
 
 @app.command()

@@ -1,17 +1,17 @@
 """`vmpool site`: replicas of VMs in another pool, and their way on there."""
 
+import time
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from cli.backup.verify import BOOT_S_MAX, Signs
-from cli.site.failover import ANSWER_S_MAX, NOT_FAILED_OVER, Failover, failover_from
-from cli.site.test_failover import TEST_FAILED, boot_replica
+from cli.site.failover import ANSWER_S_MAX, Failover, failover_from
+from cli.site.test_failover import boot_replica
 from cli.site.wanted import in_order_of_start
-from cli.site.work import SiteWorker
+from cli.site.work import LOOK_S, work_off
 from client.errors import Misused, NotFound
 from client.lookup import find
 from client.options import JsonFlag, options_of, pool_of
@@ -21,6 +21,7 @@ from client.pool_client import PoolClient, logged_in
 from client.reports import Attempts
 from client.settings import GlobalOptions, target_of
 from shared.xenapi.vm_keys import REPLICA_OF
+from shared.xenapi.work import NOT_FAILED_OVER, TEST_FAILED
 
 app = typer.Typer(
     no_args_is_help=True, help="VMs at a second site: replicas, failover, test failover."
@@ -106,12 +107,13 @@ def work(
     context: typer.Context,
     *,
     once: Annotated[bool, typer.Option("--once", help="Only what is due now.")] = False,
-    here: Annotated[
-        bool, typer.Option("--here", help="End when this server does not lead any more.")
-    ] = False,
 ) -> None:
-    """Replicate VMs to other pools as ordered, and fail over theirs; vmpool-machine runs this where the master leads."""
-    SiteWorker(replace(target_of(options_of(context)), is_fixed=here)).run(is_once=once)
+    """Replicate VMs to other pools as ordered, and fail over theirs, one after another: for pools without vmpool-machine."""
+    target = target_of(options_of(context))
+    work_off(target, retries=once)
+    while not once:
+        time.sleep(LOOK_S)
+        work_off(target, retries=False)
 
 
 @app.command()

@@ -24,7 +24,6 @@ from client.reports import ALERT, INFORMATION, report
 from shared.xenapi.vm_keys import KEPT_UNTIL, MOMENT, REPLICA_OF, SITE_WANTED
 
 FAILED_OVER: Final = "VM_FAILED_OVER"
-NOT_FAILED_OVER: Final = "VM_SITE_FAILOVER_FAILED"
 # A pool that does not answer for so long counts as lost, if a person says so.
 ANSWER_S_MAX: Final = 60.0
 MERGES_S_MAX: Final = 300.0

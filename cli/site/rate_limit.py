@@ -1,9 +1,10 @@
 """Limits how quickly a pool sends replicas to others: by a setting of the pool.
 
-Rule: all replicas of a process share the limit. A change of it counts from the next LOOK_S on, also for what is on its way.
+Rule: all who share the limit get equal parts. A change counts from the next LOOK_S on, also for what is on its way.
 """
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from threading import Lock
@@ -23,6 +24,9 @@ class RateLimit:
     """How much may be sent: `mbit` megabits a second, 0 for as much as the link carries."""
 
     mbit: int = 0
+    # Returns how many share the limit at present, each in a process of its own.
+    sharers: Callable[[PoolClient], int] = lambda _client: 1
+    _parts: int = 1
     _look_at: float = 0.0
     _free_at: float = 0.0
     _turn: Lock = field(default_factory=Lock)
@@ -36,8 +40,8 @@ class RateLimit:
         self._look(here)
         if self.mbit:
             with self._turn:
-                now = time.monotonic()
-                self._free_at = max(self._free_at, now - CREDIT_S) + sent * 8e-6 / self.mbit
+                now, part = time.monotonic(), self.mbit / self._parts
+                self._free_at = max(self._free_at, now - CREDIT_S) + sent * 8e-6 / part
                 pause_s = self._free_at - now
             time.sleep(max(0.0, pause_s))
 
@@ -49,3 +53,4 @@ class RateLimit:
         with suppress(CliError):
             (pool,) = here.call("pool.get_all")
             self.mbit = SITE_REPLICATION_RATE.of(here.call("pool.get_other_config", pool))
+            self._parts = self.sharers(here) if self.mbit else 1

@@ -27,7 +27,6 @@ from client.reports import report
 from shared.xenapi.vm_keys import BACKUP_CHECK, MOMENT, REPLICA_OF, SITE_MARK
 
 TEST_PASSED: Final = "VM_TEST_FAILOVER_PASSED"
-TEST_FAILED: Final = "VM_TEST_FAILOVER_FAILED"
 
 
 def boot_replica(

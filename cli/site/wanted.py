@@ -10,19 +10,15 @@ from typing import Any, Final
 
 from cli.backup.verify import Signs
 from cli.backup.work import TaskTerminal
-from cli.site.failover import NOT_FAILED_OVER, failover_from
-from cli.site.test_failover import TEST_FAILED, boot_replica
-from cli.vm.site_orders import set_keys
-from client.errors import CliError, Failed
+from cli.site.failover import failover_from
+from cli.site.test_failover import boot_replica
+from client.errors import CliError, Failed, Interrupted
 from client.output.progress import carry_out
 from client.pool_client import PoolClient
-from client.reports import ALERT, end_task, report, why
+from client.reports import why
 from shared.xenapi.vm_keys import REPLICA_OF, SITE_WANTED
+from shared.xenapi.work import GO_ON, GO_ON_LOST, REHEARSE, FailoverWork
 
-# The values of the key. A moment may follow, or how one begins: then the last replica of then is meant.
-GO_ON: Final = "go-on"
-GO_ON_LOST: Final = "go-on-lost"
-REHEARSE: Final = "rehearse"
 FAILED: Final = "SITE_WORK_FAILED"
 STEPS: Final = 4
 
@@ -39,37 +35,32 @@ def in_order_of_start(found: list[tuple[str, Record]]) -> Iterator[tuple[str, Re
         yield ref, record
 
 
-def do_what_is_wanted(client: PoolClient, vms: list[str]) -> None:
-    """Do what somebody wants of these VMs, one after the other.
+def do_what_is_wanted(client: PoolClient, work: FailoverWork) -> None:
+    """Do what somebody wants of a replica.
 
     Raises:
-        CliError: this pool does not answer; it is still wanted.
+        CliError: that has failed, or was broken off.
     """
-    for ref, record in in_order_of_start([(vm, client.call("VM.get_record", vm)) for vm in vms]):
-        # Asked again: somebody may have changed their mind while others went on.
-        wanted = client.call("VM.get_other_config", ref).get(SITE_WANTED, "")
-        if not wanted:
-            continue
-        what, _, made = wanted.partition(" ")
-        name, is_trial = record["name_label"], what == REHEARSE
-        doing = f"Test failover of {name}" if is_trial else f"Failing over {name}"
-        task = _task_of(client, doing, record["uuid"])
-        terminal = TaskTerminal(client, task, STEPS)
-        try:
-            if is_trial:
-                boot_replica(client, terminal, ref, Signs(), made)
-            elif what not in {GO_ON, GO_ON_LOST}:
-                raise Failed(f"{SITE_WANTED} is {what}, which nobody here can do")
-            else:
-                _go_on(client, terminal, ref, record, made, is_lost=what == GO_ON_LOST)
-        except CliError as error:
-            text = f"{name}: {why(client, error)}"
-            message = TEST_FAILED if is_trial else NOT_FAILED_OVER
-            report(client, message, text, vm=record["uuid"], priority=ALERT)
-            end_task(client, task, [FAILED, text])
+    record = client.call("VM.get_record", work.vm)
+    name, is_trial = record["name_label"], work.action == REHEARSE
+    doing = f"Test failover of {name}" if is_trial else f"Failing over {name}"
+    task = _task_of(client, doing, record["uuid"])
+    terminal = TaskTerminal(client, task, STEPS)
+    try:
+        if is_trial:
+            boot_replica(client, terminal, work.vm, Signs(), work.made)
+        elif work.action in {GO_ON, GO_ON_LOST}:
+            _go_on(client, terminal, work.vm, record, work.made, is_lost=work.action == GO_ON_LOST)
         else:
-            client.call("task.set_status", task, "success")
-        set_keys(client, ref, {SITE_WANTED: ""})
+            raise Failed(f"{SITE_WANTED} is {work.action}, which nobody here can do")
+    except Interrupted:
+        raise
+    except CliError as error:
+        client.call("task.set_error_info", task, [FAILED, f"{name}: {why(client, error)}"])
+        client.call("task.set_status", task, "failure")
+        raise
+    client.call("task.set_status", task, "success")
+    time.sleep(work.delay_s)
 
 
 def _task_of(client: PoolClient, doing: str, uuid: str) -> str:

@@ -43,7 +43,6 @@ from machine.config.machine_files import (
 )
 from machine.config.one_machine import AGENT_PROGRAM, MASTER_PROGRAM, NATS_SERVER, PoolOnOneMachine
 from machine.config.plan import DeployError, Machine
-from machine.work.backups import BackupWishes
 from machine.work.leaders_work import LeadersWork
 from pool_master.shell.process.nats_server import NatsServerError
 from shared.process.files import write_whole
@@ -51,6 +50,7 @@ from shared.process.jobs import Jobs
 from shared.process.own_python import OWN_PYTHON
 from shared.process.package_signature import ADDED_KEYS
 from shared.process.supervision import Child, ChildGaveUp
+from shared.xenapi.work import TargetWork
 
 READY_S_MAX: Final = 180.0
 # A master's, where it makes no sense to start it again: its configuration is wrong, or it does not trust nats-server.
@@ -128,7 +128,7 @@ async def _up(options: UpOptions) -> int:
 
 def _backups(data: Path) -> LeadersWork:
     command = (*OWN_PYTHON, "-m", "cli.app", "--data", str(data))
-    return LeadersWork(target_of(options_in(data)), command, [BackupWishes()])
+    return LeadersWork(target_of(options_in(data)), command, kind=TargetWork)
 
 
 def _host_names(options: UpOptions) -> list[str]:

@@ -2,29 +2,21 @@
 
 import time
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Annotated
 
 import typer
 
-from cli.up.root import as_root
 from client.errors import Failed, NotFound, Refused
-from client.options import options_of, pool_of
+from client.options import pool_of
 from client.output.progress import carry_out
 from client.output.render import Terminal
 from client.patience import LEASE_S_MAX, LOOK_S
-from client.pool_client import PoolClient, logged_in
-from client.settings import Target, target_of
+from client.pool_client import PoolClient
 
 
 def remove(
     context: typer.Context,
-    host: Annotated[
-        str,
-        typer.Argument(
-            help="Name or uuid of the machine. Without one, go on with what was begun, on the leader's machine."
-        ),
-    ] = "",
+    host: Annotated[str, typer.Argument(help="Name or uuid of the machine.")],
     *,
     dead: Annotated[
         str,
@@ -35,9 +27,6 @@ def remove(
     ] = "",
 ) -> None:
     """Take a machine out of the pool for good: move its VMs away, void its keys, forget the host."""
-    if not host:
-        _carry_on(replace(target_of(options_of(context)), is_fixed=True))
-        return
     from machine.config.plan import MASTERS
 
     terminal = Terminal()
@@ -100,14 +89,3 @@ def _answers(client: PoolClient, host: str) -> bool:
             raise
         return False
     return True
-
-
-def _carry_on(target: Target) -> None:
-    """Do what is left of removals; vmpool-machine runs this where the master leads."""
-    from cli.backup.jobs import interruptible
-    from machine.config.machine_files import ROOT, Identity
-    from machine.joining.plan_store import PlanStore
-    from machine.work.ejection import carry_on
-
-    with as_root(), interruptible("the next leader's machine goes on"), logged_in(target) as client:
-        carry_on(client, PlanStore(), Identity.kept(ROOT).host.public)

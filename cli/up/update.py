@@ -1,7 +1,6 @@
 """`vmpool pool update`: gives a new version to the pool, whose machines install it one after another."""
 
 import time
-from dataclasses import replace
 from functools import partial
 from io import BytesIO
 from pathlib import Path
@@ -9,7 +8,6 @@ from typing import Annotated
 
 import typer
 
-from cli.up.root import as_root
 from client.errors import Failed, Interrupted
 from client.options import OvercommitFlag, options_of
 from client.output.progress import Meter, bytes_meter, share_meter
@@ -46,18 +44,12 @@ def update(
     ends: Annotated[
         bool, typer.Option("--end", help="End the update that is under way where it is.")
     ] = False,
-    carries_on: Annotated[
-        # What vmpool-machine calls where the master leads.
-        bool, typer.Option("--carry-on", help="Do what is left of an update.", hidden=True)
-    ] = False,
 ) -> None:
     """Update all machines one after another: move its VMs away, install, move them back. Stops at the first trouble."""
     target = target_of(options_of(context))
     if ends:
         with logged_in(target) as client:
             client.call("pool.set_software_update", *client.call("pool.get_all"), {})
-    elif carries_on:
-        _carry_on(replace(target, is_fixed=True))
     else:
         settings = {"in_place": in_place, "allow_overcommit": allow_overcommit}
         if packages:
@@ -127,13 +119,3 @@ def _seen(meter: Meter, client: PoolClient) -> dict[str, str]:
         done = [machine.has(update["version"]) for machine in machines_in(client)]
         meter(sum(done) / len(done), update.get("doing", ""))
     return update
-
-
-def _carry_on(target: Target) -> None:
-    """Do what is left of an update; vmpool-machine runs this where the master leads."""
-    from cli.backup.jobs import interruptible
-    from machine.joining.plan_store import PlanStore
-    from machine.work.pool_update import carry_on
-
-    with as_root(), interruptible("the next leader's machine goes on"):
-        carry_on(target, PlanStore())

@@ -5,13 +5,14 @@ move away before the keys are void. A host takes its place, and the task ends on
 looks whether it is done already, as the next leader's machine begins with the first.
 """
 
+import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from client.errors import CliError, Failed, Interrupted, Refused, Unreachable
+from client.errors import CliError, Failed, Refused, Unreachable
 from client.output.progress import start_task
 from client.patience import (
     LEASE_S_MAX,
@@ -23,26 +24,40 @@ from client.patience import (
     work_at,
 )
 from client.pool_client import NULL, PoolClient
+from client.work import work_with
 from machine.config.plan import MASTERS, Machine, Plan, need_of, revoke
 from machine.joining.plan_store import PlanStore
+from machine.work.leaders_work import IDLE_LOOK_S
 from pool_master.core.state.ejection import VOID
+from shared.process.jobs import periodic
+from shared.xenapi.work import RemovalWork
 
+# How soon the pool hears of a new machine.
+MACHINES_S: Final = 2.0
 # While a master restarts, its copy of the log is incomplete, and it cannot take over.
 STEADY_S_MAX: Final = 300.0
 # A host hears within a minute that it is a master; then it copies the log.
 COPIED_S_MAX: Final = 1_800.0
 # How far a task is: the machine's VMs are away, the pool has forgotten it, the log is being copied.
 EMPTY, FORGOTTEN, COPYING = 0.5, 0.7, 0.8
-FAILED: Final = "OPERATION_NOT_ALLOWED"
 
 
-def is_ordered(store: PlanStore, client: PoolClient) -> bool:
-    """Return whether a machine is to leave. The pool is told which could."""
+@periodic("removable machines", every_s=MACHINES_S)
+async def look_for_machines(client: PoolClient, store: PlanStore) -> float | None:
+    """Tell the pool which machines could leave it, if the master of `client` leads; else return when to try again."""
+    try:
+        await asyncio.to_thread(tell_machines, client, store)
+    except CliError:
+        return IDLE_LOOK_S
+    return None
+
+
+def tell_machines(client: PoolClient, store: PlanStore) -> None:
+    """Tell the pool which machines could leave it, unless it knows."""
     (pool,) = client.call("pool.get_all")
     machines = removable_machines(store.read())
     if client.call("pool.get_machines", pool) != machines:
         client.call("pool.set_machines", pool, machines)
-    return bool(client.call("pool.get_ejections"))
 
 
 def removable_machines(plan: Plan) -> dict[str, dict[str, str]]:
@@ -56,49 +71,24 @@ def masters_by_age(plan: Plan) -> list[str]:
     return [names[leader] for leader in dict.fromkeys(plan.leading) if leader in names]
 
 
-def carry_on(client: PoolClient, store: PlanStore, host_key: str) -> None:
-    """Take out of the pool what is to leave it, one machine after another, and end the task of each.
-
-    `host_key` is that of this machine.
-
-    Raises:
-        Interrupted: this was told to stop; the next leader's machine goes on.
-        Unreachable: the master here does not lead any more, which is the same.
-    """
-    for ejection in client.call("pool.get_ejections"):
-        removal = Removal(client, store, host_key, ejection)
-        try:
-            removal.carry_out()
-        except (Interrupted, Unreachable):
-            raise
-        except Refused as refusal:
-            if is_away(refusal):
-                raise Unreachable(str(refusal)) from refusal
-            removal.fail(refusal.description)
-        except CliError as error:
-            removal.fail([FAILED, str(error)])
-        else:
-            client.call("task.set_status", ejection["task"], "success")
-
-
 class Removal:
-    """The removal of one machine."""
+    """The removal of one machine; `host_key` is that of this one."""
 
     def __init__(
-        self, client: PoolClient, store: PlanStore, host_key: str, ejection: Mapping[str, str]
+        self, client: PoolClient, store: PlanStore, host_key: str, work: RemovalWork
     ) -> None:
         self._client = client
         self._store = store
         self._host_key = host_key
-        self._task, self._uuid = ejection["task"], ejection["machine"]
-        self._name = ejection["name"]
-        self._was_enabled = ejection["was_enabled"] == "true"
+        self._id, self._task = work.id, work.task
+        self._uuid, self._name = work.machine, work.machine_name
         self._progress = 0.0
 
     def carry_out(self) -> None:
         """Do what is left of it.
 
         Raises:
+            Unreachable: the master here leads no more: the next leader's machine goes on.
             CliError: that is not possible, or takes too long.
         """
         self._progress = float(self._client.call("task.get_progress", self._task))
@@ -109,14 +99,6 @@ class Removal:
         self._patiently(self._forget, "its lease ends", LEASE_S_MAX)
         self._reach(FORGOTTEN)
         self._replace()
-
-    def fail(self, error_info: list[str]) -> None:
-        """End the task; a host that stays takes VMs again, and those that have left it come back."""
-        self._client.call("task.set_error_info", self._task, error_info)
-        if self._was_enabled and self._progress < VOID:
-            with suppress(Refused):
-                self._client.call("host.enable", self._host())
-        self._client.call("task.set_status", self._task, "failure")
 
     def _take_out(self, plan: Plan, machine: Machine) -> None:
         """Move its VMs away, and void its keys."""
@@ -247,10 +229,8 @@ class Removal:
     def _is_cancelling(self) -> bool:
         if self._progress >= VOID:
             return False
-        ejections = self._client.call("pool.get_ejections")
-        return any(
-            each["task"] == self._task and each["is_cancelling"] == "true" for each in ejections
-        )
+        work = work_with(self._client, self._id)
+        return isinstance(work, RemovalWork) and work.is_cancelling
 
     def _assert_wanted(self) -> None:
         if self._is_cancelling():

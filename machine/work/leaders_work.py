@@ -1,13 +1,15 @@
-"""Has done on the machine whose master leads what that cannot do itself: backups, copies in other pools, updates, removals.
+"""Has the pool's queue worked off on the machine whose master leads: what that master cannot do itself.
 
-Rules: each thing is done by a process of its own, as a client of this master and no other: once that does not lead, the
-process can change nothing in the pool, and is stopped. The next leader's machine begins anew what it has left.
+Rules: each entry is done by a process of its own, `vmpool work ID`, as a client of this master and no other: once that does
+not lead, the process can change nothing in the pool, and is stopped. What a process has not ended is begun anew, here or by
+the next leader's machine; after TRIES_MAX times in a row under one leader it has failed.
 """
 
 import asyncio
 import os
 import signal
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -15,61 +17,48 @@ from typing import Final
 
 import structlog
 
-from client.errors import EXIT_UNREACHABLE, CliError
+from client.errors import CliError
 from client.pool_client import PoolClient, logged_in
+from client.reports import report_failure
 from client.settings import Target
+from client.work import queue_of
 from host_agent.shell.storage.shares import DISK_OPTIONS, mount
+from machine.work.backups import share_and_folder, variables_in
 from shared.process.jobs import Jobs, periodic
 from shared.process.supervision import die_with_parent
-from shared.protocol.names import Share
 from shared.protocol.sr_places import mounted_at
-from shared.xenapi.errors import SrBackendFailure
+from shared.xenapi.errors import SrBackendFailure, TaskCancelled
+from shared.xenapi.work import TargetWork, Work, WorkStatus
 
 LOOK_S: Final = 2.0
-# While the master here does not lead.
+# While something waits for its turn, and while the master here does not lead.
+BUSY_LOOK_S: Final = 0.5
 IDLE_LOOK_S: Final = 10.0
 ANSWER_S_MAX: Final = 10.0
-# So often in a row the master here may not say that it leads and wants something, before what does that is stopped.
-SILENT_MAX: Final = 3
+# For so long the master here may not say that it leads and wants something, before what does that is stopped.
+SILENT_S_MAX: Final = 8.0
 STOP_S_MAX: Final = 60.0
+TRIES_MAX: Final = 5
 NICENESS: Final = 10
 
 log = structlog.get_logger(__name__)
 
 
-def _nobody(_client: PoolClient, _why: str) -> None:
-    pass
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Work:
-    """What one process does: vmpool's command `words`, once `share` is mounted. One that `is_cancelled` is stopped at once.
-
-    `tell` tells the pool what has gone wrong that the process itself could not.
-    """
-
-    words: Sequence[str]
-    share: Share | None = None
-    environment: Mapping[str, str] = field(default_factory=dict)
-    is_cancelled: bool = False
-    tell: Callable[[PoolClient, str], None] = _nobody
-
-
-# Returns what the pool wants done, by names that stay the same, as long as it is wanted. It is told which of that runs.
-Wishes = Callable[[PoolClient, Collection[str]], Mapping[str, Work]]
-
-
 @dataclass(slots=True)
 class LeadersWork:
-    """`target` is the API of this machine's own master; `command` begins a command line by which vmpool finds the pool."""
+    """`target` is the API of this machine's own master; `command` begins a command line by which vmpool finds the pool.
+
+    Only work of this `kind` is done. The file `secrets` has what restic needs to copy backups elsewhere, which is in no log.
+    """
 
     target: Target
     command: Sequence[str]
-    wishes: Sequence[Wishes]
+    kind: type[Work] = Work
+    secrets: Path | None = None
+    # By their ids: what is in the queue; what has a process here, with its lane; how often that has not ended it.
     _wanted: dict[str, Work] = field(default_factory=dict)
-    _running: dict[str, asyncio.Task[None]] = field(default_factory=dict)
-    # How often in a row each was not wanted.
-    _unwanted: dict[str, int] = field(default_factory=dict)
+    _running: dict[str, str] = field(default_factory=dict)
+    _tries: dict[str, int] = field(default_factory=dict)
 
     async def run(self, jobs: Jobs) -> None:
         """Do so until cancelled."""
@@ -84,86 +73,90 @@ class LeadersWork:
 
     @periodic("work beside the leader", every_s=LOOK_S)
     async def look(self, client: PoolClient, group: asyncio.TaskGroup) -> float | None:
-        """Begin what is wanted, and note what is not; return when to look again if the master here does not lead."""
-        self._running = {name: each for name, each in self._running.items() if not each.done()}
-        is_leading = True
+        """Begin all whose turn it is; return when to look again, if that is not as usual."""
         try:
-            self._wanted = await asyncio.to_thread(self._read, client)
+            queue = await asyncio.to_thread(queue_of, client)
         except CliError:
-            self._wanted, is_leading = {}, False
-        self._unwanted = {
-            name: 0 if name in self._wanted else self._unwanted.get(name, 0) + 1
-            for name in self._running
-        }
-        for name, work in self._wanted.items():
-            if name not in self._running:
-                self._running[name] = group.create_task(self._do(name, work))
-        return None if is_leading or self._running else IDLE_LOOK_S
+            self._wanted, self._tries = {}, {}
+            return None if self._running else IDLE_LOOK_S
+        self._wanted = {work.id: work for work in queue if isinstance(work, self.kind)}
+        self._tries = {key: tries for key, tries in self._tries.items() if key in self._wanted}
+        # A process that has lost its turn goes on, and keeps its place until it ends.
+        room = Counter(x.lane for x in self._wanted.values() if x.status is WorkStatus.RUNNING)
+        room.subtract(self._running.values())
+        for work in self._wanted.values():
+            has_turn = work.status is WorkStatus.RUNNING and room[work.lane] > 0
+            if work.id not in self._running and (has_turn or work.status is WorkStatus.CANCELLING):
+                room[work.lane] -= has_turn
+                self._running[work.id] = work.lane
+                group.create_task(self._do(work))
+        waits = any(work.status is WorkStatus.WAITING for work in self._wanted.values())
+        return BUSY_LOOK_S if waits else None
 
-    def _read(self, client: PoolClient) -> dict[str, Work]:
-        wanted: dict[str, Work] = {}
-        for wishes in self.wishes:
-            wanted |= wishes(client, self._running)
-        return wanted
-
-    async def _do(self, name: str, work: Work) -> None:
-        """Have one thing done, and tell the pool if that has failed."""
-        if not (why := await self._failure(name, work)):
-            return
-        log.warning("leaders_work.failed", work=name, why=why)
+    async def _do(self, work: Work) -> None:
+        """Have it done, or end it if it is cancelled; tell the pool what no process can."""
         try:
-            await asyncio.to_thread(self._tell, work, why)
+            if isinstance(work, TargetWork) and work.status is WorkStatus.CANCELLING:
+                await asyncio.to_thread(self._end, work, "", TaskCancelled(work.task).description)
+            elif problem := await self._try(work):
+                log.warning("leaders_work.failed", work=work.name, why=problem)
+                await asyncio.to_thread(self._end, work, problem, [])
         except CliError as error:
-            log.info("leaders_work.not_reported", work=name, why=str(error))
-        await asyncio.sleep(IDLE_LOOK_S)  # before it is begun again
+            log.info("leaders_work.not_reported", work=work.name, why=str(error))
+        finally:
+            del self._running[work.id]
 
-    def _tell(self, work: Work, why: str) -> None:
-        with logged_in(self._own) as client:
-            work.tell(client, why)
+    def _end(self, work: Work, problem: str, error_info: list[str]) -> None:
+        self._tries.pop(work.id, None)
+        with logged_in(self._own, answer_s_max=ANSWER_S_MAX) as client:
+            if problem and isinstance(work, TargetWork):
+                report_failure(client, work.schedule, problem)
+            client.call("task.end_work", work.id, problem, error_info)
 
-    async def _failure(self, name: str, work: Work) -> str:
-        """Let a process do it; return what has gone wrong that it could not tell the pool."""
-        if work.share:
-            try:
-                await asyncio.to_thread(
-                    mount, work.share, Path(mounted_at(work.share)), DISK_OPTIONS
-                )
-            except SrBackendFailure as error:
-                return error.description[-1]
+    async def _try(self, work: Work) -> str:
+        """Let a process do it; return why it has failed for good, if the process cannot have said so."""
+        environment = dict(os.environ)
+        if isinstance(work, TargetWork):
+            environment |= variables_in(self.secrets) if self.secrets else {}
+            if share := share_and_folder(work.target, work.schedule)[0]:
+                try:
+                    await asyncio.to_thread(mount, share, Path(mounted_at(share)), DISK_OPTIONS)
+                except SrBackendFailure as error:
+                    return error.description[-1]
         (server, *_) = self.target.servers
         trusted = ("--ca-file", self.target.ca_file) if self.target.ca_file else ()
         process = await asyncio.create_subprocess_exec(
-            *(*self.command, "--server", server, *trusted, *work.words),
-            env=os.environ | work.environment,
+            *(*self.command, "--server", server, *trusted, "work", work.id),
+            env=environment,
             preexec_fn=in_background,
         )
-        is_stopped = False
         try:
-            while process.returncode is None and not (is_stopped := self._is_over(name)):
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(LOOK_S):
-                        await process.wait()
+            code = await self._exit_code(work, process)
         finally:
             await stop(process)
-        # The master here may lead again by the time that a process has ended which was stopped: its task goes on.
-        is_told = process.returncode in {0, EXIT_UNREACHABLE} or is_stopped
-        if is_told or name not in self._wanted:
+        if not code:
+            self._tries.pop(work.id, None)
             return ""
-        return f"vmpool {' '.join(work.words[:2])} has ended with {process.returncode}"
+        self._tries[work.id] = tries = self._tries.get(work.id, 0) + 1
+        if tries >= TRIES_MAX:
+            return f"its process was broken off {tries} times, at last with the exit code {code}"
+        log.info("leaders_work.broken_off", work=work.name, code=code)
+        await asyncio.sleep(tries * LOOK_S)
+        return ""
 
-    def _is_over(self, name: str) -> bool:
-        wanted = self._wanted.get(name)
-        is_cancelled = wanted is not None and wanted.is_cancelled
-        return is_cancelled or self._unwanted.get(name, 0) > SILENT_MAX
-
-
-def whenever(is_wanted: Callable[[PoolClient], object], *words: str) -> Wishes:
-    """Return the wish for a process that finds out by itself what there is to do, whenever there is something."""
-
-    def wishes(client: PoolClient, _running: Collection[str]) -> dict[str, Work]:
-        return {" ".join(words): Work(words=words)} if is_wanted(client) else {}
-
-    return wishes
+    async def _exit_code(self, work: Work, process: asyncio.subprocess.Process) -> int | None:
+        """Return how the process has ended; None as soon as it is to be stopped."""
+        clock = asyncio.get_running_loop().time
+        wanted_at = clock()
+        while clock() - wanted_at < SILENT_S_MAX:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(BUSY_LOOK_S):
+                    return await process.wait()
+            if wanted := self._wanted.get(work.id):
+                wanted_at = clock()
+                if wanted.status is WorkStatus.CANCELLING:
+                    break
+        return None
 
 
 def in_background() -> None:

@@ -10,11 +10,12 @@ from typing import Final
 from client.errors import CliError
 from client.patience import patiently
 from client.pool_client import logged_in
+from client.work import queue_of
 from machine.config.machine_files import MASTER, ROOT
 from machine.joining.client import api_of
 from machine.joining.plan_store import PlanStore
-from machine.work.pool_update import is_under_way
 from machine.work.rolling_update import allow_restarts, assert_guests_are_kept
+from shared.xenapi.work import UpdateWork
 
 # Until the slowest machine has restarted its own.
 RESTARTS_S_MAX: Final = 300
@@ -31,7 +32,7 @@ def main() -> None:
     try:
         with logged_in(pool) as client:
             # Then this machine's guests are elsewhere, or the update has done so itself.
-            if is_under_way(client):
+            if any(isinstance(work, UpdateWork) for work in queue_of(client)):
                 return
         allow_restarts(pool, int(time.time()) + RESTARTS_S_MAX)
         patiently(pool, assert_guests_are_kept, seconds_max=ANSWER_S_MAX)

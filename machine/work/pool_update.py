@@ -10,55 +10,35 @@ from typing import Final
 
 from client.errors import CliError, Failed, Interrupted
 from client.output.render import Terminal
-from client.pool_client import PoolClient, logged_in
+from client.pool_client import logged_in
 from client.settings import Target
 from machine.config.plan import Installation, with_installation
 from machine.joining.plan_store import PlanStore
 from machine.work.rolling_update import INSTALL_S_MAX, RollingUpdate, machines_in
 from pool_master.core.hosts.machines import Machine
+from shared.xenapi.work import UpdateWork
 
 LOOK_S: Final = 2.0
 
 
-def is_under_way(client: PoolClient) -> bool:
-    """Return whether the pool is being updated, and not waiting for somebody who puts a problem right."""
-    (pool,) = client.call("pool.get_all_records").values()
-    update = pool["software_update"]
-    return bool(update) and not update.get("problem")
-
-
-def carry_on(target: Target, store: PlanStore) -> None:
+def update(target: Target, work: UpdateWork, store: PlanStore) -> None:
     """Do what is left of the pool's update.
 
     Raises:
-        CliError: it has stopped; the pool knows why.
+        CliError: it has stopped.
     """
-    with logged_in(target) as client:
-        (pool,) = client.call("pool.get_all")
-        update = client.call("pool.get_software_update", pool)
-    if not update:
-        raise Failed("no update was begun: name packages, or begin one in the web page")
-    report = _Report(target, pool, update["packages"])
-    machines = _Machines(store, target, report, update["version"])
+    report = _Report(target, work.packages)
+    machines = _Machines(store, target, report, work.version)
     rolling = RollingUpdate(
         target,
-        update["version"],
+        work.version,
         machines.install,
         report,
-        in_place=update.get("in_place") == "true",
-        allow_overcommit=update.get("allow_overcommit") == "true",
+        in_place=work.in_place,
+        allow_overcommit=work.allow_overcommit,
     )
     try:
         rolling.run()
-        report.tell()
-        with logged_in(target) as client:
-            client.call("pool.set_software_update", pool, {})
-    except Interrupted:
-        raise
-    except CliError as error:
-        with suppress(CliError):
-            report.tell(problem=str(error))
-        raise
     finally:
         machines.end()
 
@@ -66,9 +46,9 @@ def carry_on(target: Target, store: PlanStore) -> None:
 class _Report(Terminal):
     """Tells the pool what people otherwise see in a terminal."""
 
-    def __init__(self, target: Target, pool: str, packages: str) -> None:
+    def __init__(self, target: Target, packages: str) -> None:
         super().__init__()
-        self._target, self._pool, self.packages = target, pool, packages
+        self._target, self.packages = target, packages
         self._doing = ""
 
     def say(self, text: str, style: str = "") -> None:
@@ -82,15 +62,15 @@ class _Report(Terminal):
         """Say also what is waited for."""
         self.say(text, style)
 
-    def tell(self, problem: str = "") -> None:
-        """Tell the pool what is being done, or why it has stopped.
+    def tell(self) -> None:
+        """Tell the pool what is being done.
 
         Raises:
             Refused: this update was ended.
         """
         with logged_in(self._target) as client:
-            told = (self._pool, self.packages, self._doing, problem)
-            client.call("pool.report_software_update", *told)
+            (pool,) = client.call("pool.get_all")
+            client.call("pool.report_software_update", pool, self.packages, self._doing)
 
 
 class _Machines:

@@ -23,6 +23,8 @@ from shared.xenapi.vm_keys import BACKUP_CHECK, REPLICATES, STANDS_FOR
 
 PORT_MAX: Final = 65_535
 NEEDS_MAX: Final = 16
+# Each is a process on the leader's machine.
+PARALLEL_COPIES_MAX: Final = 16
 
 
 def _parts(text: str) -> tuple[str, ...]:
@@ -38,6 +40,12 @@ def _addresses(text: str) -> tuple[str, ...]:
 
 def _port(text: str) -> int:
     if not 0 < int(text) <= PORT_MAX:
+        raise ValueError(text)
+    return int(text)
+
+
+def _copies(text: str) -> int:
+    if not 0 < int(text) <= PARALLEL_COPIES_MAX:
         raise ValueError(text)
     return int(text)
 
@@ -165,6 +173,12 @@ SITE_REPLICATION_RATE: Final = Setting(
     values=whole("Mbit a second"),
     default=0,
     doc="how fast all replicas together may be sent to other pools; 0: as fast as it goes",
+)
+PARALLEL_COPIES: Final = Setting(
+    key="parallel-copies",
+    values=Values(f"a number of VMs from 1 to {PARALLEL_COPIES_MAX}", _copies),
+    default=2,
+    doc="how many VMs are replicated to other pools at once, and backed up at once by each schedule; to S3 only one",
 )
 SITE_KEEP: Final = Setting(
     key="site-replica-keep-hours",
@@ -296,6 +310,7 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     REPLICATION_KEEP,
     REPLICATION_KEEP_LOST,
     SITE_REPLICATION_RATE,
+    PARALLEL_COPIES,
     SITE_KEEP,
     SITE_HANDOVER,
     MAINTENANCE,

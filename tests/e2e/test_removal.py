@@ -12,11 +12,13 @@ import pytest
 from msgspec.structs import replace
 
 from client.pool_client import PoolClient, logged_in
+from client.work import complete, queue_of
 from machine.config.plan import Machine, revoke
 from machine.joining.plan_store import PlanStore
 from machine.work import ejection
-from machine.work.ejection import carry_on, is_ordered
+from machine.work.ejection import Removal, tell_machines
 from pool_master.core.state.ejection import VOID
+from shared.xenapi.work import RemovalWork
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.test_disk_transfers import new_disk, put
 from tests.e2e.test_update import UNREAD_BYTES, plan_of, target_of
@@ -41,12 +43,23 @@ def store(tmp_path: Path) -> PlanStore:
     return store
 
 
+def removals(client: PoolClient) -> list[RemovalWork]:
+    return [work for work in queue_of(client) if isinstance(work, RemovalWork)]
+
+
+def carry_on(pool: RunningPool, client: PoolClient, store: PlanStore) -> None:
+    """Do what the process does that the leader's machine begins for a removal."""
+    (work,) = removals(client)
+    complete(target_of(pool), work, lambda *_: Removal(client, store, "", work).carry_out())
+
+
 def ordered(client: PoolClient, store: PlanStore) -> str:
     """Order the removal of a host that never was there, and return the task."""
     host = client.call("host.create", UUID, "gone", "", "gone", "192.0.2.2")
-    assert not is_ordered(store, client), "which tells the pool whom it can remove"
+    tell_machines(client, store)
+    assert not removals(client)
     task = client.call("Async.pool.eject", host)
-    assert is_ordered(store, client)
+    assert removals(client)
     return str(task)
 
 
@@ -65,13 +78,16 @@ def do_both(client: PoolClient, store: PlanStore) -> None:
 
 @pytest.mark.parametrize("done", [lambda *_: None, void_keys, do_both])
 def test_whatever_an_earlier_leader_s_machine_has_done_the_next_one_completes(
-    client: PoolClient, store: PlanStore, done: Callable[[PoolClient, PlanStore], None]
+    pool: RunningPool,
+    client: PoolClient,
+    store: PlanStore,
+    done: Callable[[PoolClient, PlanStore], None],
 ) -> None:
     task = ordered(client, store)
     done(client, store)
-    carry_on(client, store, "")
+    carry_on(pool, client, store)
     assert client.call("task.get_status", task) == "success"
-    assert not is_ordered(store, client)
+    assert not removals(client)
     assert store.read().member(UUID) is None
     assert UUID not in {x["uuid"] for x in client.call("host.get_all_records").values()}
 
@@ -93,7 +109,7 @@ def master_removed(pool: RunningPool, client: PoolClient, store: PlanStore) -> t
     """Try to take a master out of a busy pool; return the task, and how often was looked for all copies of the log."""
     store.change(lambda plan: replace(plan, leading=["m1", "gone"]))
     task, busy = ordered(client, store), BusyPool(target_of(pool))
-    carry_on(busy, store, "")
+    carry_on(pool, busy, store)
     busy.logout()
     return task, busy.looks
 
@@ -117,11 +133,11 @@ def test_a_master_stays_while_another_one_lacks_the_log(
 
 
 def test_a_machine_that_the_pool_needs_by_then_stays_and_the_task_says_why(
-    client: PoolClient, store: PlanStore
+    pool: RunningPool, client: PoolClient, store: PlanStore
 ) -> None:
     task = ordered(client, store)
     store.change(lambda plan: replace(plan, arbiter="gone"))
-    carry_on(client, store, "")
+    carry_on(pool, client, store)
     code, why = client.call("task.get_error_info", task)
     assert (code, "the only copy of the log" in why) == ("OPERATION_NOT_ALLOWED", True)
     assert store.read().member(UUID)
@@ -129,13 +145,13 @@ def test_a_machine_that_the_pool_needs_by_then_stays_and_the_task_says_why(
 
 
 def test_no_cancel_keeps_a_machine_whose_keys_may_be_void(
-    client: PoolClient, store: PlanStore
+    pool: RunningPool, client: PoolClient, store: PlanStore
 ) -> None:
     """Only the leader's machine may have known of it when it failed, and tells the others when it is back."""
     task = ordered(client, store)
     client.call("pool.report_ejection", task, VOID, "its keys are made void")
     client.call("task.cancel", task)
-    carry_on(client, store, "")
+    carry_on(pool, client, store)
     assert client.call("task.get_status", task) == "success"
     assert store.read().member(UUID) is None
 
@@ -155,7 +171,7 @@ def test_a_machine_stays_while_a_client_gets_a_disk_from_it(
     disk, home = new_disk(xenapi, UNREAD_BYTES), hosts["host1"]
     assert put(pool, os.urandom(UNREAD_BYTES), vdi=disk)[0] == 200
     joined(store, xenapi.host.get_uuid(home))
-    is_ordered(store, client)
+    tell_machines(client, store)
     others = [host for host in hosts.values() if host != home]
     for host in others:  # Else one of them could serve it.
         xenapi.host.disable(host)
@@ -167,7 +183,7 @@ def test_a_machine_stays_while_a_client_gets_a_disk_from_it(
         for host in others:
             xenapi.host.enable(host)
         task = xenapi.Async.pool.eject(home)
-        removing = machine.submit(carry_on, client, store, "")
+        removing = machine.submit(carry_on, pool, client, store)
         doing = "waits until nobody reads or writes disks there"
         until(lambda: xenapi.task.get_name_description(task) == doing, what="it waits")
         xenapi.task.cancel(task)
@@ -179,17 +195,17 @@ def test_a_machine_stays_while_a_client_gets_a_disk_from_it(
 
 
 def test_who_cancels_in_time_keeps_the_machine(
-    client: PoolClient, store: PlanStore, xenapi: Any, make_vm: MakeVm
+    pool: RunningPool, client: PoolClient, store: PlanStore, xenapi: Any, make_vm: MakeVm
 ) -> None:
     host = xenapi.host.get_all()[0]
     uuid = xenapi.host.get_uuid(host)
     joined(store, uuid)
     vm = make_vm("moves away")
     xenapi.VM.start_on(vm, host, False, False)
-    is_ordered(store, client)
+    tell_machines(client, store)
     task = client.call("Async.pool.eject", host)
     client.call("task.cancel", task)
-    carry_on(client, store, "")
+    carry_on(pool, client, store)
     assert client.call("task.get_status", task) == "cancelled"
     assert store.read().member(uuid)
     until(lambda: not xenapi.host.get_current_operations(host), what="it is not being emptied")
@@ -217,11 +233,11 @@ def test_the_page_shows_what_a_removal_means_how_far_it_is_and_what_is_left_to_d
     plan.get_by_text("No host reaches these then: 1 disk in own").wait_for()
     plan.get_by_role("button", name="Remove now").click()
 
-    (asked,) = until(lambda: client.call("pool.get_ejections"), what="it is to leave")
-    client.call("pool.report_ejection", asked["task"], 0.5, "waits until its lease ends")
+    (asked,) = until(lambda: removals(client), what="it is to leave")
+    client.call("pool.report_ejection", asked.task, 0.5, "waits until its lease ends")
     region(page, "host2 is being removed").get_by_text("until its lease ends").wait_for()
 
-    client.call("task.set_status", asked["task"], "success")
+    client.call("task.end_work", asked.id)
     done = page.get_by_role("dialog", name="host2 is no longer in the pool")
     done.get_by_text("apt-get purge vmpool").wait_for()
     client.call("pool.set_machines", record, {})
@@ -238,11 +254,11 @@ def test_a_removal_is_shown_also_if_its_caller_waits_for_the_end(
     page.get_by_role("link", name="host2", exact=True).click()
     with logged_in(target_of(pool)) as caller, ThreadPoolExecutor() as elsewhere:
         removing = elsewhere.submit(caller.call, "pool.eject", hosts["host2"])
-        (asked,) = until(lambda: client.call("pool.get_ejections"), what="it is to leave")
+        (asked,) = until(lambda: removals(client), what="it is to leave")
         try:
             region(page, "host2 is being removed").wait_for()
         finally:
-            client.call("task.set_status", asked["task"], "success")
+            client.call("task.end_work", asked.id)
         removing.result()
     client.call("pool.set_machines", record, {})
 
@@ -258,9 +274,9 @@ def test_a_machine_that_only_has_a_master_is_removed_where_the_page_shows_master
     page.get_by_role("button", name=f"Remove {name}").click()
     page.get_by_role("dialog").get_by_role("button", name="Remove").click()
 
-    (asked,) = until(lambda: client.call("pool.get_ejections"), what="it is to leave")
-    assert asked["machine"] == UUID
-    client.call("task.set_status", asked["task"], "success")
+    (asked,) = until(lambda: removals(client), what="it is to leave")
+    assert asked.machine == UUID
+    client.call("task.end_work", asked.id)
     page.get_by_role("dialog", name=f"{name} is no longer in the pool").wait_for()
     client.call("pool.set_machines", record, {})
 

@@ -14,12 +14,14 @@ from msgspec.structs import replace
 
 from client.errors import Failed
 from client.output.render import Terminal
+from client.pool_client import logged_in
 from client.settings import Target
+from client.work import complete, queue_of
 from deploy.package.signing import SigningKey
 from machine.config.machine_files import MASTER_DATA
 from machine.config.plan import Machine, new_plan, with_problem
 from machine.joining.plan_store import PLAN, PlanStore
-from machine.work.pool_update import carry_on
+from machine.work.pool_update import update
 from machine.work.rolling_update import RollingUpdate
 from pool_master.core.hosts.machines import Machine as Updated
 from pool_master.core.hosts.machines import machines_of
@@ -27,6 +29,7 @@ from pool_master.core.leases.planned_restart import EXTRA_S
 from pool_master.shell.transfers.updates import PACKAGES
 from shared.protocol.settings import MOVED, RESTARTS_UNTIL
 from shared.xenapi.product import PRODUCT
+from shared.xenapi.work import UpdateWork
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.test_disk_transfers import ask, new_disk, put
 from tests.support.pool import RunningPool, until
@@ -190,6 +193,11 @@ def test_a_machine_that_cannot_install_the_package_stops_the_update_which_says_w
     vm = make_vm("waits elsewhere")
     xenapi.VM.start_on(vm, home.host, False, False)
 
+    def carry_on() -> None:
+        with logged_in(target_of(pool)) as client:
+            (work,) = (each for each in queue_of(client) if isinstance(each, UpdateWork))
+        complete(target_of(pool), work, lambda target, work: update(target, work, store))
+
     def fail() -> None:
         """Answer like the machine whose turn it is."""
         order = until(lambda: store.read().installation.machine, what="it is told")
@@ -200,8 +208,7 @@ def test_a_machine_that_cannot_install_the_package_stops_the_update_which_says_w
 
     with ThreadPoolExecutor() as machine:
         answered = machine.submit(fail)
-        with pytest.raises(Failed, match="no space"):
-            carry_on(target_of(pool), store)
+        carry_on()
         answered.result()
     held = xenapi.pool.get_software_update(record)
     assert held["problem"] == f"{home.name}: no space"
@@ -209,7 +216,7 @@ def test_a_machine_that_cannot_install_the_package_stops_the_update_which_says_w
     assert xenapi.VM.get_resident_on(vm) == home.host
     xenapi.pool.set_software_update(record, {**wanted, "version": PRODUCT["vmpool"]})
 
-    carry_on(target_of(pool), store)  # all have that
+    carry_on()  # all have that
     assert xenapi.pool.get_software_update(record) == {}
 
 

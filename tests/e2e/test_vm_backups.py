@@ -25,12 +25,13 @@ from client.output.progress import Ended, carry_out
 from client.output.render import Terminal
 from client.pool_client import NULL, PoolClient, logged_in
 from client.reports import Attempts
-from client.settings import Target
 from client.transfers import download, receive
 from shared.protocol.settings import RESTORES
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.vm_keys import BACKUP_FAILED
+from shared.xenapi.work import TargetWork, work_from
 from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, ask_at, attach, get, new_disk, put
+from tests.e2e.test_update import target_of
 from tests.support.cli import argv, told, vmpool
 from tests.support.linux.small_guest import allow_small_guest, make_disk
 from tests.support.pool import RunningPool, running_pool, until
@@ -61,14 +62,7 @@ def held(xenapi: Any, vm: str) -> str:
 
 @pytest.fixture
 def client(pool: RunningPool) -> Iterator[PoolClient]:
-    target = Target(
-        servers=(pool.server,),
-        user=pool.user,
-        password=pool.password,
-        ca_file="",
-        is_insecure=False,
-    )
-    with logged_in(target) as made:
+    with logged_in(target_of(pool)) as made:
         yield made
 
 
@@ -340,16 +334,38 @@ def test_the_pool_backs_up_vms_itself_and_goes_on_when_its_master_has_died(
         vmpool(pool, "vm", "destroy", ref, "--yes")
 
 
+def test_the_queue_shows_what_waits_and_a_backup_that_is_cancelled_there_ends(
+    pool: RunningPool, xenapi: Any, vm: str, tmp_path: Path
+) -> None:
+    (own,), store = xenapi.pool.get_all(), Store(tmp_path)
+    store.begin()
+    xenapi.pool.set_backup_schedule(own, {"target": str(tmp_path)})
+    expected = [["Backups: run", "running"], ["Backups: run", "waiting"]]
+    with store.adding():
+        first, second = (xenapi.Async.VM_backup.run([vm]) for _ in range(2))
+        until(
+            lambda: [[x["name"], x["status"]] for x in xenapi.task.get_work()] == expected,
+            what="the folder is scanned",
+        )
+        assert "waiting" in vmpool(pool, "task", "queue").stdout
+        xenapi.task.cancel(first)
+        until(lambda: xenapi.task.get_status(first) == "cancelled", what="it is cancelled")
+    until(lambda: not xenapi.task.get_work(), what="the second has had its turn")
+    assert (xenapi.task.get_status(second), len(store.backups())) == ("success", 1)
+    xenapi.pool.set_backup_schedule(own, {})
+
+
 def test_a_vm_that_a_dead_machine_has_restored_is_not_restored_again(
-    client: PoolClient, xenapi: Any, vm: str, tmp_path: Path
+    pool: RunningPool, client: PoolClient, xenapi: Any, vm: str, tmp_path: Path
 ) -> None:
     store, task = Store(tmp_path / "backups"), xenapi.task.create("restore", "")
     store.begin()
     backup = run.back_up(client, Terminal(is_json=True), vm, store)
-    where = {"SR": NULL, "network": NULL}
-    work = {"task": task, "VMs": backup.vm, "made": "", "new_name": "once", **where}
+    about = {"id": "", "name": "", "lane": "", "task": task, "vms": backup.vm, "new_name": "once"}
+    work = work_from({"kind": "backups", "action": "restore", **about})
+    assert isinstance(work, TargetWork)
 
-    made = [Worker(client, store)._restore(work) for _ in range(2)]
+    made = [Worker(target_of(pool), client, store).carry_out(work) for _ in range(2)]
 
     (restored,) = xenapi.VM.get_by_name_label("once")
     assert made == [f"<value>{restored}</value>"] * 2

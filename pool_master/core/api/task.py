@@ -85,18 +85,19 @@ def cancel(pool: Pool, task: Task) -> list[ev.Event]:
 @call(command, role=Role.READ_ONLY)
 def set_progress(pool: Pool, self: Task, value: float) -> list[ev.Event]:
     """Set the task progress. XenAPI reference 4.5: only for tasks that clients have created."""
-    # Also while a transfer runs under it, whose client counts what it sends.
-    if not (self.is_clients_own or self.method == TRANSFER):
-        _guard_own(pool, self)
     if isinstance(pool.operations.get(self.ref), Ejection):
         raise OperationNotAllowed("a host's lease depends on it: see pool.report_ejection")
+    # Also while a transfer runs under it, whose client counts what it sends.
+    if not (self.is_clients_own or self.method == TRANSFER or _is_about_backups(pool, self)):
+        _guard_own(pool, self)
     return [ev.TaskUpdated(task=self.ref, progress=min(max(value, 0.0), 1.0))]
 
 
 @call(command, role=Role.READ_ONLY)
 def set_result(pool: Pool, self: Task, value: str) -> list[ev.Event]:
     """Set the task result. XenAPI reference 4.5."""
-    _guard_own(pool, self)
+    if not _is_about_backups(pool, self):
+        _guard_own(pool, self)
     return [ev.TaskUpdated(task=self.ref, result=value)]
 
 
@@ -127,10 +128,12 @@ def set_status(pool: Pool, self: Task, value: TaskStatus) -> list[ev.Event]:
             return []
 
 
+def _is_about_backups(pool: Pool, task: Task) -> bool:
+    """Whether the leader's machine does it, which says how far it is as a client like others."""
+    return isinstance(pool.operations.get(task.ref), BackupWork)
+
+
 def _guard_own(pool: Pool, task: Task) -> None:
-    # The masters' machines make backups and remove machines, and are clients like others.
-    if isinstance(pool.operations.get(task.ref), BackupWork | Ejection):
-        return
     if not task.is_clients_own or task.ref in pool.operations:
         raise OperationNotAllowed("the pool itself keeps this task")
 
@@ -142,7 +145,7 @@ def only_for_owners(model: ClassModel) -> ClassModel:
 
 def _only_for_owner(message: Message) -> Message:
     decide = message.decide
-    if decide is None or message.name == "create":
+    if decide is None or message.name in {"create", "end_work"}:
         return message
 
     def decide_for_owner(pool: Pool, request: Any, context: Context) -> list[ev.Event]:

@@ -23,13 +23,29 @@ def _(pool: Pool, event: bev.BackupsScheduled, recorded: Recorded) -> Touched:
     for record in list(pool.pools.values()):
         since = moment_from_us(recorded.time_us)
         others = {name: each for name, each in record.schedules.items() if name != event.name}
+        is_moved = target_of(settings_of(record, event.name)) != target_of(event.schedule)
         if event.schedule is not None:
-            others[event.name] = Scheduled(settings=event.schedule, since=since, due=since)
-        if target_of(settings_of(record, event.name)) != target_of(event.schedule):
+            known = None if is_moved else record.schedules.get(event.name)
+            others[event.name] = Scheduled(
+                settings=event.schedule,
+                since=since,
+                due=since,
+                scanned_in=known.scanned_in if known else -1,
+            )
+        if is_moved:
             for ref in [x.ref for x in pool.vm_backups.values() if x.schedule == event.name]:
                 touched += pool.drop("VM_backup", ref)
         touched += pool.put(changed(record, schedules=dict(sorted(others.items()))))
     return touched
+
+
+@applies
+def _(pool: Pool, event: bev.BackupsScanned, _recorded: Recorded) -> Touched:
+    for record in list(pool.pools.values()):
+        if known := record.schedules.get(event.name):
+            scanned = {event.name: changed(known, scanned_in=pool.term)}
+            return pool.put(changed(record, schedules={**record.schedules, **scanned}))
+    return []
 
 
 def settings_of(record: PoolRecord, name: str) -> BackupSchedule | None:

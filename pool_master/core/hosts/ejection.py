@@ -1,7 +1,7 @@
 """Messages of the pool class about machines that leave it for good.
 
 The leader's machine does it (`machine/work/ejection.py`), as it knows the keys and the masters of all. It tells the pool
-which machines it can remove, and how each removal goes; the end of a removal is that of its task.
+which machines it can remove, and how each removal goes; it finds them in the queue (`api/work.py`), and ends them there.
 
 Rules: one machine leaves at a time, and none while machines are updated: each of these needs all copies of the log.
 """
@@ -13,7 +13,8 @@ from pool_master.core.hosts.membership import doubt_of_death
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
-from pool_master.core.schema.datamodel import STRING, command, map_of, operation, query, set_of
+from pool_master.core.rules.host_operations import evacuation_error
+from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state.ejection import VOID, Ejection
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -21,7 +22,7 @@ from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.task import Task
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed, OtherOperationInProgress
-from shared.xenapi.refs import NULL_HOST, HostRef
+from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef
 
 # The leader's machine looks every few seconds.
 BEGUN_AFTER_US_MAX: Final = 300_000_000
@@ -94,22 +95,14 @@ def decide_abandoned(pool: Pool) -> list[ev.Event]:
     ]
 
 
-@call(query, of="pool", returns=set_of(map_of(STRING, STRING)))
-def get_ejections(pool: Pool) -> list[dict[str, str]]:
-    """vmpool's own: return which machines are to leave the pool: of each its task, its uuid as machine, and its name.
-
-    was_enabled says whether its host took VMs before; is_cancelling that the machine is to stay, if it is not too late.
-    """
-    return [
-        {
-            "task": ejection.task,
-            "machine": ejection.machine,
-            "name": ejection.name,
-            "was_enabled": str(ejection.was_enabled).lower(),
-            "is_cancelling": str(ejection.is_cancelling).lower(),
-        }
-        for ejection in pool.in_flight(Ejection).values()
-    ]
+def ejection_failed(pool: Pool, task: TaskRef, error_info: tuple[str, ...]) -> list[ev.Event]:
+    """Return the events that end a removal; a host that stays takes VMs again, and those that have left it come back."""
+    ejection = pool.in_flight(Ejection)[task]
+    events: list[ev.Event] = [ev.TaskFailed(task=task, error_info=error_info)]
+    host = pool.host_of_uuid(ejection.machine)
+    if host is None or host.enabled or has_void_keys(pool, host) or evacuation_error(pool, host):
+        return events
+    return [*events, ev.HostEnabled(host=host.ref)] if ejection.was_enabled else events
 
 
 @call(command, role=Role.POOL_ADMIN, of="pool")

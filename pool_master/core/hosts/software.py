@@ -45,13 +45,16 @@ def set_software_update(pool: Pool, self: PoolRecord, value: dict[str, str]) -> 
 
 
 @call(command, role=Role.POOL_ADMIN, of="pool")
-def report_software_update(
-    self: PoolRecord, packages: str, doing: str, problem: str
-) -> list[ev.Event]:
-    """vmpool's own: say how the update to these packages goes; after a problem it waits until it is set again."""
+def report_software_update(self: PoolRecord, packages: str, doing: str) -> list[ev.Event]:
+    """vmpool's own: say what is being done, or waited for, in the update to these packages."""
     if self.software_update.get("packages") != packages:
         raise OperationNotAllowed("this update was ended")
-    return [_set(self, {**self.software_update, "doing": doing, "problem": problem})]
+    return [_set(self, {**self.software_update, "doing": doing})]
+
+
+def update_ended(record: PoolRecord, problem: str) -> ev.Event:
+    """Return the event that ends the update; after a problem it waits until it is set again."""
+    return _set(record, {**record.software_update, "problem": problem} if problem else {})
 
 
 def _set(record: PoolRecord, value: dict[str, str]) -> ev.FieldSet:

@@ -42,3 +42,9 @@ class VmBackupsSeen(Event, frozen=True, kw_only=True):
     schedule: str = ""
     name_label: str = ""
     backups: dict[str, BackupState] = NO_ENTRIES
+
+
+class BackupsScanned(Event, frozen=True, kw_only=True):
+    """This leader's machine has looked which backups the target of the schedule with this name has, or has tried to."""
+
+    name: str = ""

@@ -80,9 +80,8 @@ def evacuation_error(pool: Pool, host: Host) -> XenApiError | None:
 
 
 def enable_error(pool: Pool, host: Host) -> XenApiError | None:
-    """Return an error if no VM may come to the host: also while it leaves the pool, unless that has failed."""
-    task = pool.ejection_of(host.uuid)
-    if task and not pool.tasks[task].error_info:
+    """Return an error if no VM may come to the host: also while it leaves the pool."""
+    if task := pool.ejection_of(host.uuid):
         return OtherOperationInProgress("host", host.ref, {task: "eject"})
     return evacuation_error(pool, host)
 

@@ -1,7 +1,7 @@
 """VM_backup's messages: what is to be done with backups, and which there are.
 
 The leader decides what is to be done. The machine on which it runs does that as a client (`cli/backup/work.py`): it
-reports progress and end by the messages of the task, and which backups there are by VM_backup.introduce.
+finds the work in the queue (`api/work.py`), and says which backups there are by VM_backup.introduce.
 """
 
 from collections.abc import Iterable
@@ -14,7 +14,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import network_of, sr_of, vm_of
-from pool_master.core.schema.datamodel import STRING, command, map_of, operation, query, set_of
+from pool_master.core.schema.datamodel import command, operation, query
 from pool_master.core.state.backup import BackupAction, BackupWork, VmBackup
 from pool_master.core.state.pool import Pool
 from pool_master.core.vm.backup_schedules import is_backed_up, last_due
@@ -144,32 +144,6 @@ def get_scheduled_VMs(pool: Pool, schedule: str = "") -> tuple[VmRef, ...]:
     if settings is None:
         return ()
     return tuple(vm.ref for vm in pool.vms.values() if is_backed_up(settings, vm))
-
-
-@call(query, returns=set_of(map_of(STRING, STRING)))
-def get_work(pool: Pool) -> list[dict[str, str]]:
-    """Return what is to be done with backups: for each task its reference, and what was asked for.
-
-    The machine whose master leads does it, and says so by the task's set_progress, set_result and set_status.
-    """
-    return [
-        {
-            "task": work.task,
-            "since": f"{pool.tasks[work.task].created:{MADE}}",
-            "action": work.action.value,
-            "schedule": work.schedule,
-            "VMs": ",".join(work.vms),
-            "made": work.made,
-            "new_name": work.new_name,
-            "SR": work.sr,
-            "network": work.network,
-            "path": work.path,
-            "is_scheduled": str(work.is_scheduled).lower(),
-            "is_cancelling": str(work.is_cancelling).lower(),
-        }
-        for work in pool.in_flight(BackupWork).values()
-        if work.task in pool.tasks
-    ]
 
 
 def decide_scheduled(pool: Pool, context: Context, name: str) -> list[ev.Event]:

@@ -1,8 +1,9 @@
 """Orders to keep replicas of VMs in other pools, and what these ask for: that a VM goes on there.
 
-Rules: `vmpool site work` does both, beside the master that leads. What is here of other pools' VMs: held_replicas.py.
+Rules: the leader's machine does both, by the queue (`api/work.py`). What is here of other pools' VMs: held_replicas.py.
 """
 
+from collections.abc import Iterator
 from datetime import datetime, timedelta
 from itertools import zip_longest
 from typing import Final
@@ -12,20 +13,19 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.replicas import is_unchanged
 from pool_master.core.rules.replicator import source_of
-from pool_master.core.schema.datamodel import STRING, command, map_of, query, ref_to
+from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.replication import SiteReplication
 from pool_master.core.state.vm import Vm
-from pool_master.core.vm.protection import orders_of
-from pool_master.core.vm.replication import check_every, failed, site_replication_shown
+from pool_master.core.vm.replication import check_every, failed, next_at
 from shared.protocol.codec import EPOCH
 from shared.protocol.settings import SITE_HANDOVER
-from shared.xenapi.enums import MessageClass, PowerState, Role
+from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
-from shared.xenapi.refs import VmRef
 from shared.xenapi.vm_keys import SITE_WANTED
+from shared.xenapi.work import NOT_FAILED_OVER, REHEARSE, TEST_FAILED
 
 # The last ones, and those of days, weeks and months.
 KEPT_BY: Final = 4
@@ -69,21 +69,22 @@ def report_site_replica(
     context: Context,
     self: Vm,
     *,
-    problem: str = "",
+    lacks: str = "",
     progress: str = "",
     moment: datetime = EPOCH,
     size: int = 0,
     at_rest: int = -1,
 ) -> list[ev.Event]:
-    """vmpool's own: Say of when a complete replica of the VM in another pool is; or without a moment, how it goes."""
+    """vmpool's own: Say of when a complete replica of the VM in another pool is, and what it lacks.
+
+    Without a moment, say how far the next one is.
+    """
     order = self.site_replication
     if order is None:
         raise OperationNotAllowed("somebody has stopped the replicas")
     if moment != EPOCH:
-        done = {"moment": moment, "size": size, "at_rest": at_rest, "problem": problem}
+        done = {"moment": moment, "size": size, "at_rest": at_rest, "problem": lacks}
         told = changed(order, **done, progress="", tries=0, takes_over=False, is_late=False)
-    elif problem:
-        told = changed(failed(order, context, problem), handover_until=EPOCH)
     else:  # As long as a replica gets on, it need not wait long after a failure.
         told = changed(order, progress=progress, tries=0)
     return [] if told == order else [ev.VmSiteReplicationAdvanced(vm=self.ref, replication=told)]
@@ -124,33 +125,36 @@ def hand_over(
     return events
 
 
-@call(query, returns=map_of(ref_to("VM"), map_of(STRING, STRING)))
-def get_site_work(pool: Pool) -> dict[VmRef, dict[str, str]]:
-    """vmpool's own: return the orders to copy VMs to other pools, and as wanted what somebody wants of replicas here.
-
-    The machine whose master leads does that, by `vmpool site work`. XenAPI reference 6.9.
-    """
-    found: dict[VmRef, dict[str, str]] = {}
+def replicas_wanted(pool: Pool) -> Iterator[tuple[datetime, Vm, SiteReplication]]:
+    """Yield the orders by which something is still to be done, each with when its next replica is due: EPOCH if never."""
     for vm in pool.vms.values():
-        other_config, order = vm.config.other_config, vm.site_replication
-        if vm.is_a_snapshot:
+        order = vm.site_replication
+        if order is None or vm.is_a_snapshot or source_of(vm):
             continue
-        if SITE_WANTED in other_config:
-            found[vm.ref] = {"wanted": other_config[SITE_WANTED]}
-        elif order in orders_of(vm):
-            is_complete = is_unchanged(pool, vm, order)
-            if is_complete and order.handover_until == EPOCH:
-                continue
-            at_rest = vm.last_incarnation if vm.power_state is PowerState.HALTED else -1
-            shown = site_replication_shown(pool, vm)
-            # One that was never made, or ordered anew, is due at once.
-            due = shown.get("next", "") if shown["is_as_ordered"] == "true" else "now"
-            due = f"{order.not_before:%Y-%m-%dT%H:%M:%SZ}" if order.tries else due
-            found[vm.ref] = {
-                **shown,
-                "next": "" if is_complete else due,
-                "takes_over": str(order.takes_over).lower(),
-                "runs_there": str(order.runs_there).lower(),
-                "at_rest": str(at_rest),
-            }
-    return found
+        if is_unchanged(pool, vm, order):
+            due = EPOCH
+        elif order.tries:
+            due = order.not_before
+        else:  # One that was never made, or ordered anew, is due at once.
+            due = next_at(order) if EPOCH < order.moment >= order.ordered_at else order.ordered_at
+        is_open = due != EPOCH or order.handover_until != EPOCH or order.problem
+        if is_open and SITE_WANTED not in vm.config.other_config:
+            yield due, vm, order
+
+
+def replica_failed(context: Context, vm: Vm, problem: str) -> list[ev.Event]:
+    """Return the event by which the VM's next replica waits, and whoever has asked for the VM hears why."""
+    assert vm.site_replication is not None
+    order = changed(failed(vm.site_replication, context, problem), handover_until=EPOCH)
+    return [ev.VmSiteReplicationAdvanced(vm=vm.ref, replication=order)]
+
+
+def failover_ended(context: Context, vm: Vm, action: str, problem: str) -> list[ev.Event]:
+    """Return the events by which nothing is wanted of a replica any more: after a problem, a person says what then."""
+    done = ev.MapKeyRemoved(object_class="VM", ref=vm.ref, field="other_config", key=SITE_WANTED)
+    if not problem:
+        return [done]
+    name = TEST_FAILED if action == REHEARSE else NOT_FAILED_OVER
+    body, about = f"{vm.config.name_label}: {problem}", MessageClass.VM
+    alert = alert_raised(context.command_id, name, body, priority=3, cls=about, obj_uuid=vm.uuid)
+    return [done, alert]

@@ -21,6 +21,7 @@ from pool_master.core.api.session import (
     OfUuid,
 )
 from pool_master.core.api.tables import tables_of
+from pool_master.core.api.work import queue_of
 from pool_master.core.apply.backup import server_of, settings_of, target_of
 from pool_master.core.cross_pool.migrate_send import MigrateReceive
 from pool_master.core.devices.vtpm import VtpmGetContents, VtpmSetContents
@@ -60,6 +61,7 @@ from shared.xenapi.errors import (
     UuidInvalid,
 )
 from shared.xenapi.refs import SessionRef
+from shared.xenapi.work import work_shown
 
 LOGIN: Final = next(m for m in SESSION_MODEL.messages if m.name == "login_with_password")
 
@@ -113,7 +115,7 @@ class ShellCalls:
             writer=services.writer,
         )
 
-    async def answer(self, caller: Caller, services: LeaderServices) -> Any:
+    async def answer(self, caller: Caller, services: LeaderServices) -> Any:  # noqa: PLR0911 - one a class
         """Return the result of one message."""
         request = request_of(caller.method, caller.message, caller.values)
         if caller.message.asks_hosts or isinstance(request, HostRequest):
@@ -128,6 +130,8 @@ class ShellCalls:
                 return await self._answer_about_pool(caller, request, services)
             case "host":
                 return await self._answer_about_hosts(caller, request, services)
+            case "task":
+                return list(map(work_shown, queue_of(services.writer.pool, services.now)))
             case "event":
                 return await self._events.answer(caller, request, services)
             case _:

@@ -30,6 +30,7 @@ from tests.support.page_tasks import (
 )
 from tests.support.pool import AWAY, until
 from tests.support.vms import vm_record
+from tests.support.work import work_of
 
 pytestmark = [*BOOTED, needs_browser]
 
@@ -146,7 +147,7 @@ def cut_power(pool: Pool) -> None:
 
 def doing(xenapi: Any) -> str:
     """Return what the removal of a machine does now."""
-    (ejection,) = xenapi.pool.get_ejections()
+    (ejection,) = work_of(xenapi, "removal")
     return str(xenapi.task.get_name_description(ejection["task"]))
 
 
@@ -186,7 +187,7 @@ def test_a_machine_leaves_the_pool_from_the_page_though_the_leader_dies_and_come
         lose_leader(pool)
         picture(page, "meanwhile", case)
         until(
-            lambda: not pool.calling(lambda x: x.pool.get_ejections()),
+            lambda: not pool.calling(lambda x: work_of(x, "removal")),
             what="it has left",
             seconds_max=START_S_MAX,
         )

@@ -60,6 +60,11 @@ def test_copies_take_no_more_than_the_limit_and_nearly_all_of_it(clock: Clock) -
     assert sent_for(clock, RateLimit(), PoolWithLimit("20"), 100.0) == pytest.approx(20, rel=0.02)
 
 
+def test_replicas_that_are_made_at_once_share_the_limit(clock: Clock) -> None:
+    limit = RateLimit(sharers=lambda _client: 4)
+    assert sent_for(clock, limit, PoolWithLimit("20"), 100.0) == pytest.approx(5, rel=0.02)
+
+
 def test_a_new_limit_counts_while_a_replica_is_on_its_way(clock: Clock) -> None:
     limit, pool = RateLimit(), PoolWithLimit("20")
     sent_for(clock, limit, pool, LOOK_S)

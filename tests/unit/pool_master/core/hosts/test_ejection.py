@@ -7,12 +7,15 @@ from pool_master.core.hosts.ejection import decide_abandoned
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostSilent
 from pool_master.core.rules.host_operations import UNREACHABLE
+from pool_master.core.state.ejection import VOID
 from shared.xenapi.enums import TaskStatus
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import NULL_HOST, SrRef, derive_ref
+from shared.xenapi.work import RemovalWork, UpdateWork
 from tests.support.facts import HOST, HOST_2, POOL, VM, a_pool, host_uuid, running, task
 from tests.support.spec import Example, given
 from tests.support.storage import an_sr, vdi_created
+from tests.support.work import ended, queued
 
 MACHINE = {host_uuid(1): {"name": "n1", "needed": ""}}
 
@@ -25,13 +28,9 @@ def joined(machines: dict[str, dict[str, str]] = MACHINE) -> Example:
 
 def test_the_leader_s_machine_hears_who_is_to_leave_and_the_task_ends_when_it_says_so() -> None:
     example = joined().when_called("pool.eject", HOST).then_so()
-    (asked,) = example.answer("pool.get_ejections")
-    assert (asked["machine"], asked["name"], asked["is_cancelling"]) == (
-        host_uuid(1),
-        "n1",
-        "false",
-    )
-    example.when_called("pool.report_ejection", asked["task"], 0.5, "the VMs leave n1").then_so()
+    (asked,) = queued(example, RemovalWork)
+    assert (asked.machine, asked.machine_name, asked.is_cancelling) == (host_uuid(1), "n1", False)
+    example.when_called("pool.report_ejection", asked.task, 0.5, "the VMs leave n1").then_so()
     shown = example.pool.tasks[task(1)]
     assert (shown.progress, shown.name_description) == (0.5, "the VMs leave n1")
     assert shown.resident_on == HOST
@@ -42,18 +41,18 @@ def test_the_leader_s_machine_hears_who_is_to_leave_and_the_task_ends_when_it_sa
     assert told == ["HOST_STOPPED"], "nobody need look why"
     example.record([ev.HostForgotten(host=HOST)])
     assert example.pool.tasks[task(1)].resident_on == NULL_HOST
-    assert len(example.answer("pool.get_ejections")) == 1, "its place as master is not taken yet"
-    example.when_called("task.set_status", asked["task"], "success").then_so()
-    assert example.answer("pool.get_ejections") == []
+    assert len(queued(example, RemovalWork)) == 1, "its place as master is not taken yet"
+    ended(example, RemovalWork)
+    assert example.pool.tasks[task(1)].status is TaskStatus.SUCCESS
+    assert queued(example, RemovalWork) == []
 
 
 def test_it_can_be_cancelled_and_whoever_does_it_decides_whether_that_is_too_late() -> None:
     example = joined().when_called("pool.eject", HOST).then_so()
     example.when_called("task.cancel", task(1)).then_so()
-    (asked,) = example.answer("pool.get_ejections")
-    assert asked["is_cancelling"] == "true"
-    example.when_called("task.set_error_info", task(1), ["TASK_CANCELLED", task(1)]).then_so()
-    example.when_called("task.set_status", task(1), "failure").then_so()
+    (asked,) = queued(example, RemovalWork)
+    assert asked.is_cancelling
+    ended(example, RemovalWork, "it is cancelled", "TASK_CANCELLED", task(1))
     assert example.pool.tasks[task(1)].status is TaskStatus.CANCELLED
 
 
@@ -73,8 +72,20 @@ def test_a_host_that_leaves_takes_no_vms_unless_its_removal_has_failed() -> None
     )
     assert "enable" not in example.answer("host.get_allowed_operations", HOST)
     assert not any("Enable it" in each.advice for each in of_host(example.pool, example.host()))
-    example.when_called("task.set_error_info", task(1), ["HOST_OFFLINE"]).then_so()
-    example.when_called("host.enable", HOST).then_so()
+    ended(example, RemovalWork, "n2 does not respond", "HOST_OFFLINE")
+    assert example.pool.hosts[HOST].enabled
+
+
+@pytest.mark.parametrize(("was_enabled", "progress"), [(False, 0.0), (True, VOID)])
+def test_a_removal_that_fails_enables_no_host_that_was_disabled_or_has_lost_its_keys(
+    progress: float, *, was_enabled: bool
+) -> None:
+    example = joined() if was_enabled else joined().and_given(ev.HostDisabled(host=HOST))
+    example.when_called("pool.eject", HOST).then_so().record([ev.HostDisabled(host=HOST)])
+    (asked,) = queued(example, RemovalWork)
+    example.when_called("pool.report_ejection", asked.task, progress, "it leaves").then_so()
+    ended(example, RemovalWork, "it takes too long")
+    assert not example.pool.hosts[HOST].enabled
 
 
 def test_one_that_nobody_begins_ends_with_the_reason() -> None:
@@ -112,7 +123,7 @@ def test_the_next_machine_leaves_after_the_first_as_the_pool_may_need_it_then() 
     example.when_called("pool.eject", HOST_2).then_refused(
         "OTHER_OPERATION_IN_PROGRESS", "pool", POOL, "eject", task(1)
     )
-    example.when_called("task.set_status", task(1), "success").then_so()
+    ended(example, RemovalWork)
     example.when_called("pool.eject", HOST_2).then_so()
 
 
@@ -121,8 +132,7 @@ def test_machines_are_not_updated_while_one_leaves_nor_the_other_way_round() -> 
     example = joined().when_called("pool.set_software_update", POOL, update).then_so()
     refused = example.when_called("pool.eject", HOST)
     assert isinstance(refused.refusal, OperationNotAllowed)
-    told = (update["packages"], "n1", "n1 does not respond")
-    example.when_called("pool.report_software_update", POOL, *told).then_so()
+    ended(example, UpdateWork, "n1 does not respond")
     example.when_called("pool.eject", HOST).then_so()
     refused = example.when_called("pool.set_software_update", POOL, update)
     assert isinstance(refused.refusal, OperationNotAllowed)
@@ -150,7 +160,7 @@ def test_a_machine_without_guests_leaves_by_its_uuid() -> None:
     asked = example.when_called("pool.eject_machine", host_uuid(1))
     assert isinstance(asked.refusal, OperationNotAllowed), "it is a host"
     example.when_called("pool.eject_machine", "voter").then_so()
-    assert [each["name"] for each in example.answer("pool.get_ejections")] == ["n3"]
+    assert [each.machine_name for each in queued(example, RemovalWork)] == ["n3"]
 
 
 def test_a_hosts_own_storage_leaves_with_it_only_if_that_is_empty() -> None:

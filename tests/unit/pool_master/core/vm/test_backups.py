@@ -16,9 +16,11 @@ from shared.xenapi.enums import BackupState, TaskStatus
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 from shared.xenapi.refs import TaskRef
 from shared.xenapi.vm_keys import BACKED_UP, BACKUP_FAILED, MADE
+from shared.xenapi.work import TargetWork, WorkStatus
 from tests.support.facts import ALICE, POOL, VM, VM_UUID, a_pool, task, vm_created
 from tests.support.spec import Example, given
 from tests.support.storage import SR_UUID, an_sr
+from tests.support.work import ended, queued
 
 TARGET: Final = {"target": "/srv/backups"}
 # The examples begin at noon.
@@ -73,18 +75,18 @@ def test_without_a_time_backups_are_made_only_on_demand() -> None:
 
 
 def test_whoever_makes_the_backups_reports_progress_and_end_of_the_task() -> None:
-    example = scheduled(TARGET).skip_commands(0)
+    example = ended(scheduled(TARGET), TargetWork).skip_commands(0)
     example.when_called("VM_backup.run", []).then_so()
-    (work,) = example.answer("VM_backup.get_work")
-    assert (work["task"], work["action"], work["is_cancelling"]) == (task(1), "run", "false")
+    (work,) = queued(example, TargetWork)
+    assert (work.task, work.action, work.status) == (task(1), "run", WorkStatus.RUNNING)
     example.when_called("task.set_progress", task(1), 0.5).then_so()
     example.when_called("task.cancel", task(1)).then_so()
-    (work,) = example.answer("VM_backup.get_work")
-    assert work["is_cancelling"] == "true"
-    example.when_called("task.set_status", task(1), "cancelled").then_so()
-    ended = example.pool.tasks[task(1)]
-    assert (ended.status, ended.progress) == (TaskStatus.CANCELLED, 0.5)
-    assert example.answer("VM_backup.get_work") == []
+    (work,) = queued(example, TargetWork)
+    assert work.status is WorkStatus.CANCELLING
+    ended(example, TargetWork, "", "TASK_CANCELLED", task(1))
+    shown = example.pool.tasks[task(1)]
+    assert (shown.status, shown.progress) == (TaskStatus.CANCELLED, 0.5)
+    assert queued(example, TargetWork) == []
 
 
 def test_a_backup_is_late_when_that_day_has_none_of_a_vm_that_had_some() -> None:
@@ -251,8 +253,8 @@ def test_each_schedule_has_a_folder_tasks_and_backups_of_its_own() -> None:
 
     example.after(HOUR_S + 1)
     assert len(due(example)) == len(due(example, "databases")) == 1, "neither waits for the other"
-    works = example.answer("VM_backup.get_work")
-    assert [work["schedule"] for work in works] == ["", "databases"]
+    works = queued(example, TargetWork)
+    assert [work.schedule for work in works if work.task] == ["", "databases"]
     made = seen(example, schedule="databases")
     seen(example)
     both = example.pool.vm_backups.values()
@@ -262,7 +264,7 @@ def test_each_schedule_has_a_folder_tasks_and_backups_of_its_own() -> None:
     ]
     assert len({each.uuid for each in both}) == 2
 
-    (task_done,) = (work["task"] for work in works if work["schedule"] == "databases")
+    (task_done,) = (TaskRef(x.task) for x in works if x.task and x.schedule == "databases")
     example.record([ev.TaskSucceeded(task=TaskRef(task_done))])
     example.when_called("pool.set_backup_schedule", POOL, {}, "databases").then_so()
     (left,) = example.pool.vm_backups.values()

@@ -18,10 +18,12 @@ from shared.protocol.settings import SITE_HANDOVER, SITE_KEEP
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import SubjectRef, VmRef, derive
 from shared.xenapi.vm_keys import COPIED, MOMENT
+from shared.xenapi.work import ReplicaWork, WorkStatus
 from tests.support.facts import GIB, POOL, VM, a_pool, vm_created, vm_started
 from tests.support.spec import Example, given
 from tests.support.storage import SR, an_sr, disk_seen, host_did, record, vbd_created, vdi_created
 from tests.support.vms import vm_record
+from tests.support.work import ended, queued
 
 UUID: Final = "11111111-2222-3333-4444-555555555555"
 HOURS: Final = 3_600.0
@@ -197,34 +199,37 @@ def a_replicated_vm(*more: ev.Event) -> Example:
     return given(*a_pool(1), vm_created(), *more).when_called(*order).then_so()
 
 
-def work(example: Example) -> dict[str, str]:
-    (found,) = example.answer("VM.get_site_work").values()
-    return dict(found)
+def work(example: Example) -> ReplicaWork:
+    (found,) = queued(example, ReplicaWork)
+    return found
 
 
 def test_a_vm_is_handed_over_while_somebody_waits_for_it() -> None:
     example = a_replicated_vm(*[vm_started()])
-    assert "handover_until" not in work(example)
+    assert not work(example).is_awaited
     outcome = example.when_called("VM.hand_over", VM)
     assert [x.name for x in outcome.events if isinstance(x, AlertRaised)] == [HANDED_OVER]
     example = outcome.then_so()
-    until = work(example)["handover_until"]
+    until = example.answer("VM.get_site_replication", VM)["handover_until"]
     example.when_called("VM.hand_over", VM).then_nothing_new()
     outcome = example.after(HANDOVER_ASKED.total_seconds() * 0.8).when_called("VM.hand_over", VM)
     assert not [x for x in outcome.events if isinstance(x, AlertRaised)], "it is the same wish"
     example = outcome.then_so()
-    assert work(example)["handover_until"] > until
-    example = example.when_called("VM.report_site_replica", VM, "it does not shut down").then_so()
-    assert "handover_until" not in work(example)
+    assert example.answer("VM.get_site_replication", VM)["handover_until"] > until
+    assert work(example).is_awaited
+    example = ended(example, ReplicaWork, "it does not shut down")
+    assert not work(example).is_awaited
 
 
 def test_a_halted_vm_that_was_copied_completely_can_be_handed_over() -> None:
     example = a_replicated_vm()
-    told = ("", "", example.next_context("copy").now, 4096, int(work(example)["at_rest"]))
+    told = ("", "", example.next_context("copy").now, 4096, work(example).at_rest)
     example = example.when_called("VM.report_site_replica", VM, *told).then_so()
-    assert example.answer("VM.get_site_work") == {}
+    assert queued(example, ReplicaWork) == []
     example = example.when_called("VM.hand_over", VM, True).then_so()
-    assert (work(example)["next"], work(example)["runs_there"]) == ("", "true")
+    assert (work(example).status, work(example).runs_there) == (WorkStatus.RUNNING, True)
+    example.after(HANDOVER_ASKED.total_seconds() + 1)
+    assert work(example).status is WorkStatus.SCHEDULED, "no replica is due"
 
 
 @pytest.mark.parametrize("is_forbidden", [True, False])

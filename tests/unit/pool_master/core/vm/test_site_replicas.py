@@ -15,10 +15,12 @@ from pool_master.core.vm.protection import decide_late_copies
 from shared.protocol.messages import CommandSucceeded
 from shared.protocol.storage import DeleteDisk, MergeImages
 from shared.xenapi.refs import VdiRef
+from shared.xenapi.work import FailoverWork, ReplicaWork
 from tests.support.facts import HOST, VM, a_pool, vm_created, vm_started
 from tests.support.spec import Example, given
 from tests.support.storage import VDI, a_disk, host_did, record, vdi_created
 from tests.support.vms import vm_record
+from tests.support.work import queued
 
 UUID = "11111111-2222-3333-4444-555555555555"
 
@@ -87,12 +89,12 @@ def test_a_halted_vm_is_taken_over() -> None:
 def test_what_somebody_wants_of_a_copy_outlives_the_next_one() -> None:
     example = a_copy()
     copy = held(example)
-    assert example.answer("VM.get_site_work") == {}
+    assert queued(example, FailoverWork) == []
     asked = ("VM.add_to_other_config", copy, "site-replica-wanted", "go-on")
     example = example.when_called(*asked).then_so()
     theirs = vm_record("db", other_config={"site-replica-wanted": "rehearse"})
     example = example.when_called("VM.hold_replica", UUID, theirs, "home", False).then_so()
-    assert [*example.answer("VM.get_site_work").values()] == [{"wanted": "go-on"}]
+    assert [work.action for work in queued(example, FailoverWork)] == ["go-on"]
 
 
 def test_a_released_copy_is_a_vm_like_any_other() -> None:
@@ -181,9 +183,9 @@ def test_a_copy_is_late_after_three_intervals_and_people_are_told_once() -> None
 
 def test_a_halted_vm_is_copied_once() -> None:
     example = an_ordered_vm()
-    (work,) = example.answer("VM.get_site_work").values()
-    told = ("", "", example.next_context("copy").now, 4096, int(work["at_rest"]))
+    (work,) = queued(example, ReplicaWork)
+    told = ("", "", example.next_context("copy").now, 4096, work.at_rest)
     example = example.when_called("VM.report_site_replica", VM, *told).then_so()
-    assert example.answer("VM.get_site_work") == {}
+    assert queued(example, ReplicaWork) == []
     example = example.and_given(vm_started())
-    assert len(example.answer("VM.get_site_work")) == 1
+    assert len(queued(example, ReplicaWork)) == 1
