@@ -17,13 +17,8 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
-from pool_master.core.vm.boot import REBOOT, START
-from pool_master.core.vm.live_changes import LIVE_CHANGE
-from pool_master.core.vm.migration_steps import MIGRATION
-from pool_master.core.vm.pause import PAUSE, UNPAUSE
-from pool_master.core.vm.saga import Answer, Saga
-from pool_master.core.vm.shutdown import CLEAN_SHUTDOWN, HARD_SHUTDOWN, SHUTDOWN
-from pool_master.core.vm.suspend import RESUME, SUSPEND
+from pool_master.core.vm import boot, live_changes, migration_steps, pause, shutdown, suspend
+from pool_master.core.vm.saga import SAGAS, Answer, Saga
 from pool_master.core.vm.waiting import is_waiting, release_waiting
 from shared.protocol.messages import (
     CommandFailed,
@@ -32,30 +27,11 @@ from shared.protocol.messages import (
     DomainObservation,
     HostAction,
 )
-from shared.xenapi.enums import PowerState, VmOperation
+from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import HandleInvalid
 
-SAGAS: Final[Mapping[VmOperation, Saga]] = {
-    VmOperation.START: START,
-    VmOperation.START_ON: START,
-    VmOperation.PAUSE: PAUSE,
-    VmOperation.UNPAUSE: UNPAUSE,
-    VmOperation.CLEAN_SHUTDOWN: CLEAN_SHUTDOWN,
-    VmOperation.HARD_SHUTDOWN: HARD_SHUTDOWN,
-    VmOperation.SHUTDOWN: SHUTDOWN,
-    VmOperation.CLEAN_REBOOT: REBOOT,
-    VmOperation.HARD_REBOOT: REBOOT,
-    VmOperation.SUSPEND: SUSPEND,
-    VmOperation.RESUME: RESUME,
-    VmOperation.RESUME_ON: RESUME,
-    VmOperation.POOL_MIGRATE: MIGRATION,
-    VmOperation.MIGRATE_SEND: MIGRATION,
-    VmOperation.CHANGING_VCPUS_LIVE: LIVE_CHANGE,
-    VmOperation.CHANGING_MEMORY_LIVE: LIVE_CHANGE,
-    VmOperation.CHANGING_DYNAMIC_RANGE: LIVE_CHANGE,
-    VmOperation.SEND_SYSRQ: LIVE_CHANGE,
-    VmOperation.SEND_TRIGGER: LIVE_CHANGE,
-}
+# Each of these has entered its sagas in SAGAS.
+THEMES: Final = (boot, live_changes, migration_steps, pause, shutdown, suspend)
 # Operations that are something else than their name says, which their arguments show.
 SPECIAL_SAGAS: Final[Mapping[type[object], Saga]] = {
     args.Adoption: ADOPTION,

@@ -8,7 +8,7 @@ done: by a message, or by HTTP.
 from functools import partial
 from typing import Final
 
-from pool_master.core.rules.vm_traits import Trait, those
+from pool_master.core.rules.vm_traits import ROWS, Trait, those
 from pool_master.core.state.vm import Vm, is_set_in_platform
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import (
@@ -31,64 +31,10 @@ from shared.xenapi.errors import (
 )
 from shared.xenapi.refs import NULL_VMSS
 
-_H, _P, _R, _S = PowerState.HALTED, PowerState.PAUSED, PowerState.RUNNING, PowerState.SUSPENDED
-_ALL: Final = (_H, _P, _R, _S)
-
+_H, _R, _S = PowerState.HALTED, PowerState.RUNNING, PowerState.SUSPENDED
 _Op = VmOperation
 
-# The order of the states is that in the error's text.
-ALLOWED_POWER_STATES: Final[dict[VmOperation, tuple[PowerState, ...]]] = {
-    _Op.START: (_H,),
-    _Op.START_ON: (_H,),
-    _Op.PAUSE: (_R,),
-    _Op.UNPAUSE: (_P,),
-    _Op.CLEAN_SHUTDOWN: (_R,),
-    _Op.CLEAN_REBOOT: (_R,),
-    _Op.HARD_SHUTDOWN: (_P, _R, _S),
-    _Op.HARD_REBOOT: (_P, _R),
-    _Op.SHUTDOWN: (_P, _R, _S),
-    _Op.SUSPEND: (_R,),
-    _Op.RESUME: (_S,),
-    _Op.RESUME_ON: (_S,),
-    _Op.POOL_MIGRATE: (_R,),
-    # In XenAPI also while Suspended. Here the memory image of a suspended guest names its disks.
-    _Op.MIGRATE_SEND: (_H, _R),
-    _Op.CLONE: (_H,),
-    _Op.COPY: (_H,),
-    _Op.PROVISION: (_H,),
-    _Op.DESTROY: (_H, _S),
-    _Op.EXPORT: (_H, _S),
-    _Op.METADATA_EXPORT: _ALL,
-    _Op.MAKE_INTO_TEMPLATE: (_H,),
-    _Op.CHANGING_DYNAMIC_RANGE: (_H, _R),
-    _Op.CHANGING_STATIC_RANGE: (_H,),
-    _Op.CHANGING_MEMORY_LIMITS: (_H,),
-    _Op.CHANGING_VCPUS: (_H,),
-    _Op.CHANGING_VCPUS_LIVE: (_R,),
-    _Op.CHANGING_MEMORY_LIVE: (_R,),
-    _Op.AWAITING_MEMORY_LIVE: (_R,),
-    _Op.CHANGING_SHADOW_MEMORY: (_H,),
-    _Op.CHANGING_SHADOW_MEMORY_LIVE: (_R,),
-    _Op.CHANGING_NVRAM: (_H,),
-    _Op.CREATE_VTPM: (_H,),
-    _Op.SNAPSHOT: _ALL,
-    _Op.CHECKPOINT: (_P, _R, _S),
-    _Op.SNAPSHOT_WITH_QUIESCE: (_R,),
-    _Op.REVERT: _ALL,
-    _Op.REVERTING: _ALL,
-    _Op.GET_BOOT_RECORD: (_P, _R, _S),
-    _Op.SEND_SYSRQ: (_R,),
-    _Op.SEND_TRIGGER: (_R,),
-    _Op.CSVM: (_S,),
-    _Op.CREATE_TEMPLATE: (_H, _S),
-    _Op.CALL_PLUGIN: (_R,),
-    _Op.DATA_SOURCE_OP: (_R,),
-    _Op.QUERY_SERVICES: _ALL,
-    _Op.POWER_STATE_RESET: _ALL,
-    _Op.ASSERT_OPERATION_VALID: _ALL,
-    _Op.UPDATE_ALLOWED_OPERATIONS: _ALL,
-    _Op.IMPORT: (),
-}
+ALLOWED_POWER_STATES: Final = {name: row.states for name, row in ROWS.items()}
 
 # In the order of allowed_operations (XenAPI reference 2.1, column "advertised").
 ADVERTISED: Final = (

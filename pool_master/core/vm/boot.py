@@ -149,8 +149,14 @@ def _perhaps_booted(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event]:
     return failed_with_host(pool, operation, vm, domain_left(operation, vm))
 
 
-START: Final = Saga(steps=(start_domain,), host_lost=_perhaps_booted)
-REBOOT: Final = Saga(steps=(_restart_domain,), host_lost=_perhaps_booted)
+START: Final = Saga(
+    of=(VmOperation.START, VmOperation.START_ON), steps=(start_domain,), host_lost=_perhaps_booted
+)
+REBOOT: Final = Saga(
+    of=(VmOperation.CLEAN_REBOOT, VmOperation.HARD_REBOOT),
+    steps=(_restart_domain,),
+    host_lost=_perhaps_booted,
+)
 
 
 def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:

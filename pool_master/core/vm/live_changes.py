@@ -23,7 +23,7 @@ from shared.protocol.messages import (
     SetDomainScheduler,
     SetDomainVcpus,
 )
-from shared.xenapi.enums import VmTrigger
+from shared.xenapi.enums import VmOperation, VmTrigger
 
 
 def _change(_pool: Pool, operation: Operation, _vm: Vm) -> HostAction:
@@ -81,7 +81,17 @@ def _changed(operation: Operation, vm: Vm, seen: DomainObservation | None) -> li
     return [*settings, tuned]
 
 
-LIVE_CHANGE: Final = Saga(steps=(_change,), effect=_changed)
+LIVE_CHANGE: Final = Saga(
+    of=(
+        VmOperation.CHANGING_VCPUS_LIVE,
+        VmOperation.CHANGING_MEMORY_LIVE,
+        VmOperation.CHANGING_DYNAMIC_RANGE,
+        VmOperation.SEND_SYSRQ,
+        VmOperation.SEND_TRIGGER,
+    ),
+    steps=(_change,),
+    effect=_changed,
+)
 
 
 def setting(vm: Vm, field: str, value: Any) -> ev.FieldSet:

@@ -58,7 +58,7 @@ from shared.protocol.messages import (
     SettleMigration,
 )
 from shared.protocol.storage import DiskConfig, DiskOrder, MakeDisks
-from shared.xenapi.enums import PowerState
+from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import HostNotLive, HostOffline, VmMigrateFailed
 from shared.xenapi.refs import NULL_HOST, NULL_VM, HostRef, VdiRef
 
@@ -343,7 +343,11 @@ def disks_moved(pool: Pool, operation: Operation, *, is_lost: bool = False) -> l
 
 
 MIGRATION: Final = Saga(
-    steps=(make_disks, _send, _settle), step_of=phase_of, answered=_answered, host_lost=_host_lost
+    of=(VmOperation.POOL_MIGRATE, VmOperation.MIGRATE_SEND),
+    steps=(make_disks, _send, _settle),
+    step_of=phase_of,
+    answered=_answered,
+    host_lost=_host_lost,
 )
 
 

@@ -40,5 +40,7 @@ def _unpaused(operation: Operation, vm: Vm, _seen: DomainObservation | None) -> 
     return [ev.VmUnpaused(vm=vm.ref)] if is_new else []
 
 
-PAUSE: Final = Saga(steps=(lambda *_: PauseDomain(),), effect=_paused)
-UNPAUSE: Final = Saga(steps=(lambda *_: UnpauseDomain(),), effect=_unpaused)
+PAUSE: Final = Saga(of=(VmOperation.PAUSE,), steps=(lambda *_: PauseDomain(),), effect=_paused)
+UNPAUSE: Final = Saga(
+    of=(VmOperation.UNPAUSE,), steps=(lambda *_: UnpauseDomain(),), effect=_unpaused
+)

@@ -188,11 +188,16 @@ def _host_lost(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event]:
     ]
 
 
-CLEAN_SHUTDOWN: Final = Saga(steps=(_ask,), effect=_ended)
+CLEAN_SHUTDOWN: Final = Saga(of=(VmOperation.CLEAN_SHUTDOWN,), steps=(_ask,), effect=_ended)
 HARD_SHUTDOWN: Final = Saga(
-    steps=(end_domain,), effect=_ended_or_deleted, leaves=_others_too, host_lost=_host_lost
+    of=(VmOperation.HARD_SHUTDOWN,),
+    steps=(end_domain,),
+    effect=_ended_or_deleted,
+    leaves=_others_too,
+    host_lost=_host_lost,
 )
 SHUTDOWN: Final = Saga(
+    of=(VmOperation.SHUTDOWN,),
     steps=(_ask_if_running, end_domain),
     answered=_forced,
     effect=_ended_or_deleted,

@@ -159,7 +159,13 @@ def _half_written(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event]:
     return failed_with_host(pool, operation, vm, *image_abandoned(pool, operation, vm))
 
 
-SUSPEND: Final = Saga(steps=(_save,), effect=_saved, leaves=_image_written, host_lost=_half_written)
+SUSPEND: Final = Saga(
+    of=(VmOperation.SUSPEND,),
+    steps=(_save,),
+    effect=_saved,
+    leaves=_image_written,
+    host_lost=_half_written,
+)
 
 
 # --- a resume, once it is accepted
@@ -215,6 +221,7 @@ def _perhaps_restored(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event
 
 
 RESUME: Final = Saga(
+    of=(VmOperation.RESUME, VmOperation.RESUME_ON),
     steps=(_restore, _settle),
     answered=_restored,
     leaves=_image_read,

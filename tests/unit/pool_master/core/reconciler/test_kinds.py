@@ -9,13 +9,13 @@ from pool_master.core.devices.operations import device_ended
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all
 from pool_master.core.reconciler.kinds import KINDS, OperationKind
-from pool_master.core.reconciler.sagas import SAGAS
 from pool_master.core.reconciler.storage.sagas import STORAGE_SAGAS
 from pool_master.core.schema.datamodel import MessageKind
 from pool_master.core.state.pool import HostsOperation
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.storage import StorageTask
 from pool_master.core.state.task import DeviceOperation
+from pool_master.core.vm.saga import SAGAS
 from shared.protocol.messages import (
     CommandFailed,
     CommandSucceeded,

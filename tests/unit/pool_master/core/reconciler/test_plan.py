@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan, plan_all, plan_stale
-from pool_master.core.reconciler.sagas import SAGAS
 from pool_master.core.state import arguments as args
 from pool_master.core.vm.boot import domain_config
 from pool_master.core.vm.migration_steps import MIGRATING
+from pool_master.core.vm.saga import SAGAS
 from pool_master.core.vm.shutdown import SHUTDOWN_TIMEOUT_S
 from shared.protocol.messages import (
     CancelCommand,
