@@ -24,6 +24,8 @@ from pool_master.core.state.backup import BackupAction, BackupWork
 from pool_master.core.state.changed import changed
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.selection import vms_where
+from pool_master.core.state.vm import Vm
 from pool_master.core.vm.replication import shown_time
 from pool_master.core.vm.site_replicas import failover_ended, replica_failed, replicas_wanted
 from shared.protocol.codec import EPOCH
@@ -143,12 +145,7 @@ def _update(pool: Pool) -> Entries:
 
 def _failovers(pool: Pool) -> Entries:
     """Yield them in the order in which VMs start after a power failure."""
-    wanted = [
-        vm
-        for vm in pool.vms.values()
-        if vm.config.other_config.get(SITE_WANTED) and not vm.is_a_snapshot
-    ]
-    wanted.sort(key=lambda vm: start_order(pool, vm))
+    wanted = sorted(vms_where(pool, _is_to_fail_over), key=lambda vm: start_order(pool, vm))
     for vm, following in zip_longest(wanted, wanted[1:]):
         wish = vm.config.other_config[SITE_WANTED]
         action, _, made = wish.partition(" ")
@@ -164,6 +161,10 @@ def _failovers(pool: Pool) -> Entries:
             delay_s=0 if is_last else vm.config.start_delay,
         )
         yield work, 1
+
+
+def _is_to_fail_over(vm: Vm) -> bool:
+    return bool(vm.config.other_config.get(SITE_WANTED)) and not vm.is_a_snapshot
 
 
 def _replicas(pool: Pool, now: datetime) -> Entries:

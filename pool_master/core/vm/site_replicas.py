@@ -18,7 +18,9 @@ from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.replication import SiteReplication
+from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
+from pool_master.core.vm.protection import orders_of
 from pool_master.core.vm.replication import check_every, failed, next_at
 from shared.protocol.codec import EPOCH
 from shared.protocol.settings import SITE_HANDOVER
@@ -127,9 +129,9 @@ def hand_over(
 
 def replicas_wanted(pool: Pool) -> Iterator[tuple[datetime, Vm, SiteReplication]]:
     """Yield the orders by which something is still to be done, each with when its next replica is due: EPOCH if never."""
-    for vm in pool.vms.values():
+    for vm in vms_where(pool, orders_of):
         order = vm.site_replication
-        if order is None or vm.is_a_snapshot or source_of(vm):
+        if order is None or vm.is_a_snapshot:
             continue
         if is_unchanged(pool, vm, order):
             due = EPOCH
