@@ -4,10 +4,15 @@ import difflib
 import re
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from client.errors import NotFound, Refused
 from client.pool_client import REFERENCE, PoolClient
+
+if TYPE_CHECKING:
+    from shared.protocol.setting_values import Setting
+
+T = TypeVar("T")
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _UUID_START: Final = re.compile(r"[0-9a-fA-F]{4,}[0-9a-fA-F-]*")
@@ -26,7 +31,7 @@ def find(
     """
     if text.startswith(REFERENCE):
         return text
-    if _UUID.fullmatch(text) and (ref := _by_uuid(client, class_name, text)):
+    if _UUID.fullmatch(text) and (ref := by_uuid(client, class_name, text)):
         return ref
     named = _by_name(client, class_name, text)
     for field, value in only.items():
@@ -44,7 +49,8 @@ def find(
     return str(named[0])
 
 
-def _by_uuid(client: PoolClient, class_name: str, uuid: str) -> str:
+def by_uuid(client: PoolClient, class_name: str, uuid: str) -> str:
+    """Return the object with this uuid; "" if there is none."""
     try:
         return str(client.call(f"{class_name}.get_by_uuid", uuid.lower()))
     except Refused as refusal:
@@ -104,6 +110,12 @@ def _several(class_name: str, text: str, count: int, records: dict[str, Any]) ->
     ]
     more = f" and {count - NAMES_MAX} more" if count > NAMES_MAX else ""
     return f"{count} {class_name}s are called {text!r}, say which by uuid: {', '.join(shown)}{more}"
+
+
+def pool_setting(client: PoolClient, setting: "Setting[T]") -> T:
+    """Return the value of one of the pool's settings."""
+    (pool,) = client.call("pool.get_all")
+    return setting.of(client.call("pool.get_other_config", pool))
 
 
 def pool_uuid(client: PoolClient) -> str:

@@ -5,6 +5,7 @@ Rules: every refusal is a `Refused`, no answer is an `Unreachable`; a standby's 
 
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from threading import RLock
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
@@ -28,12 +29,13 @@ FOLLOWED_MAX: Final = 3
 
 
 class PoolClient:
-    """A session with the pool's master."""
+    """A session with the pool's master. Threads may share it for `call` and `connection`: their calls take turns."""
 
     def __init__(self, target: Target, *, answer_s_max: float = ANSWER_S_MAX) -> None:
         self._target = target
         self._answer_s_max = answer_s_max
         self._session: Any = None
+        self._turn = RLock()
         self.server = target.servers[0]
 
     def login(self) -> None:
@@ -70,6 +72,10 @@ class PoolClient:
             Refused: the pool says no.
             Unreachable: the server is away; whether the call was done is not known.
         """
+        with self._turn:
+            return self._call(method, parameters)
+
+    def _call(self, method: str, parameters: Iterable[Any]) -> Any:
         if self._session is None:
             self.login()
         try:
@@ -131,9 +137,10 @@ class PoolClient:
         """
         from client.connections import open_connection
 
-        if self._session is None:
-            self.login()
-        return open_connection(self._target, server or self.server), self._session.handle
+        with self._turn:
+            if self._session is None:
+                self.login()
+            return open_connection(self._target, server or self.server), self._session.handle
 
     def errors(self) -> AbstractContextManager[None]:
         """Return a context manager that turns what goes wrong on such a connection into an error of `errors.py`."""

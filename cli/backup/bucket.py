@@ -21,10 +21,13 @@ import msgspec
 from msgspec import Struct
 
 from cli.backup.copy import NoRepository, add_copy, restic
-from cli.backup.store import Backup, Busy, Disk, Proof, Store, unproven_of
+from cli.backup.description import Backup, Disk, Proof, unproven_of
+from cli.backup.store import Busy, FolderWriter, Store
 from cli.disks.contents import shown
+from cli.engine.run import Mode
 from client.errors import Failed
 from client.output.render import Terminal
+from client.pool_client import PoolClient
 from shared.xenapi.vm_keys import MADE
 
 T = TypeVar("T")
@@ -51,6 +54,7 @@ class Bucket:
 
     def __init__(self, repository: str, folder: Path) -> None:
         self.name = repository
+        self.identity = str(uuid.uuid5(uuid.NAMESPACE_URL, repository))
         self._here = Store(folder)
         self._copies: dict[tuple[str, str], _Copy] = {}
         self._trials: dict[tuple[str, str], list[_Copy]] = {}
@@ -126,28 +130,29 @@ class Bucket:
         """Return how much its images hold; equal parts of several are stored once."""
         return int(self._copies[backup.vm, backup.made].said["stored"])
 
-    def add(self, make: Callable[[Store], Backup], terminal: Terminal) -> Backup:
-        """Add the backup that `make` adds to a store, which is here only until then."""
-        with self._staged() as store:
-            store.begin(str(uuid.uuid5(uuid.NAMESPACE_URL, self.name)))
-            backup = make(store)
-            said = {
-                "vm": backup.vm,
-                "made": backup.made,
-                "name": backup.name,
-                "size": str(sum(disk.size for disk in backup.disks)),
-                "stored": str(store.bytes_used(backup)),
-            }
-            tags = _tags(said)
-            with shown(terminal, f"Sending {backup.name} to {self.name}") as on_moved:
-                add_copy(self.name, store.folder, *_options(tags), on_moved=on_moved)
+    def writer(self, client: PoolClient, terminal: Terminal) -> "BucketWriter":
+        """Return what writes the backup of one VM there."""
+        return BucketWriter(client, terminal, self)
+
+    def send(self, store: Store, backup: Backup, terminal: Terminal, *, mbit: int = 0) -> None:
+        """Add the only backup of a store, at no more than so many megabits a second; 0: as fast as it goes."""
+        said = {
+            "vm": backup.vm,
+            "made": backup.made,
+            "name": backup.name,
+            "size": str(sum(disk.size for disk in backup.disks)),
+            "stored": str(store.bytes_used(backup)),
+        }
+        tags, kib = _tags(said), mbit * 1_000_000 // (8 * 1024)
+        options = (*_options(tags), f"--limit-upload={kib}")
+        with shown(terminal, f"Sending {backup.name} to {self.name}") as on_moved:
+            add_copy(self.name, store.folder, *options, on_moved=on_moved)
         self._copies[backup.vm, backup.made] = _Copy("", tags)
-        return backup
 
     def using(self, backup: Backup, use: Callable[[Store, Backup], T]) -> T:
         """Return what `use` makes of a backup, which is fetched for that; keep what it notes of its proof."""
         copy = self._copies[backup.vm, backup.made]
-        with self._staged() as store:
+        with self.staged() as store:
             restic(self.name, "restore", copy.id, "--no-lock", "--target", str(store.folder))
             (whole,) = store.backups(backup.vm)
             try:
@@ -181,9 +186,28 @@ class Bucket:
             restic(self.name, "forget", "--prune", *copies, *trials, waits=False)
 
     @contextmanager
-    def _staged(self) -> Iterator[Store]:
+    def staged(self) -> Iterator[Store]:
+        """Yield an empty store on this machine, which is gone afterwards."""
         with self._here.reading(), self._here.scratch() as folder:
-            yield Store(folder, keeps_snapshots=False)
+            store = Store(folder)
+            store.begin(self.identity)
+            yield store
+
+
+class BucketWriter(FolderWriter):
+    """Writes the backup of one VM to a store on this machine, whole, and sends that."""
+
+    mode = Mode.FULL
+
+    def __init__(self, client: PoolClient, terminal: Terminal, bucket: Bucket) -> None:
+        super().__init__(client, bucket.identity, bucket.staged())
+        self._terminal, self._bucket = terminal, bucket
+
+    def complete(self) -> Backup:
+        """Send that store."""
+        backup = super().complete()
+        self._bucket.send(self._store, backup, self._terminal, mbit=self.rate_limit.mbit)
+        return backup
 
 
 def _tags(said: dict[str, str]) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ import typer
 from rich.text import Text
 
 from cli.backup.copy import REPOSITORY, copy
+from cli.backup.description import Backup, Disk
 from cli.backup.in_pool import (
     DaysKept,
     HoursKept,
@@ -31,14 +32,14 @@ from cli.backup.jobs import (
     all_vms,
     back_up_each,
     chosen_backup,
+    has_backups,
     interruptible,
     named_vms,
     outdated,
     prove_each,
 )
 from cli.backup.restore import restore
-from cli.backup.run import has_backups
-from cli.backup.store import Backup, Disk, Store
+from cli.backup.store import Store
 from cli.backup.targets import BackupTarget, target_named
 from cli.backup.verify import EXPECTED, PORTS, Signs
 from cli.disks.contents import show_new_vm

@@ -17,8 +17,9 @@ import msgspec
 from msgspec import Struct
 
 from cli.backup import file_reader
+from cli.backup.description import Backup, Disk
 from cli.backup.images import place_of
-from cli.backup.store import Backup, Disk, Store
+from cli.backup.store import Store
 from client.errors import Failed
 from client.pool_client import PoolClient
 from client.transfers import upload

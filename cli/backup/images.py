@@ -94,13 +94,14 @@ def place_of(image: Path) -> ImagePlace:
     """Return how QEMU opens an image and those below it, whatever their headers say by then."""
     assert_own(image)
     options: dict[str, str] = {}
-    for depth, each in enumerate(_chain(image)):
+    for depth, each in enumerate(chain_of(image)):
         prefix = "backing." * depth
         options |= {f"{prefix}driver": "qcow2", f"{prefix}file.filename": str(each)}
     return _Beside(options=options, home=_home_of(image))
 
 
-def _chain(image: Path) -> Iterator[Path]:
+def chain_of(image: Path) -> Iterator[Path]:
+    """Yield an image and those below it."""
     at: Path | None = image
     for _ in range(CHAIN_MAX):
         if at is None:
@@ -116,7 +117,7 @@ def assert_whole(image: Path) -> None:
         Failed: one is damaged.
     """
     assert_own(image)
-    for each in _chain(image):
+    for each in chain_of(image):
         # A merge that was broken off leaves data that belongs to nothing, and does no harm.
         harmless = () if each == image and image_below(image) is None else (_LEAKS,)
         try:

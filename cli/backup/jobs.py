@@ -6,18 +6,40 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from cli.backup.run import back_up
-from cli.backup.store import Backup, Proof, Store
+from cli.backup.description import Backup, Proof
+from cli.backup.store import SNAPSHOT, Store
 from cli.backup.targets import BackupTarget
 from cli.backup.verify import Signs, prove
+from cli.engine.run import copy_vm
 from client.errors import Interrupted, NotFound
 from client.lookup import find
+from client.output.render import Terminal
 from client.output.sizes import format_size
 from client.patience import despite_changes
 from client.pool_client import PoolClient
 from client.reports import PROVEN, Attempts, report
 from shared.protocol.retention import Retention
 from shared.xenapi.vm_keys import BACKED_UP, BACKUP_CHECK
+
+
+def back_up(client: PoolClient, terminal: Terminal, vm: str, target: BackupTarget) -> Backup:
+    """Add a backup of the VM to the target; begin anew if the master changes meanwhile.
+
+    Raises:
+        CliError: that failed; the target is as before.
+    """
+
+    def once() -> Backup:
+        return copy_vm(client, terminal, vm, target.writer(client, terminal))
+
+    return despite_changes(client, once, terminal.remark)
+
+
+def has_backups(client: PoolClient) -> bool:
+    """Return whether the pool has backed up VMs that it still has, to whatever folder."""
+    snapshots = client.call("VM.get_all_records_where", 'field "is_a_snapshot" = "true"')
+    begins = SNAPSHOT.format("")
+    return any(record["name_label"].startswith(begins) for record in snapshots.values())
 
 
 def back_up_each(
@@ -30,7 +52,7 @@ def back_up_each(
     client, terminal = attempts.client, attempts.terminal
     for ref, record in vms.items():
         with attempts.each(record["name_label"], record["uuid"]):
-            backup = target.add(partial(back_up, client, terminal, ref), terminal)
+            backup = back_up(client, terminal, ref, target)
             size = format_size(target.bytes_used(backup))
             text = f"{backup.name} is backed up to {target.where(backup)} ({size})."
             # A master that changes now is no reason to call the backup failed.

@@ -2,14 +2,17 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from cli.backup.description import Backup, Disk
 from cli.backup.images import assert_whole, place_of
-from cli.backup.store import Backup, Disk, Store
-from cli.disks.contents import IMPORT_PATH, let_hold, shown, unless_it_fails
+from cli.backup.store import Store
+from cli.disks.contents import IMPORT_PATH, let_hold, unless_it_fails
+from cli.engine.parallel import Watch, in_parallel
 from client.errors import CliError, Failed, Refused
-from client.lookup import pool_uuid
+from client.lookup import by_uuid, pool_uuid
 from client.output.render import Terminal
 from client.pool_client import NULL, PoolClient
 from client.transfers import upload
@@ -39,22 +42,27 @@ def restore(
         Failed: the pool has no network that stands for one of the old VM.
     """
     marks, mode = dict(other_config or {}), "check" if is_check else "restore"
+    name = name or (f"{backup.name} restored" if by_uuid(client, "VM", backup.vm) else backup.name)
     record = {
         **backup.record,
         "uuid": backup.vm,
-        "name_label": name or _free_name(client, backup),
+        "name_label": name,
         "other_config": {**backup.record["other_config"], **marks},
     }
     pool = backup.pool or pool_uuid(client)
     networks = {ref: known_by(old) for ref, old in backup.networks.items()}
     vifs = [{**vif, "network": network or vif["network"]} for vif in backup.vifs]
-    made: list[tuple[str, str]] = []
+    made, disks = list[tuple[str, str]](), dict[str, str]()
+
+    def bring(disk: Disk, watch: Watch) -> None:
+        disks[disk.vdi] = _import(
+            client, disk, store.image(backup, disk), watch, sr=sr, marks=marks
+        )
+        made.append(("VDI.destroy", disks[disk.vdi]))
+
     try:
-        disks = {}
-        for disk in backup.disks:
-            image = store.image(backup, disk)
-            disks[disk.vdi] = _import(client, terminal, disk, image, sr=sr, marks=marks)
-            made.append(("VDI.destroy", disks[disk.vdi]))
+        jobs = [(disk.size, partial(bring, disk)) for disk in backup.disks]
+        in_parallel(client, terminal, f"Restoring {backup.name}", jobs)
         vbds = [{**vbd, "VDI": disks.get(vbd["VDI"], NULL)} for vbd in backup.vbds]
         vm = _import_record(client, record, vbds, vifs, networks, pool, mode)
         made.append(("VM.destroy", vm))
@@ -82,28 +90,8 @@ def _import_record(client: PoolClient, *records: Any) -> str:
         ) from None
 
 
-def _free_name(client: PoolClient, backup: Backup) -> str:
-    return f"{backup.name} restored" if _exists(client, backup.vm) else backup.name
-
-
-def _exists(client: PoolClient, vm: str) -> bool:
-    try:
-        client.call("VM.get_by_uuid", vm)
-    except Refused as refusal:
-        if refusal.code != "UUID_INVALID":
-            raise
-        return False
-    return True
-
-
 def _import(
-    client: PoolClient,
-    terminal: Terminal,
-    disk: Disk,
-    image: Path,
-    *,
-    sr: str,
-    marks: dict[str, str],
+    client: PoolClient, disk: Disk, image: Path, watch: Watch, *, sr: str, marks: dict[str, str]
 ) -> str:
     """Return a new disk with the content of a backed-up one."""
     # Only here: it brings the event loop along, which other commands would wait for.
@@ -115,8 +103,7 @@ def _import(
     with (
         chunks_of(place_of(image)) as content,
         unless_it_fails(client, disk.name, content.disk_size, sr=sr, other_config=marks) as vdi,
-        shown(terminal, f"Restoring {disk.name or disk.vdi}") as on_moved,
     ):
         query = {"vdi": vdi, "format": RAW, CHUNKED: "true"}
-        upload(client, IMPORT_PATH, content.file, on_moved, size=content.size, **query)
+        upload(client, IMPORT_PATH, content.file, watch(), size=content.size, **query)
     return vdi

@@ -12,29 +12,39 @@ nor a deletion that breaks off harms another backup; what it leaves, the next on
 
 import fcntl
 import os
-import re
 import shutil
 import socket
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
+from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec import Struct
 
-from cli.backup.images import image_below, merge_down
+from cli.backup.description import Backup, Disk, backup_of, unproven_of
+from cli.backup.images import build_on, chain_of, image_below, merge_down
+from cli.disks.contents import EXPORT_PATH
+from cli.engine.parallel import Watch
+from cli.engine.rate_limit import RateLimit
+from cli.engine.resume_point import NOTHING, ResumePoint
+from cli.engine.run import Mode
+from cli.engine.snapshots import Snapshot, SnapshotDisk
 from client.errors import Failed, NotFound
 from client.output.render import Terminal
+from client.pool_client import PoolClient
+from client.transfers import download
+from shared.protocol.disk_images import QCOW2
+from shared.protocol.settings import BACKUP_RATE
 from shared.xenapi.vm_keys import MADE
 
 T = TypeVar("T")
 
-FORMAT: Final = 1
 IDENTITY: Final = "store.json"
 DESCRIPTION: Final = "backup.json"
 DRAFT: Final = ".part"
@@ -43,7 +53,9 @@ INTRODUCTION: Final = "README.txt"
 # What a new folder may hold: a file system's own folder, and what a process that was killed here has begun with.
 NEW: Final = ("lost+found", INTRODUCTION, f".{IDENTITY}")
 NAME_S: Final = 0.1
-_NAME: Final = re.compile(r"\w[\w-]{0,99}", re.ASCII)
+SNAPSHOT: Final = "backup for store {}"
+# Every image that is opened needs a file descriptor; so many are only without `vmpool backup prune`.
+LAYERS_MAX: Final = 100
 README: Final = """\
 Backups of VMs, made by vmpool. They can be restored without it:
 
@@ -62,86 +74,16 @@ class Busy(Failed):
     """Another process is at work in the folder."""
 
 
-class Disk(Struct, frozen=True, kw_only=True):
-    """A disk in a backup. `snapshot` is the uuid of the pool's own copy, from which it was read."""
-
-    vdi: str
-    name: str
-    size: int
-    snapshot: str
-
-    @property
-    def file(self) -> str:
-        """The name of its image."""
-        return f"{self.vdi}.qcow2"
-
-
-class Proof(Struct, frozen=True, kw_only=True):
-    """That a copy has booted: when, and by what that was seen."""
-
-    at: datetime
-    sign: str
-
-
-class Backup(Struct, frozen=True, kw_only=True):
-    """What backup.json holds. The records are XenAPI's; devices name disks and networks by uuid.
-
-    `pool` is the uuid of the pool that had the VM. `vtpm` is what its TPM held, base64-encoded; None if it had none.
-    `failed` is when a copy was to boot, and has not.
-    """
-
-    format: int = FORMAT
-    vm: str
-    name: str
-    made: str
-    record: dict[str, Any]
-    pool: str = ""
-    disks: tuple[Disk, ...] = ()
-    vbds: tuple[dict[str, Any], ...] = ()
-    vifs: tuple[dict[str, Any], ...] = ()
-    networks: dict[str, dict[str, Any]] = {}
-    vtpm: str | None = None
-    proof: Proof | None = None
-    failed: datetime | None = None
-
-    def __post_init__(self) -> None:
-        """Refuse names that lead elsewhere: others may be able to write to the folder."""
-        for name in (self.vm, self.made, *(disk.vdi for disk in self.disks)):
-            if not _NAME.fullmatch(name):
-                raise ValueError(f"{name[:100]!r} is no name of a VM, backup or disk")
-        _moment_of(self.made)
-
-    @property
-    def moment(self) -> datetime:
-        """When it was made."""
-        return _moment_of(self.made)
-
-
-def _moment_of(made: str) -> datetime:
-    return datetime.strptime(made, MADE).replace(tzinfo=UTC)
-
-
 class _Identity(Struct, frozen=True, kw_only=True):
     id: str
 
 
 class Store:
-    """The backups in `folder`, which may be new in one that is there already, its `home`.
+    """The backups in `folder`, which may be new in one that is there already, its `home`."""
 
-    Of VMs whose backups stay here, the pool keeps a snapshot to compare the next one with.
-    """
-
-    def __init__(
-        self,
-        folder: Path,
-        *,
-        home: Path | None = None,
-        keeps_snapshots: bool = True,
-        share: str = "",
-    ) -> None:
+    def __init__(self, folder: Path, *, home: Path | None = None, share: str = "") -> None:
         self.folder = folder.absolute()
         self.name = str(self.folder)
-        self.keeps_snapshots = keeps_snapshots
         self._home = home or self.folder
         self._share = share
 
@@ -265,9 +207,9 @@ class Store:
         """Return where a backup is, for people."""
         return self._share or f"{socket.gethostname()}:{self.path(backup)}"
 
-    def add(self, make: Callable[["Store"], Backup], _terminal: Terminal) -> Backup:
-        """Add the backup that `make` makes here."""
-        return make(self)
+    def writer(self, client: PoolClient, _terminal: Terminal) -> "FolderWriter":
+        """Return what writes the backup of one VM here."""
+        return FolderWriter(client, self.identity, nullcontext(self))
 
     def using(self, backup: Backup, use: Callable[["Store", Backup], T]) -> T:
         """Return what `use` makes of a backup."""
@@ -351,18 +293,61 @@ class Store:
         image.unlink()
 
 
-def unproven_of(backups: Iterable[Backup]) -> list[Backup]:
-    """Return the last backup of each VM unless it has booted; first of those that were never tried, or longest ago."""
-    last: dict[str, Backup] = {}
-    tried: dict[str, datetime] = {}
-    for backup in backups:
-        last[backup.vm] = backup
-        moment = backup.proof.at if backup.proof else backup.failed
-        if moment is not None:
-            tried[backup.vm] = max(moment, tried.get(backup.vm, moment))
-    unproven = [backup for backup in last.values() if backup.proof is None]
-    never = datetime.min.replace(tzinfo=UTC)
-    return sorted(unproven, key=lambda backup: tried.get(backup.vm, never))
+class FolderWriter:
+    """Writes the backup of one VM to a store: of each disk an image with what has changed, built on that of the last one."""
+
+    mode = Mode.INCREMENTAL
+    _store: Store
+    _backup: Backup
+    _draft: Path
+
+    def __init__(
+        self, client: PoolClient, identity: str, opened: AbstractContextManager[Store]
+    ) -> None:
+        self.label, self.rate_limit = SNAPSHOT.format(identity), RateLimit(BACKUP_RATE)
+        self._client, self._opened = client, opened
+        # By the uuid of the snapshot's disk: its new image; the last one, and the snapshot that this equals.
+        self._images: dict[str, Path] = {}
+        self._bases: dict[str, tuple[Path, str]] = {}
+
+    def begin(self, snapshot: Snapshot, cleanup: ExitStack) -> None:
+        """Make a draft, and find the images to build on."""
+        store = self._store = cleanup.enter_context(self._opened)
+        vm = snapshot.vm["uuid"]
+        self._backup = backup_of(self._client, snapshot, store.next_name(vm))
+        self._draft = cleanup.enter_context(store.draft(vm, self._backup.made))
+        old = {
+            disk.vdi: (store.image(last, disk), disk.snapshot)
+            for last in store.backups(vm)[-1:]
+            for disk in last.disks
+        }
+        for disk in self._backup.disks:
+            self._images[disk.snapshot] = self._draft / disk.file
+            if disk.vdi in old and _can_be_built_on(old[disk.vdi][0]):
+                self._bases[disk.snapshot] = old[disk.vdi]
+
+    def held(self, disk: SnapshotDisk) -> ResumePoint:
+        """Return the snapshot that the last image of a disk equals."""
+        return ResumePoint(base=self._bases[disk.uuid][1]) if disk.uuid in self._bases else NOTHING
+
+    def write(self, disk: SnapshotDisk, held: ResumePoint, watch: Watch) -> None:
+        """Write the image of a disk."""
+        image, asked = self._images[disk.uuid], {"vdi": disk.uuid, "format": QCOW2, **held.known}
+        download(self._client, EXPORT_PATH, image, watch(), **asked)
+        if held.base:
+            build_on(image, self._bases[disk.uuid][0])
+
+    def complete(self) -> Backup:
+        """Publish the draft."""
+        self._store.publish(self._draft, self._backup)
+        return self._backup
+
+
+def _can_be_built_on(image: Path) -> bool:
+    """Return whether an image and all below it exist, and are not too many."""
+    with suppress(FileNotFoundError):
+        return len([*islice(chain_of(image), LAYERS_MAX)]) < LAYERS_MAX
+    return False
 
 
 def _encoded(backup: Backup) -> bytes:

@@ -9,9 +9,12 @@ from typing import Final, Protocol, TypeVar
 from urllib.parse import quote
 
 from cli.backup.bucket import Bucket
-from cli.backup.store import Backup, Store
+from cli.backup.description import Backup
+from cli.backup.store import Store
+from cli.engine.run import Writer
 from client.errors import Misused
 from client.output.render import Terminal
+from client.pool_client import PoolClient
 
 T = TypeVar("T")
 
@@ -62,8 +65,8 @@ class BackupTarget(Protocol):
         """Return how much space its images need."""
         ...
 
-    def add(self, make: Callable[[Store], Backup], terminal: Terminal) -> Backup:
-        """Add the backup that `make` adds to a store."""
+    def writer(self, client: PoolClient, terminal: Terminal) -> Writer[Backup]:
+        """Return what writes the backup of one VM there."""
         ...
 
     def using(self, backup: Backup, use: Callable[[Store, Backup], T]) -> T:

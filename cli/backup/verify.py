@@ -14,8 +14,9 @@ from typing import Any, Final
 
 import msgspec
 
+from cli.backup.description import Backup, Proof
 from cli.backup.restore import restore
-from cli.backup.store import Backup, Proof, Store
+from cli.backup.store import Store
 from cli.disks.contents import destroy_with_disks
 from cli.vm.console import TEXT, consoles_of
 from client.errors import Failed, Misused, Refused

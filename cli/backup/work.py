@@ -14,10 +14,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from cli.backup.copy import REPOSITORY, copy
+from cli.backup.description import Backup
 from cli.backup.jobs import back_up_each, outdated, prove_each
 from cli.backup.processes import NOT_DONE, in_processes
 from cli.backup.restore import restore
-from cli.backup.store import Backup, Busy, Store
+from cli.backup.store import Busy, Store
 from cli.backup.targets import BackupTarget, target_named
 from cli.backup.verify import Signs, remove_marked
 from client.errors import EXIT_UNREACHABLE, Failed, NotFound, Unreachable
@@ -229,7 +230,7 @@ class Worker:
         def make(store: Store, backup: Backup) -> str:
             return restore(
                 self.client,
-                TaskTerminal(self.client, work.task, len(backup.disks) or 1),
+                TaskTerminal(self.client, work.task),
                 store,
                 backup,
                 name=work.new_name,
@@ -250,7 +251,7 @@ class Worker:
 
     def _verify(self, work: TargetWork) -> str:
         backup = self._last(work)
-        terminal = TaskTerminal(self.client, work.task, len(backup.disks) or 1)
+        terminal = TaskTerminal(self.client, work.task)
         self._prove(terminal, [backup]).end("not proven")
         return ""
 

@@ -12,11 +12,13 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final
 
+from cli.engine.snapshots import disks_by_device
 from cli.site.clocks import iso, time_of
-from cli.site.copying import by_uuid, disks_by_device, last_replica
+from cli.site.copying import last_replica
 from cli.site.places import site_named
 from cli.vm.site_orders import set_keys
 from client.errors import Failed, Unreachable
+from client.lookup import by_uuid
 from client.output.progress import carry_out
 from client.output.render import Terminal
 from client.pool_client import NULL, PoolClient, logged_in

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-from cli.backup.run import plain
 from cli.backup.verify import (
     Signs,
     expected_signs,
@@ -18,6 +17,7 @@ from cli.backup.verify import (
     sign_of_life,
 )
 from cli.disks.contents import destroy_with_disks, let_hold
+from cli.engine.snapshots import plain
 from cli.site.copying import last_replica
 from client.errors import CliError
 from client.output.progress import carry_out

@@ -174,6 +174,18 @@ SITE_REPLICATION_RATE: Final = Setting(
     default=0,
     doc="how fast all replicas together may be sent to other pools; 0: as fast as it goes",
 )
+BACKUP_RATE: Final = Setting(
+    key="backup-mbit",
+    values=whole("Mbit a second"),
+    default=0,
+    doc="how fast the backup of each VM may be sent, all its disks together; 0: as fast as it goes",
+)
+PARALLEL_DISKS: Final = Setting(
+    key="parallel-disks",
+    values=whole("disks"),
+    default=2,
+    doc="how many disks of one VM are backed up, restored or sent to another pool at once",
+)
 PARALLEL_COPIES: Final = Setting(
     key="parallel-copies",
     values=Values(f"a number of VMs from 1 to {PARALLEL_COPIES_MAX}", _copies),
@@ -310,6 +322,8 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     REPLICATION_KEEP,
     REPLICATION_KEEP_LOST,
     SITE_REPLICATION_RATE,
+    BACKUP_RATE,
+    PARALLEL_DISKS,
     PARALLEL_COPIES,
     SITE_KEEP,
     SITE_HANDOVER,

@@ -12,13 +12,15 @@ from urllib.parse import urlencode
 
 import pytest
 
-from cli.backup import run
-from cli.backup.jobs import back_up_each
-from cli.backup.store import Backup, Store
+from cli.backup import store as store_module
+from cli.backup.description import Backup
+from cli.backup.jobs import back_up, back_up_each
+from cli.backup.store import SNAPSHOT, Store
 from cli.backup.verify import remove_marked
 from cli.backup.work import Worker
 from cli.disks import contents
 from cli.disks.contents import EXPORT_PATH
+from cli.engine import run, snapshots
 from client.errors import Failed, Interrupted, Refused, Unreachable
 from client.lookup import find
 from client.output.progress import Ended, carry_out
@@ -190,7 +192,7 @@ def test_a_disk_is_found_by_its_name_after_a_backup(
     disk, store = disk_of(xenapi, vm), Store(tmp_path / "backups")
     xenapi.VDI.set_name_label(disk, "named")
     store.begin()
-    run.back_up(client, Terminal(is_json=True), vm, store)
+    back_up(client, Terminal(is_json=True), vm, store)
     assert len(xenapi.VDI.get_by_name_label("named")) == 2, "the pool keeps a snapshot"
     assert find(client, "VDI", "named") == disk
 
@@ -200,19 +202,19 @@ def test_a_backup_that_is_stopped_leaves_nothing_and_harms_none(
 ) -> None:
     store, terminal = Store(tmp_path / "backups"), Terminal(is_json=True)
     store.begin()
-    first = run.back_up(client, terminal, vm, store)
-    disks, snapshots = xenapi.VDI.get_all(), xenapi.VM.get_snapshots(vm)
+    first = back_up(client, terminal, vm, store)
+    disks, kept = xenapi.VDI.get_all(), xenapi.VM.get_snapshots(vm)
 
     def stopped(*_: Any, **__: Any) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(run, "build_on", stopped)
+    monkeypatch.setattr(store_module, "build_on", stopped)
     with pytest.raises(Interrupted):
-        run.back_up(client, terminal, vm, store)
+        back_up(client, terminal, vm, store)
 
     assert store.backups() == [first]
     assert [path.name for path in (store.folder / first.vm).iterdir()] == [first.made]
-    assert (xenapi.VDI.get_all(), xenapi.VM.get_snapshots(vm)) == (disks, snapshots)
+    assert (xenapi.VDI.get_all(), xenapi.VM.get_snapshots(vm)) == (disks, kept)
 
 
 def test_a_full_disk_here_is_no_pool_that_does_not_respond(
@@ -237,8 +239,8 @@ def test_a_backup_goes_on_after_a_change_of_the_master(
             raise Unreachable("the master has ended")
         download(*arguments, **query)
 
-    monkeypatch.setattr(run, "download", breaks_once)
-    backup = run.back_up(client, terminal, vm, store)
+    monkeypatch.setattr(store_module, "download", breaks_once)
+    backup = back_up(client, terminal, vm, store)
     assert (store.backups(), len(broken)) == ([backup], 1)
 
 
@@ -277,8 +279,8 @@ def test_a_backup_waits_while_another_schedule_takes_its_snapshot(
             raise Refused(["OTHER_OPERATION_IN_PROGRESS", "VM", vm, "snapshot", NULL])
         return carry_out(*asked, **how)
 
-    monkeypatch.setattr(run, "carry_out", busy_once)
-    backup = run.back_up(client, terminal, vm, store)
+    monkeypatch.setattr(snapshots, "carry_out", busy_once)
+    backup = back_up(client, terminal, vm, store)
     assert (store.backups(), refused) == ([backup], [vm])
 
 
@@ -289,11 +291,11 @@ def test_a_snapshot_that_an_interrupted_backup_asked_for_may_still_appear(
     store.begin()
 
     def after_a_late_one(client: PoolClient, *asked: Any, **how: Any) -> Ended | None:
-        xenapi.VM.snapshot(vm, run.SNAPSHOT.format(store.identity), [])
+        xenapi.VM.snapshot(vm, SNAPSHOT.format(store.identity), [])
         return carry_out(client, *asked, **how)
 
-    monkeypatch.setattr(run, "carry_out", after_a_late_one)
-    backup = run.back_up(client, terminal, vm, store)
+    monkeypatch.setattr(snapshots, "carry_out", after_a_late_one)
+    backup = back_up(client, terminal, vm, store)
 
     (left,) = xenapi.VM.get_snapshots(vm)
     (disk,) = [vbd for vbd in xenapi.VM.get_VBDs(left) if xenapi.VBD.get_type(vbd) == "Disk"]
@@ -360,7 +362,7 @@ def test_a_vm_that_a_dead_machine_has_restored_is_not_restored_again(
 ) -> None:
     store, task = Store(tmp_path / "backups"), xenapi.task.create("restore", "")
     store.begin()
-    backup = run.back_up(client, Terminal(is_json=True), vm, store)
+    backup = back_up(client, Terminal(is_json=True), vm, store)
     about = {"id": "", "name": "", "lane": "", "task": task, "vms": backup.vm, "new_name": "once"}
     work = work_from({"kind": "backups", "action": "restore", **about})
     assert isinstance(work, TargetWork)

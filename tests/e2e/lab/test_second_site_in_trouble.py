@@ -8,9 +8,9 @@ from typing import Final
 
 import pytest
 
+from cli.engine.resume_point import ResumePoint
 from cli.site.clocks import time_of
 from cli.site.copying import replicas_of
-from cli.site.resume_point import ResumePoint
 from client.errors import CliError
 from shared.protocol.settings import SITE_REPLICATION_RATE
 from shared.xenapi.vm_keys import HOLDS, MOMENT

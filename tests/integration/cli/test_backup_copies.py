@@ -17,7 +17,8 @@ from cli.backup import copy as copies
 from cli.backup import targets
 from cli.backup.bucket import Bucket
 from cli.backup.copy import copy, restic
-from cli.backup.store import Backup, Busy, Disk, Proof, Store
+from cli.backup.description import Backup, Disk, Proof
+from cli.backup.store import Busy, Store
 from cli.backup.targets import target_named
 from client.errors import Failed, Misused
 from client.output.render import Terminal
@@ -81,6 +82,11 @@ def made(store: Store, day: str) -> Backup:
     return backup
 
 
+def add(bucket: Bucket, day: str) -> None:
+    with bucket.staged() as store:
+        bucket.send(store, made(store, day), QUIET)
+
+
 def content(store: Store, backup: Backup) -> str:
     return store.image(backup, DISK).read_text()
 
@@ -97,7 +103,7 @@ def test_any_machine_goes_on_with_backups_on_s3_of_which_each_is_complete(
     for machine, day in zip(machines, DAYS, strict=True):
         machine.begin()
         with machine.adding():
-            machine.add(lambda store, day=day: made(store, day), QUIET)  # type: ignore[misc]
+            add(machine, day)
 
     first, _ = machines
     old, new = first.backups(VM)
@@ -142,7 +148,7 @@ def test_that_a_backup_boots_is_noted_though_a_machine_has_died_while_it_sent_an
     bucket = Bucket(str(tmp_path / "repository"), tmp_path / "here")
     bucket.begin()
     with bucket.adding():
-        bucket.add(lambda store: made(store, DAYS[0]), QUIET)
+        add(bucket, DAYS[0])
     with locked_by_the_dead(tmp_path / "repository"):
         (backup,) = bucket.backups()
         bucket.using(backup, boots)
@@ -170,7 +176,7 @@ def test_backups_are_deleted_later_while_somebody_else_has_locked_them(
     bucket = Bucket(str(tmp_path / "repository"), tmp_path / "here")
     bucket.begin()
     with bucket.adding():
-        bucket.add(lambda store: made(store, DAYS[0]), QUIET)
+        add(bucket, DAYS[0])
 
     def locked(_repository: str, command: str, *_: str, **__: object) -> str:
         if command == "unlock":

@@ -9,8 +9,9 @@ from typing import Any, Final
 
 import pytest
 
+from cli.backup.description import Backup, Disk
 from cli.backup.images import build_on
-from cli.backup.store import Backup, Disk, Store
+from cli.backup.store import Store
 from tests.support.cli import run_vmpool
 from tests.support.linux.small_guest import allow_small_guest, make_disk
 

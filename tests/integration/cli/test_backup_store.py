@@ -11,9 +11,10 @@ import pytest
 from msgspec.structs import replace
 
 from cli.backup import store as store_module
+from cli.backup.description import Backup, Disk, Proof
 from cli.backup.image_content import chunks_of
 from cli.backup.images import assert_own, assert_whole, build_on, merge_down, place_of
-from cli.backup.store import DESCRIPTION, Backup, Disk, Proof, Store
+from cli.backup.store import DESCRIPTION, Store
 from client.errors import CliError, Failed, NotFound
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-img") is None, reason="there is no qemu-img")

@@ -15,7 +15,7 @@ import pytest
 from cli.backup.bucket import Bucket
 from cli.backup.copy import restic
 from client.errors import Failed
-from tests.integration.cli.test_backup_copies import DAYS, QUIET, answers, content, made
+from tests.integration.cli.test_backup_copies import DAYS, add, answers, content
 from tests.support.parallel import free_port
 from tests.support.pool import until
 
@@ -111,7 +111,7 @@ def test_whoever_has_the_pools_keys_destroys_no_backup_in_a_locked_bucket(
         bucket.begin()
         for day in DAYS:
             with bucket.adding():
-                bucket.add(lambda store, day=day: made(store, day), QUIET)  # type: ignore[misc]
+                add(bucket, day)
         old, new = bucket.backups()
         bucket.remove([old])
         assert bucket.backups() == [new]

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from cli.site.resume_point import PART_BYTES_MIN, ResumePoint
+from cli.engine.resume_point import PART_BYTES_MIN, ResumePoint
 from shared.protocol.transfer import content_until
 
 

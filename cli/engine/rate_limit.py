@@ -1,4 +1,4 @@
-"""Limits how quickly a pool sends replicas to others: by a setting of the pool.
+"""Limits how quickly a pool sends disks to a target: by a setting of the pool.
 
 Rule: all who share the limit get equal parts. A change counts from the next LOOK_S on, also for what is on its way.
 """
@@ -11,8 +11,9 @@ from threading import Lock
 from typing import Final
 
 from client.errors import CliError
+from client.lookup import pool_setting
 from client.pool_client import PoolClient
-from shared.protocol.settings import SITE_REPLICATION_RATE
+from shared.protocol.setting_values import Setting
 
 LOOK_S: Final = 10.0
 # What a link that stood still may catch up with.
@@ -21,8 +22,9 @@ CREDIT_S: Final = 1.0
 
 @dataclass(slots=True)
 class RateLimit:
-    """How much may be sent: `mbit` megabits a second, 0 for as much as the link carries."""
+    """How much may be sent: `mbit` megabits a second, as `setting` has said last; 0 for as much as the link carries."""
 
+    setting: Setting[int]
     mbit: int = 0
     # Returns how many share the limit at present, each in a process of its own.
     sharers: Callable[[PoolClient], int] = lambda _client: 1
@@ -31,12 +33,8 @@ class RateLimit:
     _free_at: float = 0.0
     _turn: Lock = field(default_factory=Lock)
 
-    def __str__(self) -> str:
-        """Return what is to be known about it, as the end of a sentence."""
-        return f", at most {self.mbit} Mbit/s for all replicas" if self.mbit else ""
-
     def wait(self, here: PoolClient, sent: int) -> None:
-        """Return once the replicas may go on after so many more bytes, which `here` has sent."""
+        """Return once the transfers may go on after so many more bytes, which `here` has sent."""
         self._look(here)
         if self.mbit:
             with self._turn:
@@ -51,6 +49,5 @@ class RateLimit:
         self._look_at = time.monotonic() + LOOK_S
         # Hosts send on without a master.
         with suppress(CliError):
-            (pool,) = here.call("pool.get_all")
-            self.mbit = SITE_REPLICATION_RATE.of(here.call("pool.get_other_config", pool))
+            self.mbit = pool_setting(here, self.setting)
             self._parts = self.sharers(here) if self.mbit else 1

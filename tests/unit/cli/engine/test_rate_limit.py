@@ -1,12 +1,12 @@
-"""The limit of what copies to other pools take of the link, by a clock of the test's own."""
+"""The limit of what copies take of the link, by a clock of the test's own."""
 
 from dataclasses import dataclass
 from typing import Any, cast
 
 import pytest
 
-from cli.site import rate_limit
-from cli.site.rate_limit import CREDIT_S, LOOK_S, RateLimit
+from cli.engine import rate_limit
+from cli.engine.rate_limit import CREDIT_S, LOOK_S, RateLimit
 from client.errors import Unreachable
 from client.pool_client import PoolClient
 from shared.protocol.settings import SITE_REPLICATION_RATE
@@ -57,32 +57,34 @@ def sent_for(clock: Clock, limit: RateLimit, pool: PoolWithLimit, seconds: float
 
 
 def test_copies_take_no_more_than_the_limit_and_nearly_all_of_it(clock: Clock) -> None:
-    assert sent_for(clock, RateLimit(), PoolWithLimit("20"), 100.0) == pytest.approx(20, rel=0.02)
+    assert sent_for(
+        clock, RateLimit(SITE_REPLICATION_RATE), PoolWithLimit("20"), 100.0
+    ) == pytest.approx(20, rel=0.02)
 
 
 def test_replicas_that_are_made_at_once_share_the_limit(clock: Clock) -> None:
-    limit = RateLimit(sharers=lambda _client: 4)
+    limit = RateLimit(SITE_REPLICATION_RATE, sharers=lambda _client: 4)
     assert sent_for(clock, limit, PoolWithLimit("20"), 100.0) == pytest.approx(5, rel=0.02)
 
 
 def test_a_new_limit_counts_while_a_replica_is_on_its_way(clock: Clock) -> None:
-    limit, pool = RateLimit(), PoolWithLimit("20")
+    limit, pool = RateLimit(SITE_REPLICATION_RATE), PoolWithLimit("20")
     sent_for(clock, limit, pool, LOOK_S)
     pool.mbit = "5"
     sent_for(clock, limit, pool, LOOK_S)
     assert sent_for(clock, limit, pool, 100.0) == pytest.approx(5, rel=0.05)
-    assert str(limit) == ", at most 5 Mbit/s for all replicas"
+    assert limit.mbit == 5
 
 
 def test_a_limit_stays_while_no_master_says_what_it_is(clock: Clock) -> None:
-    limit, pool = RateLimit(), PoolWithLimit("20")
+    limit, pool = RateLimit(SITE_REPLICATION_RATE), PoolWithLimit("20")
     sent_for(clock, limit, pool, LOOK_S)
     pool.is_away = True
     assert sent_for(clock, limit, pool, 3 * LOOK_S) == pytest.approx(20, rel=0.1)
 
 
 def test_a_link_that_stood_still_does_not_catch_up(clock: Clock) -> None:
-    limit, pool = RateLimit(), PoolWithLimit("20")
+    limit, pool = RateLimit(SITE_REPLICATION_RATE), PoolWithLimit("20")
     sent_for(clock, limit, pool, LOOK_S)
     clock.now += 3_600.0
     assert sent_for(clock, limit, pool, LOOK_S) <= 20 * (1 + 2 * CREDIT_S / LOOK_S)
@@ -90,6 +92,6 @@ def test_a_link_that_stood_still_does_not_catch_up(clock: Clock) -> None:
 
 @pytest.mark.parametrize("mbit", ["", "0", "fast"])
 def test_without_a_limit_nothing_waits(clock: Clock, mbit: str) -> None:
-    limit, before = RateLimit(), clock.now
+    limit, before = RateLimit(SITE_REPLICATION_RATE), clock.now
     limit.wait(cast("PoolClient", PoolWithLimit(mbit)), 1_000 * MIB)
-    assert (clock.now, str(limit)) == (before, "")
+    assert (clock.now, limit.mbit) == (before, 0)

@@ -1,4 +1,4 @@
-"""What a disk of a replica holds, as it is written down in the other pool: whoever comes next goes on from there."""
+"""What a target holds of a disk, from where the next copy goes on; one that resumes writes it down as a text."""
 
 from dataclasses import dataclass, replace
 from typing import Final
@@ -14,7 +14,7 @@ SINCE: Final = " since "
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResumePoint:
-    """What a disk there holds: as much as `base` here, which that pool may know by another `name`.
+    """What a disk there holds: as much as `base` here, which the target may know by another `name`.
 
     The first bytes, `until` there, are those of the disk `begun` already.
     """
@@ -53,10 +53,13 @@ class ResumePoint:
             if end == size:
                 break
             part *= 2
-        return ResumePoint()
+        return NOTHING
 
     @property
     def known(self) -> dict[str, str]:
         """What an export is to be compared with."""
         named = {"base": self.base, "base_name": self.name}
         return {key: value for key, value in named.items() if value}
+
+
+NOTHING: Final = ResumePoint()

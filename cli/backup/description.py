@@ -1,0 +1,111 @@
+"""What is known of a backup beside its images: the VM's settings and devices, and whether a copy of it has booted."""
+
+import re
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from msgspec import Struct
+
+from cli.engine.snapshots import Snapshot, plain
+from client.lookup import pool_uuid
+from client.pool_client import NULL, PoolClient
+from shared.xenapi.vm_keys import MADE
+
+FORMAT: Final = 1
+_NAME: Final = re.compile(r"\w[\w-]{0,99}", re.ASCII)
+
+
+class Disk(Struct, frozen=True, kw_only=True):
+    """A disk in a backup. `snapshot` is the uuid of the pool's own copy, from which it was read."""
+
+    vdi: str
+    name: str
+    size: int
+    snapshot: str
+
+    @property
+    def file(self) -> str:
+        """The name of its image."""
+        return f"{self.vdi}.qcow2"
+
+
+class Proof(Struct, frozen=True, kw_only=True):
+    """That a copy has booted: when, and by what that was seen."""
+
+    at: datetime
+    sign: str
+
+
+class Backup(Struct, frozen=True, kw_only=True):
+    """What backup.json holds. The records are XenAPI's; devices name disks and networks by uuid.
+
+    `pool` is the uuid of the pool that had the VM. `vtpm` is what its TPM held, base64-encoded; None if it had none.
+    `failed` is when a copy was to boot, and has not.
+    """
+
+    format: int = FORMAT
+    vm: str
+    name: str
+    made: str
+    record: dict[str, Any]
+    pool: str = ""
+    disks: tuple[Disk, ...] = ()
+    vbds: tuple[dict[str, Any], ...] = ()
+    vifs: tuple[dict[str, Any], ...] = ()
+    networks: dict[str, dict[str, Any]] = {}
+    vtpm: str | None = None
+    proof: Proof | None = None
+    failed: datetime | None = None
+
+    def __post_init__(self) -> None:
+        """Refuse names that lead elsewhere: others may be able to write to the folder."""
+        for name in (self.vm, self.made, *(disk.vdi for disk in self.disks)):
+            if not _NAME.fullmatch(name):
+                raise ValueError(f"{name[:100]!r} is no name of a VM, backup or disk")
+        _moment_of(self.made)
+
+    @property
+    def moment(self) -> datetime:
+        """When it was made."""
+        return _moment_of(self.made)
+
+
+def _moment_of(made: str) -> datetime:
+    return datetime.strptime(made, MADE).replace(tzinfo=UTC)
+
+
+def backup_of(client: PoolClient, snapshot: Snapshot, made: str) -> Backup:
+    """Return the description of a snapshot's backup."""
+    disks, vbds = [], []
+    for disk in snapshot.disks:
+        vdi = client.call("VDI.get_uuid", disk.vdi["snapshot_of"])
+        disks.append(Disk(vdi=vdi, name=disk.vdi["name_label"], size=disk.size, snapshot=disk.uuid))
+        vbds.append({**disk.vbd, "VDI": vdi})
+    vbds += [{**vbd, "VDI": NULL, "empty": True} for vbd in snapshot.drives]
+    return Backup(
+        vm=snapshot.vm["uuid"],
+        name=snapshot.vm["name_label"],
+        made=made,
+        record=plain(snapshot.vm),
+        pool=pool_uuid(client),
+        disks=tuple(disks),
+        vbds=tuple(map(plain, vbds)),
+        vifs=tuple(map(plain, snapshot.vifs)),
+        networks={ref: plain(network) for ref, network in snapshot.networks.items()},
+        vtpm=snapshot.vtpm,
+    )
+
+
+def unproven_of(backups: Iterable[Backup]) -> list[Backup]:
+    """Return the last backup of each VM unless it has booted; first of those that were never tried, or longest ago."""
+    last: dict[str, Backup] = {}
+    tried: dict[str, datetime] = {}
+    for backup in backups:
+        last[backup.vm] = backup
+        moment = backup.proof.at if backup.proof else backup.failed
+        if moment is not None:
+            tried[backup.vm] = max(moment, tried.get(backup.vm, moment))
+    unproven = [backup for backup in last.values() if backup.proof is None]
+    never = datetime.min.replace(tzinfo=UTC)
+    return sorted(unproven, key=lambda backup: tried.get(backup.vm, never))

@@ -1,0 +1,138 @@
+"""The snapshots of which copies are made: how one is taken and found again, and all that a copy needs to know of it."""
+
+import time
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from client.errors import Refused
+from client.output.dates import iso_of
+from client.output.progress import carry_out
+from client.output.render import Terminal
+from client.pool_client import NULL, PoolClient
+
+SNAPSHOT_S_MAX: Final = 60.0
+BUSY: Final = "OTHER_OPERATION_IN_PROGRESS"
+LOOK_S: Final = 0.5
+
+Record = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SnapshotDisk:
+    """A disk of `size` bytes in a snapshot, with the records of its VDI and VBD."""
+
+    uuid: str
+    size: int
+    vdi: Record
+    vbd: Record
+
+    @property
+    def device(self) -> str:
+        """Its place in the VM."""
+        return str(self.vbd["userdevice"])
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Snapshot:
+    """A VM's disks as of one `moment`, and the rest of it as of now: its record, and those of its devices.
+
+    `networks` are those of the VIFs, by reference. `vtpm` is what its TPM holds, base64-encoded; None if it has none.
+    """
+
+    uuid: str
+    moment: str
+    vm: Record
+    disks: tuple[SnapshotDisk, ...]
+    drives: tuple[Record, ...]
+    vifs: tuple[Record, ...]
+    networks: dict[str, Record]
+    vtpm: str | None
+
+
+def take(client: PoolClient, terminal: Terminal, vm: str, label: str) -> str:
+    """Return a new snapshot, once nothing else is done with the VM, such as a snapshot for another target.
+
+    Raises:
+        Refused: that takes too long, or it is refused for another reason.
+    """
+    doing = f"Snapshotting {client.call('VM.get_name_label', vm)}"
+    deadline = time.monotonic() + SNAPSHOT_S_MAX
+    while True:
+        try:
+            ended = carry_out(client, terminal, "VM.snapshot", vm, label, [], doing=doing)
+        except Refused as refusal:
+            if refusal.code != BUSY or time.monotonic() > deadline:
+                raise
+            time.sleep(LOOK_S)
+        else:
+            assert ended is not None, "it was waited for"
+            return ended.value
+
+
+def await_snapshot(client: PoolClient, vm: str) -> None:
+    """Wait a while for a snapshot that is being taken."""
+    deadline = time.monotonic() + SNAPSHOT_S_MAX
+    doing = partial(client.call, "VM.get_current_operations", vm)
+    while "snapshot" in doing().values() and time.monotonic() < deadline:
+        time.sleep(LOOK_S)
+
+
+def described(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
+    """Return what a copy of a VM's snapshot consists of."""
+    record, taken = client.call("VM.get_record", vm), client.call("VM.get_record", snapshot)
+    vbds = [client.call("VBD.get_record", ref) for ref in taken["VBDs"]]
+    disks = []
+    for vbd in filter(_is_disk, vbds):
+        vdi = client.call("VDI.get_record", vbd["VDI"])
+        disks.append(
+            SnapshotDisk(uuid=vdi["uuid"], size=int(vdi["virtual_size"]), vdi=vdi, vbd=vbd)
+        )
+    vifs = tuple(client.call("VIF.get_record", ref) for ref in record["VIFs"])
+    return Snapshot(
+        uuid=taken["uuid"],
+        moment=iso_of(taken["snapshot_time"]),
+        vm=record,
+        disks=tuple(disks),
+        drives=tuple(vbd for vbd in vbds if vbd["type"] == "CD"),
+        vifs=vifs,
+        networks={x["network"]: client.call("network.get_record", x["network"]) for x in vifs},
+        vtpm=next((client.call("VTPM.get_contents", ref) for ref in record["VTPMs"]), None),
+    )
+
+
+def snapshots_of(client: PoolClient, vm: str) -> list[Record]:
+    """Return the records of a VM's snapshots, the newest first, with their references as `ref`."""
+    found = [
+        {**client.call("VM.get_record", x), "ref": x} for x in client.call("VM.get_snapshots", vm)
+    ]
+    return sorted(found, key=lambda each: iso_of(each["snapshot_time"]), reverse=True)
+
+
+def named(client: PoolClient, vm: str, *labels: str) -> list[str]:
+    """Return a VM's snapshots that have one of these names, the newest first."""
+    return [each["ref"] for each in snapshots_of(client, vm) if each["name_label"] in labels]
+
+
+def disks_by_device(client: PoolClient, vm: str) -> dict[str, Record]:
+    """Return the VBDs of a VM's disks by their `userdevice`, with their own references as `ref`."""
+    vbds = [{**client.call("VBD.get_record", x), "ref": x} for x in client.call("VM.get_VBDs", vm)]
+    return {vbd["userdevice"]: vbd for vbd in filter(_is_disk, vbds)}
+
+
+def _is_disk(vbd: Record) -> bool:
+    return bool(vbd["type"] == "Disk" and vbd["VDI"] != NULL)
+
+
+def srs_of(client: PoolClient, vm: str) -> set[str]:
+    """Return where a VM's disks are."""
+    return {client.call("VDI.get_SR", vbd["VDI"]) for vbd in disks_by_device(client, vm).values()}
+
+
+def plain(record: Record) -> Record:
+    """Return a record without moments, which have no place in JSON, and which no object is created with."""
+    return {
+        key: value
+        for key, value in record.items()
+        if isinstance(value, str | bool | int | float | list | dict)
+    }
