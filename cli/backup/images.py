@@ -7,20 +7,17 @@ own tools read and change images, and only they.
 import os
 import shutil
 import struct
-import subprocess
-from collections import deque
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from client.errors import Failed
 from host_agent.shell.ports.storage import ImagePlace
-from shared.process.confined import CHECK_S_MAX, start_confined
+from shared.xenapi.errors import SrBackendFailure, SrFull
 
 QEMU_IMG: Final = "qemu-img"
-_LEAKS: Final = 3  # the exit code of its check
-_LINES_MAX: Final = 3
+_LEAKS: Final = "3"  # the exit code of its check
 _BELOW: Final = struct.Struct(">QI")
 _HEAD: Final = struct.Struct(">4sI64xQ")
 _MAGIC: Final = b"QFI\xfb"
@@ -119,9 +116,9 @@ def assert_whole(image: Path) -> None:
     assert_own(image)
     for each in chain_of(image):
         # A merge that was broken off leaves data that belongs to nothing, and does no harm.
-        harmless = () if each == image and image_below(image) is None else (_LEAKS,)
+        harmless = "" if each == image and image_below(image) is None else _LEAKS
         try:
-            _run(each, "check", "-q", "-f", "qcow2", str(each), harmless=harmless)
+            _run(each, "check", "-q", harmless=harmless)
         except Failed as error:
             raise Failed(f"{each} is damaged or incomplete: {error}") from error
 
@@ -129,7 +126,7 @@ def assert_whole(image: Path) -> None:
 def build_on(image: Path, below: Path) -> None:
     """Let an image that holds only changes be built on the one that they change."""
     name = os.path.relpath(below, image.parent)
-    _run(image, "rebase", "-u", "-f", "qcow2", "-F", "qcow2", "-b", name, str(image))
+    _run(image, "rebase", "-u", "-F", "qcow2", "-b", name)
 
 
 def merge_down(image: Path) -> None:
@@ -141,34 +138,37 @@ def merge_down(image: Path) -> None:
     below = image_below(image)
     assert below is not None
     options = {
-        "driver": "qcow2",
-        "file.filename": str(image),
         "backing.driver": "qcow2",
         "backing.file.filename": str(below),
         "backing.discard": "unmap",
         "backing.detect-zeroes": "unmap",
     }
-    words = (f"{key}={value.replace(',', ',,')}" for key, value in options.items())
-    _run(image, "commit", "-q", "-d", "--image-opts", ",".join(words))
+    _run(image, "commit", "-q", "-d", options=options)
 
 
-def _run(image: Path, *arguments: str, harmless: Collection[int] = ()) -> None:
-    """Run qemu-img, which can open the images beside this one, and nothing else; it may end with a `harmless` code.
+def _run(
+    image: Path, *words: str, options: dict[str, str] | None = None, harmless: str = ""
+) -> None:
+    """Run qemu-img on an image; it can open those beside this one, and nothing else, and may end with a `harmless` code.
 
     Raises:
         Failed: it is not installed, or has failed.
     """
+    # Only here: other commands would wait for the event loop.
+    import asyncio
+
+    from host_agent.shell.images import qemu_img
+
     if shutil.which(QEMU_IMG) is None:
         raise Failed(f"{QEMU_IMG} is needed, and not installed (Debian: qemu-utils)")
-    pipes = {"stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE}
-    limit = {"processor_s_max": CHECK_S_MAX} if arguments[0] == "check" else {}
-    with start_confined((QEMU_IMG, *arguments), [_home_of(image)], **limit, **pipes) as process:
-        assert process.stderr is not None
-        try:
-            # A damaged image has a line for each of its clusters.
-            error = b"".join(deque(process.stderr, _LINES_MAX)).decode(errors="replace").strip()
-        except BaseException:
-            process.kill()
-            raise
-    if process.returncode and process.returncode not in harmless:
-        raise Failed(f"{QEMU_IMG} {arguments[0]}: {error or f'ended with {process.returncode}'}")
+    own = {"driver": "qcow2", "file.filename": str(image), **(options or {})}
+    try:
+        asyncio.run(
+            qemu_img.run((*words, "--image-opts", _Beside(options=own, home=_home_of(image))))
+        )
+    except SrFull as error:
+        raise Failed(f"{QEMU_IMG} {words[0]}: {qemu_img.NO_SPACE}") from error
+    except SrBackendFailure as error:
+        code, _, why = error.parameters
+        if code != harmless:
+            raise Failed(f"{QEMU_IMG} {words[0]}: {why or f'ended with {code}'}") from error

@@ -27,6 +27,7 @@ from shared.xenapi.errors import SrBackendFailure
 NO_SPACE: Final = "No space left on device"
 PROGRESS: Final = re.compile(rb"\(\s*(\d+\.\d+)/100%\)")
 LOOK_PAUSE_S: Final = 0.2
+_PROBLEMS_BYTES_MAX: Final = 65_536
 _CEPH_PORT: Final = "6789"
 # Finds the options of a disk in an SR.
 ImageOf = Callable[[StorageConfig, str, str, tuple[str, ...]], Awaitable[ImagePlace]]
@@ -170,7 +171,8 @@ async def run(
             if process.returncode is None:
                 process.kill()
                 await end_of(process)
-        problems.seek(0)
+        # A damaged image has a line for each of its clusters.
+        problems.seek(max(0, problems.seek(0, os.SEEK_END) - _PROBLEMS_BYTES_MAX))
         text = problems.read().decode(errors="replace").strip()
     if code == 0:
         return output
