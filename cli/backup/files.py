@@ -165,7 +165,7 @@ def _with_disks(store: Store, backup: Backup, use: Callable[[list[str]], Awaitab
     try:
         return asyncio.run(read())
     except SrBackendFailure as error:
-        raise Failed(f"a disk of {backup.name} cannot be read: {error}") from error
+        raise Failed(f"a disk of {backup.name} cannot be read: {error.parameters[-1]}") from error
 
 
 def disks_of(backup: Backup) -> list[Disk]:

@@ -26,7 +26,8 @@ from shared.xenapi.errors import SrBackendFailure
 
 T = TypeVar("T")
 
-START_S_MAX: Final = 30.0
+# It has a low priority, and the machine may be very busy.
+START_S_MAX: Final = 120.0
 STOP_S_MAX: Final = 30.0
 _LOOK_S: Final = 0.02
 BUFFER_BYTES: Final = 1024 * 1024
@@ -351,15 +352,17 @@ async def _connected(
 
     It listens before that: if it cannot open the image, it may end with a connection accepted.
     """
-    async with asyncio.timeout(START_S_MAX):
-        while True:
-            with suppress(FileNotFoundError, ConnectionError, EOFError):
-                return await connect()
-            if process.poll() is not None:
-                problems.seek(0)
-                text = problems.read().decode(errors="replace").strip()
-                raise SrBackendFailure(str(process.returncode), "", text[-500:])
-            await asyncio.sleep(_LOOK_S)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(START_S_MAX):
+            while process.poll() is None:
+                with suppress(FileNotFoundError, ConnectionError, EOFError):
+                    return await connect()
+                await asyncio.sleep(_LOOK_S)
+    if process.returncode is None:
+        raise SrBackendFailure("", "", f"qemu-nbd has not opened the image in {START_S_MAX:.0f} s")
+    problems.seek(0)
+    text = problems.read().decode(errors="replace").strip()
+    raise SrBackendFailure(str(process.returncode), "", text[-500:])
 
 
 async def _greeted(path: str) -> NbdImage:

@@ -12,10 +12,12 @@ from msgspec.structs import replace
 
 from cli.backup import store as store_module
 from cli.backup.description import Backup, Disk, Proof
+from cli.backup.files import serve
 from cli.backup.image_content import chunks_of
 from cli.backup.images import assert_own, assert_whole, build_on, merge_down, place_of
 from cli.backup.store import DESCRIPTION, Store
 from client.errors import CliError, Failed, NotFound
+from host_agent.shell.images import nbd
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-img") is None, reason="there is no qemu-img")
 VM = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
@@ -218,6 +220,14 @@ def test_an_image_that_is_cut_off_is_not_restored_wherever_it_is_in_its_chain(
     os.truncate(chain[cut], 1 << 20)
     with pytest.raises(Failed, match=f"{chain[cut]} is damaged"):
         assert_whole(chain[1])
+
+
+def test_disks_that_are_not_served_in_time_are_an_error(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(nbd, "START_S_MAX", 0.0)
+    with pytest.raises(Failed, match="qemu-nbd has not opened"):
+        serve(store, add(store, 0), seconds=0.0, tell=print)
 
 
 def test_the_size_that_an_image_names_takes_nobodys_memory(tmp_path: Path) -> None:
