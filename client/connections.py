@@ -21,6 +21,8 @@ from shared.process.trust import OUT_OF_DATE, STRICT, why_refused
 CONNECT_S_MAX: Final = 5.0
 # Above what a master lets a host take.
 CONSOLE_S_MAX: Final = 30.0
+# A host shakes hands for a transfer when its guests leave it the time.
+HANDSHAKE_S_MAX: Final = 30.0
 # A host may convert a disk before it answers.
 TRANSFER_S_MAX: Final = 4 * 3_600.0
 REFUSAL_BYTES_MAX: Final = 4_096
@@ -138,7 +140,9 @@ def open_console(target: Target, server: str, location: str, session: str) -> so
 
 def open_connection(target: Target, server: str) -> http.client.HTTPConnection:
     """Return a connection for a request beside the calls."""
-    return _connection_to(target, server, TRANSFER_S_MAX)
+    connection = _connection_to(target, server, TRANSFER_S_MAX)
+    connection.timeout = HANDSHAKE_S_MAX
+    return connection
 
 
 def _connection_to(target: Target, server: str, answer_s_max: float) -> "Connection":

@@ -11,6 +11,27 @@ _INT_BYTES = 4
 _UNREAD_BYTES_MAX = 8 << 20
 # It holds little for a program that reads slowly.
 _READING_S_MAX = 1.0
+_ASKED = (
+    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 20),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
+)
+
+
+def keep_asking(connection: socket.socket) -> None:
+    """Let the kernel ask the other machine whether it is there, while nothing else is sent."""
+    for option in _ASKED:
+        connection.setsockopt(*option)
+
+
+def is_answered(connection: socket.socket) -> bool:
+    """Return whether the other machine answers the kernel, which it does however little time its program gets."""
+    try:
+        _state, _, repeated, asked = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)
+    except OSError:  # It is closed.
+        return False
+    # One may be on its way.
+    return max(repeated, asked) <= 1
 
 
 def unreceived(connection: socket.socket) -> int:

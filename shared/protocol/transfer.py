@@ -4,7 +4,7 @@ A transfer is the content of one import or export, which a command has begun at 
 master sends all requests, a few at a time, in any order: each names its place. One without an answer is repeated. A transfer
 without requests for IDLE_S_MAX ends, because its master is gone, and so does one when another master leads. If the host can,
 a client moves the content itself: the master only asks where, and the transfer ends if no client comes there within
-FOLLOW_S_MAX.
+FOLLOW_S_MAX. One that has come may be slow: IDLE_S_MAX counts for it only if its machine does not answer.
 """
 
 from typing import Final

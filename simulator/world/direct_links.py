@@ -7,12 +7,11 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Final
 
-from host_agent.shell.streams.kernel import STALLED_S_MAX
 from host_agent.shell.streams.server import StreamServer
 from host_agent.shell.streams.stream import Receiving, Sending, Stream
 from host_agent.shell.transfers.disks import DiskTransfers
 from host_agent.shell.transfers.transfer import Content
-from shared.protocol.transfer import CHUNK_BYTES_MAX
+from shared.protocol.transfer import CHUNK_BYTES_MAX, IDLE_S_MAX
 from shared.xenapi.errors import VdiIoError
 from simulator.world.processes import Process
 
@@ -103,7 +102,7 @@ class MemoryStreamServer(StreamServer):
     async def _reaches(self, there: "MemoryStreamServer") -> bool:
         """Return whether the connection lasts; it can wait for a while."""
         hosts = self._process.name, there._process.name
-        for _ in range(round(STALLED_S_MAX / LOOK_S)):
+        for _ in range(round(IDLE_S_MAX / LOOK_S)):
             if there._process.is_dead or self._links.resets:
                 return False
             both = self._links.reaches(*hosts) and self._links.reaches(*reversed(hosts))

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 from host_agent.shell.streams.kernel import NICENESS, STALLED_S_MAX
 from host_agent.shell.streams.stream import Receiving, Stream
+from shared.process.sockets import keep_asking
 from shared.xenapi.errors import VdiIoError
 
 _FOUND_S_MAX: Final = 10.0
@@ -65,4 +66,5 @@ def _connection(url: str, context: ssl.SSLContext | None) -> http.client.HTTPCon
         made = http.client.HTTPConnection(place.hostname, place.port, timeout=_FOUND_S_MAX)
     made.connect()
     made.sock.settimeout(STALLED_S_MAX)
+    keep_asking(made.sock)
     return made

@@ -20,7 +20,8 @@ from host_agent.core.images.parts import FileRange
 from host_agent.shell.images.nbd import PIECE_BYTES
 from shared.process.sockets import reading_s, unreceived
 
-STALLED_S_MAX: Final = 60.0
+# Without progress, while the other machine answers: either may be very busy, or the client may keep to a rate limit.
+STALLED_S_MAX: Final = 900.0
 # Of whatever moves content: guests and calls go first.
 NICENESS: Final = 10
 # A piece that begins with so many zeros may consist of them.

@@ -22,6 +22,7 @@ from host_agent.shell.streams.fetching import fetch
 from host_agent.shell.streams.kernel import NICENESS, STALLED_S_MAX
 from host_agent.shell.streams.stream import Receiving, Stream
 from shared.process.gate import Gate, Places, Visitor
+from shared.process.sockets import keep_asking
 from shared.process.tls import TlsSettings
 from shared.xenapi.paths import handler_path
 
@@ -113,6 +114,7 @@ class StreamServer:
         connection = visitor.connection
         try:
             connection.settimeout(STALLED_S_MAX)
+            keep_asking(connection)
             if context is not None:
                 # Which takes the connection out of the socket that it is given.
                 connection = visitor.connection = context.wrap_socket(

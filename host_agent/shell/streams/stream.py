@@ -28,6 +28,7 @@ from host_agent.shell.streams.kernel import (
     send,
     send_file,
 )
+from shared.process.sockets import is_answered
 from shared.xenapi.chunks import CHUNKED, HEAD
 from shared.xenapi.errors import VdiIoError, XenApiError
 
@@ -67,6 +68,11 @@ class Stream:
     def has_client(self) -> bool:
         """Whether a client has come for it."""
         return bool(self._sockets)
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether a client has come for it, whose machine is still there."""
+        return self.has_client and is_answered(self._sockets[0])
 
     def run(self, request: BaseHTTPRequestHandler) -> None:
         """Answer the client's request."""

@@ -25,6 +25,7 @@ from host_agent.shell.ports.images import Images, ReceivedFiles
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import ImagePlace, Storage, Work, full
 from host_agent.shell.storage import iso_uploads
+from host_agent.shell.streams.kernel import STALLED_S_MAX
 from host_agent.shell.streams.server import StreamServer
 from host_agent.shell.streams.stream import FileTarget, Problem, Receiving, Sending, Stream, Writing
 from host_agent.shell.streams.vm_export import SendingVm
@@ -275,7 +276,9 @@ class DiskTransfers:
                 has_client = transfer.stream.has_client
                 is_awaited = name in self._waiting and not (has_client or transfer.moved)
                 idle_s_max = FOLLOW_S_MAX if is_awaited else IDLE_S_MAX
-                if anyio.current_time() - transfer.used_at > idle_s_max:
+                idle_s = anyio.current_time() - transfer.used_at
+                is_slow = transfer.stream.is_connected and idle_s <= STALLED_S_MAX
+                if idle_s > idle_s_max and not is_slow:
                     break
                 needs_master = isinstance(transfer.stream, ReceivingVm)
                 if newest_term > term and (needs_master or not (has_client or is_awaited)):

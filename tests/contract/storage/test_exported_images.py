@@ -1,17 +1,21 @@
 """Exported images as QEMU reads them, and what a disk is after differencing ones have been imported again."""
 
 import asyncio
+import ctypes
 import hashlib
 import itertools
 import math
 import os
 import socket
 import ssl
+import struct
 import subprocess
 import threading
 import time
 import urllib.request
 import uuid
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -347,6 +351,63 @@ async def test_a_disk_is_exported_while_its_images_are_merged_one_after_another(
     assert await opening == TransferOpened(size=SIZE)
     await transfers.answer(EndTransfer(transfer="one", is_complete=True))
     await exporting
+
+
+@asynccontextmanager
+async def standing_export(
+    folder: Path, patch: pytest.MonkeyPatch
+) -> AsyncIterator[tuple[asyncio.Task[Any], socket.socket]]:
+    """Yield an export, and its client, which has begun to read. From then on any pause is longer than IDLE_S_MAX."""
+    patch.setattr(disks, "_LOOK_S", 0.01)
+    bench = Bench(folder, 64 * MIB)
+    await bench.begin()
+    transfers = DiskTransfers(bench.storage, folder / "transfers")
+    action = ExportDisk(
+        storage=bench.sr, location=bench.top, format=QCOW2, size=64 * MIB, content=RAW, uuid="own"
+    )
+    async with transfers.streams.serving("127.0.0.1", 0, advertised="localhost", tls=TlsSettings()):
+        exporting = asyncio.create_task(transfers.run("one", action, calm(), lambda: 1))
+        place = await opened(transfers, is_direct=True)
+        assert isinstance(place, TransferOpened)
+        address = urlsplit(place.url)
+        with socket.create_connection(("127.0.0.1", address.port)) as client:
+            client.sendall(f"GET {address.path} HTTP/1.1\r\n\r\n".encode())
+            await asyncio.to_thread(client.recv, MIB, socket.MSG_WAITALL)
+            patch.setattr(disks, "IDLE_S_MAX", 0.0)
+            yield exporting, client
+
+
+async def test_a_client_that_gets_no_time_for_a_while_still_gets_its_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with standing_export(tmp_path, monkeypatch) as (exporting, client):
+        await asyncio.wait([exporting], timeout=0.3)
+        assert not exporting.done()
+        monkeypatch.setattr(disks, "IDLE_S_MAX", math.inf)
+        await asyncio.to_thread(client.recv, 63 * MIB - 512, socket.MSG_WAITALL)
+        await exporting
+
+
+async def test_a_disk_is_not_held_for_ever_for_a_client_that_does_not_go_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with standing_export(tmp_path, monkeypatch) as (exporting, _):
+        monkeypatch.setattr(disks, "STALLED_S_MAX", 0.0)
+        with pytest.raises(VdiIoError, match="broke off"):
+            await exporting
+
+
+async def test_a_disk_is_not_held_long_for_a_client_whose_machine_is_gone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attach_filter = 26
+    # A program of BPF with one instruction: take no byte of any packet.
+    drop_all = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
+    async with standing_export(tmp_path, monkeypatch) as (exporting, client):
+        program = struct.pack("HP", 1, ctypes.addressof(drop_all))
+        client.setsockopt(socket.SOL_SOCKET, attach_filter, program)
+        with pytest.raises(VdiIoError, match="broke off"):
+            await exporting
 
 
 async def test_a_disk_is_not_held_for_a_client_that_never_comes(
