@@ -188,7 +188,7 @@ class Bucket:
     @contextmanager
     def staged(self) -> Iterator[Store]:
         """Yield an empty store on this machine, which is gone afterwards."""
-        with self._here.reading(), self._here.scratch() as folder:
+        with self.reading(), self._here.scratch() as folder:
             store = Store(folder)
             store.begin(self.identity)
             yield store

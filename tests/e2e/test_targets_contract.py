@@ -1,0 +1,268 @@
+"""What every target of copies promises, with a whole pool: a folder, S3, another pool, and an SR, which the log fills.
+
+A new target gets a class here, and a line in `target`.
+"""
+
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from threading import Barrier
+from typing import Any, Final, Protocol
+
+import pytest
+
+from cli.backup.bucket import Bucket
+from cli.backup.description import Backup
+from cli.backup.files import disks_of
+from cli.backup.store import Store
+from cli.backup.targets import BackupTarget
+from cli.disks.contents import destroy_with_disks
+from cli.engine.parallel import Watch
+from cli.engine.rate_limit import RateLimit
+from cli.engine.resume_point import ResumePoint
+from cli.engine.run import Mode, Writer, copy_vm
+from cli.engine.snapshots import SnapshotDisk, disks_by_device
+from cli.site.copying import SiteReplica, replicas_of
+from client.errors import Failed, Refused
+from client.lookup import by_uuid
+from client.output.render import Terminal
+from client.pool_client import PoolClient, logged_in
+from client.settings import options_in, target_of
+from client.transfers import OnMoved
+from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, attach, get, new_disk, put
+from tests.e2e.test_second_site import written
+from tests.support.cli import vmpool
+from tests.support.pool import RunningPool, until
+
+pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
+QUIET: Final = Terminal(is_json=True)
+DISKS: Final = 2
+WRITERS: Final = ("folder", "s3", "pool")
+with_writers: Final = pytest.mark.parametrize("target", WRITERS, indirect=True)
+
+Write = Callable[[SnapshotDisk, ResumePoint, Watch], None]
+
+
+@dataclass(frozen=True)
+class Source:
+    """A VM with two disks."""
+
+    pool: RunningPool
+    client: PoolClient
+    vm: str
+
+    def write(self, number: int) -> list[bytes]:
+        """Change the disks, and return what they hold."""
+        contents = [written(DISKS * number + device) for device in range(DISKS)]
+        for device, vbd in disks_by_device(self.client, self.vm).items():
+            assert put(self.pool, contents[int(device)], vdi=vbd["VDI"]) == (200, b"")
+        return [content.ljust(SIZE, b"\0") for content in contents]
+
+    def snapshots(self) -> list[str]:
+        return list(self.client.call("VM.get_snapshots", self.vm))
+
+
+def contents_of(pool: RunningPool, client: PoolClient, vm: str) -> list[bytes]:
+    devices = sorted(disks_by_device(client, vm).items())
+    return [get(pool, vdi=vbd["VDI"])[1] for _, vbd in devices]
+
+
+class Target(Protocol):
+    """Gets copies of the source."""
+
+    def copy(self) -> None:
+        """Make one."""
+
+    def last(self) -> list[bytes]:
+        """Return what the disks of the last complete one hold."""
+
+    def bases(self) -> list[str]:
+        """Return the snapshots that the source's pool keeps to compare the next one with."""
+
+
+@dataclass
+class Written:
+    """A target that has a writer."""
+
+    source: Source
+    writer: Callable[[], Writer[object]]
+    last: Callable[[], list[bytes]]
+
+    def copy(self, instead: Callable[..., None] = lambda write, *asked: write(*asked)) -> None:
+        """Make a copy; `instead` gets each call of the writer's `write`, after that function."""
+        writer: Any = self.writer()
+        copy_vm(self.source.client, QUIET, self.source.vm, Tapped(writer, instead))
+
+    def bases(self) -> list[str]:
+        return self.source.snapshots()
+
+
+class Tapped:
+    """A writer whose disks pass through a test."""
+
+    def __init__(self, writer: Writer[object], instead: Callable[..., None]) -> None:
+        self._writer, self.write = writer, partial(instead, writer.write)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._writer, name)
+
+
+@dataclass
+class OtherSr:
+    """Replicas on another host."""
+
+    source: Source
+    host: str
+
+    def copy(self) -> None:
+        vmpool(self.source.pool, "vm", "replicate", self.source.vm, "--to", self.host, "--wait")
+
+        def is_tidy() -> bool:
+            disks = self.source.client.call("VDI.get_all_records").values()
+            is_busy = any(disk["current_operations"] for disk in disks)
+            return len(self.source.snapshots()) == len(("base", "replica")) and not is_busy
+
+        until(is_tidy, what="the last replica is deleted")
+
+    def last(self) -> list[bytes]:
+        (replica,) = {*self.source.snapshots()} - {*self.bases()}
+        return contents_of(self.source.pool, self.source.client, replica)
+
+    def bases(self) -> list[str]:
+        name_of = partial(self.source.client.call, "VM.get_name_label")
+        return [ref for ref in self.source.snapshots() if name_of(ref).endswith("for its replica")]
+
+
+@pytest.fixture
+def source(pool: RunningPool, xenapi: Any, homes: dict[str, str], make_vm: Any) -> Iterator[Source]:
+    vm = make_vm("copied")
+    for device in range(DISKS):
+        attach(xenapi, vm, new_disk(xenapi, sr=next(iter(homes.values()))), device)
+    with logged_in(target_of(options_in(pool.data))) as client:
+        yield Source(pool, client, vm)
+        if client.call("VM.get_replication", vm):
+            vmpool(pool, "vm", "replicate", vm, "--stop")
+            until(lambda: not client.call("VM.get_replication", vm), what="its replicas are gone")
+        destroy_with_disks(client, [*client.call("VM.get_snapshots", vm), vm])
+
+
+@pytest.fixture
+def target(
+    request: pytest.FixtureRequest, source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Target]:
+    match request.param:
+        case "folder":
+            yield backups_in(source, Store(tmp_path / "backups"))
+        case "s3":
+            if shutil.which("restic") is None:
+                pytest.skip("there is no restic")
+            monkeypatch.setenv("RESTIC_PASSWORD", "secret")
+            monkeypatch.setenv("RESTIC_CACHE_DIR", str(tmp_path / "cache"))
+            yield backups_in(source, Bucket(str(tmp_path / "repository"), tmp_path / "here"))
+        case "pool":
+            # Simulated storage writes a difference into the file that a disk shares with its snapshots.
+            yield from replicas_in(source, request.getfixturevalue("embedded_pool"))
+        case _:
+            yield OtherSr(source, [*request.getfixturevalue("homes")][-1])
+
+
+def backups_in(source: Source, target: BackupTarget) -> Written:
+    def read(store: Store, backup: Backup) -> list[bytes]:
+        raw, contents = store.folder / ".raw", []
+        for disk in disks_of(backup):
+            subprocess.run(["qemu-img", "convert", store.image(backup, disk), raw], check=True)
+            contents.append(raw.read_bytes())
+        return contents
+
+    target.begin()
+    writer = partial(target.writer, source.client, QUIET)
+    return Written(source, writer, lambda: target.using(target.backups()[-1], read))
+
+
+def replicas_in(source: Source, other: RunningPool) -> Iterator[Written]:
+    uuid = source.client.call("VM.get_uuid", source.vm)
+    with logged_in(target_of(options_in(other.data))) as there:
+
+        def last() -> list[bytes]:
+            replica = replicas_of(there, by_uuid(there, "VM", uuid))[0]
+            return contents_of(other, there, replica["ref"])
+
+        writer = partial(SiteReplica, source.client, there, QUIET, source.vm, "home", "attic")
+        yield Written(source, writer, last)
+    vmpool(other, "vm", "destroy", uuid, "--disks", "--yes")
+
+
+@pytest.mark.parametrize("target", [*WRITERS, "sr"], indirect=True)
+def test_a_copy_holds_what_the_disks_did_also_if_its_base_was_destroyed(
+    source: Source, target: Target
+) -> None:
+    for number in range(3):
+        if number == 2:
+            destroy_with_disks(source.client, target.bases())
+        held = source.write(number)
+        target.copy()
+        source.write(9)
+        assert target.last() == held
+        assert len(target.bases()) <= 1
+
+
+@with_writers
+def test_only_what_has_changed_is_sent_and_all_of_it_under_the_rate_limit(
+    source: Source, target: Written, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paced = list[int]()
+    monkeypatch.setattr(RateLimit, "wait", lambda _self, _client, sent: paced.append(sent))
+    source.write(0)
+    target.copy()
+    whole = sum(paced)
+    paced.clear()
+    target.copy()
+    assert whole > DISKS * (len(CONTENT) - MIB)
+    if target.writer().mode is Mode.FULL:
+        assert (sum(paced), target.bases()) == (whole, [])
+    else:
+        assert sum(paced) < whole / 4
+
+
+@with_writers
+def test_half_a_copy_is_none_and_the_next_one_leaves_nothing_of_it(
+    source: Source, target: Written
+) -> None:
+    def fail_second(write: Write, disk: SnapshotDisk, held: ResumePoint, watch: Watch) -> None:
+        write(disk, held, watch)
+        if disk.device == "1":
+            raise Failed("the target is full")
+
+    first = source.write(0)
+    target.copy()
+    second = source.write(1)
+    with pytest.raises(Failed, match="full"):
+        target.copy(fail_second)
+    assert target.last() == first
+    target.copy()
+    assert (target.last(), len(target.bases()) <= 1) == (second, True)
+
+
+@with_writers
+def test_disks_are_sent_at_once_and_again_if_a_host_breaks_that_off(
+    source: Source, target: Written
+) -> None:
+    together, broken = Barrier(DISKS, timeout=120.0), set[str]()
+
+    def break_once(write: Write, disk: SnapshotDisk, held: ResumePoint, watch: Watch) -> None:
+        def breaking() -> OnMoved:
+            def moved(_got: int, _size: int) -> None:
+                broken.add(disk.uuid)
+                together.wait()
+                raise Refused(["VDI_IO_ERROR", "the transfer broke off"])
+
+            return moved
+
+        write(disk, held, watch if disk.uuid in broken else breaking)
+
+    held = source.write(0)
+    target.copy(break_once)
+    assert (target.last(), len(broken)) == (held, DISKS)
