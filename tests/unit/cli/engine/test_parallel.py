@@ -52,7 +52,7 @@ def test_as_many_disks_move_at_once_as_the_pool_allows(allowed: int, at_once: in
         together.wait()
 
     do(allowed, [(1, move)] * 6)
-    assert (len(threads), len({*threads})) == (6, at_once)
+    assert (len(threads), len({*threads, get_ident()})) == (6, at_once)
 
 
 @pytest.mark.parametrize(
