@@ -32,6 +32,7 @@ from client.output.render import Terminal
 from client.pool_client import PoolClient, logged_in
 from client.settings import options_in, target_of
 from client.transfers import OnMoved
+from shared.protocol.settings import SITE_KEEP
 from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, attach, get, new_disk, put
 from tests.e2e.test_second_site import written
 from tests.support.cli import vmpool
@@ -185,6 +186,9 @@ def backups_in(source: Source, target: BackupTarget) -> Written:
 def replicas_in(source: Source, other: RunningPool) -> Iterator[Written]:
     uuid = source.client.call("VM.get_uuid", source.vm)
     with logged_in(target_of(options_in(other.data))) as there:
+        # Else that pool deletes old replicas while this test does.
+        (own,) = there.call("pool.get_all")
+        there.configure("pool", own, SITE_KEEP.key, "1")
 
         def last() -> list[bytes]:
             replica = replicas_of(there, by_uuid(there, "VM", uuid))[0]
@@ -192,6 +196,7 @@ def replicas_in(source: Source, other: RunningPool) -> Iterator[Written]:
 
         writer = partial(SiteReplica, source.client, there, QUIET, source.vm, "home", "attic")
         yield Written(source, writer, last)
+        there.configure("pool", own, SITE_KEEP.key, "")
     vmpool(other, "vm", "destroy", uuid, "--disks", "--yes")
 
 
