@@ -14,15 +14,14 @@ from pool_master.core.hosts.data_sources import (
     nics_of,
 )
 from pool_master.core.hosts.figures import GUEST_FIGURES, HOST_FIGURES
+from pool_master.core.hosts.membership import GetServerCertificate
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.shell.hosts.measurements import HostMeasurements
 from shared.protocol.certificate import CertificateShown, ShowCertificate
-from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.measurements import LookForPort, PortSeen, ReadMeasurements
-from shared.xenapi.errors import CannotContactHost, InvalidValue
-from shared.xenapi.refs import HostRef
+from shared.xenapi.errors import InvalidValue
 
 # The data source of a VM that is 1 while its guest accepts TCP connections at this port.
 PORT: Final = re.compile(r"tcp_port_(\d{1,5})")
@@ -30,18 +29,16 @@ PORT: Final = re.compile(r"tcp_port_(\d{1,5})")
 PORT_MAX: Final = 65_535
 
 
-async def server_certificate(hosts: HostMeasurements, pool: Pool, ref: HostRef) -> str:
+async def server_certificate(
+    hosts: HostMeasurements, pool: Pool, request: GetServerCertificate
+) -> str:
     """Return the certificate that a host shows to clients, in PEM.
 
     Raises:
         HandleInvalid: there is no such host.
         CannotContactHost: it does not answer.
     """
-    host = host_of(pool, ref)
-    try:
-        shown = decode(await hosts.ask(host, encode(ShowCertificate())), CertificateShown)
-    except DecodeError as error:
-        raise CannotContactHost(ref) from error
+    shown = await hosts.ask(host_of(pool, request.host), ShowCertificate(), CertificateShown)
     return shown.certificate
 
 
@@ -83,11 +80,7 @@ async def answer_measurement_call(
 async def _look_for_port(
     hosts: HostMeasurements, host: Host, nics: dict[str, str], port: int
 ) -> float:
-    asked = LookForPort(nics=nics, port=port)
-    try:
-        seen = decode(await hosts.ask(host, encode(asked)), PortSeen)
-    except DecodeError as error:
-        raise CannotContactHost(host.ref) from error
+    seen = await hosts.ask(host, LookForPort(nics=nics, port=port), PortSeen)
     if not seen.is_internal:
         raise InvalidValue("data_source", "ports are only seen in internal networks")
     return float(seen.is_open)

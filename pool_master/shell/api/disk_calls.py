@@ -16,13 +16,13 @@ from pool_master.core.storage.nbd import VdiGetNbdInfo, disk_to_export
 from pool_master.shell.hosts.measurements import HostMeasurements
 from pool_master.shell.sessions.sessions import Sessions
 from shared.process.jobs import periodic
-from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.nbd import (
     RENEWED_S,
     ExportByNbd,
     NbdAnswer,
     NbdExported,
     NbdRefused,
+    NbdRenewed,
     RenewNbd,
 )
 from shared.protocol.storage import ExportDisk
@@ -59,11 +59,7 @@ async def answer_changed_blocks(
     bitmap, size = bytearray(), 1
     while len(bitmap) < size:
         asked = ReadChangedBlocks(export=export, offset=len(bitmap))
-        try:
-            data = await hosts.ask(host, encode(asked), READ_S_MAX)
-            answer: TransferAnswer = decode(data, TransferAnswer)  # type: ignore[arg-type]
-        except DecodeError as error:
-            raise CannotContactHost(host.ref) from error
+        answer: TransferAnswer = await hosts.ask(host, asked, TransferAnswer, READ_S_MAX)  # type: ignore[arg-type]
         if not isinstance(answer, ChangedBlocks) or not answer.data:
             raise VdiIoError("the host cannot read which blocks have changed")
         bitmap += answer.data
@@ -98,10 +94,7 @@ async def ask_about_vtpm(hosts: HostMeasurements, host: Host, request: VtpmReque
         CannotContactHost: the host does not answer.
         OperationNotAllowed: it cannot read or write that.
     """
-    try:
-        answer = decode(await hosts.ask(host, encode(request)), VtpmAnswer)
-    except DecodeError as error:
-        raise CannotContactHost(host.ref) from error
+    answer = await hosts.ask(host, request, VtpmAnswer)
     if answer.problem:
         raise OperationNotAllowed(f"{host.hostname} cannot do that: {answer.problem}")
     return answer.contents
@@ -127,11 +120,7 @@ async def export_by_nbd(
         CannotContactHost: the host does not answer.
         XenApiError: the disk cannot be exported.
     """
-    try:
-        data = await hosts.ask(host, encode(ExportByNbd(disk=disk, session=session)))
-        answer: NbdAnswer = decode(data, NbdAnswer)  # type: ignore[arg-type]
-    except DecodeError as error:
-        raise CannotContactHost(host.ref) from error
+    answer: NbdAnswer = await hosts.ask(host, ExportByNbd(disk=disk, session=session), NbdAnswer)  # type: ignore[arg-type]
     if isinstance(answer, NbdRefused):
         raise ReportedError(*answer.error_info)
     assert isinstance(answer, NbdExported), "the answer to an export"
@@ -182,4 +171,4 @@ class NbdExports:
                 continue
             renewed = RenewNbd(sessions=tuple(each.uuid for each in lasting.values()))
             with suppress(CannotContactHost):
-                await self._hosts.ask(host, encode(renewed))
+                await self._hosts.ask(host, renewed, NbdRenewed)

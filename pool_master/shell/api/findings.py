@@ -8,7 +8,6 @@ from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.shell.hosts.measurements import HostMeasurements
-from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.findings import LOOK_S_MAX, LookForProblems, ProblemsFound
 from shared.xenapi.errors import CannotContactHost
 
@@ -48,8 +47,4 @@ async def answer_about_findings(
 
 
 async def _findings_of(hosts: HostMeasurements, host: Host) -> Findings:
-    try:
-        answer = await hosts.ask(host, encode(LookForProblems()), LOOK_S_MAX)
-        return [*decode(answer, ProblemsFound).findings]
-    except DecodeError as error:
-        raise CannotContactHost(host.ref) from error
+    return [*(await hosts.ask(host, LookForProblems(), ProblemsFound, LOOK_S_MAX)).findings]

@@ -6,9 +6,8 @@ from pool_master.core.hosts.machine_orders import HostRestartAgent, MachineOrder
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.pool import Pool
 from pool_master.shell.hosts.measurements import HostMeasurements
-from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.findings import ForwardLog, Obeyed, RestartAgent
-from shared.xenapi.errors import CannotContactHost, OperationNotAllowed
+from shared.xenapi.errors import OperationNotAllowed
 
 # The key of host.logging that XenServer knows.
 DESTINATION: Final = "syslog_destination"
@@ -28,9 +27,6 @@ async def pass_on(hosts: HostMeasurements, pool: Pool, order: MachineOrder) -> N
     asked: RestartAgent | ForwardLog = RestartAgent()
     if not isinstance(order, HostRestartAgent):
         asked = ForwardLog(server=host.logging.get(DESTINATION, ""))
-    try:
-        answer = decode(await hosts.ask(host, encode(asked), ORDER_S_MAX), Obeyed)
-    except DecodeError as error:
-        raise CannotContactHost(host.ref) from error
+    answer = await hosts.ask(host, asked, Obeyed, ORDER_S_MAX)
     if answer.problem:
         raise OperationNotAllowed(answer.problem)

@@ -13,20 +13,17 @@ from pool_master.core.hosts.evacuation_plan import plan_evacuation
 from pool_master.core.hosts.evacuation_steps import QUICK_TRIES_MAX
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.evacuation import Setback
-from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.disk_configs import arrival_of, drives_left
 from pool_master.core.vm.disk_migration import Relocation, check_relocation
 from pool_master.core.vm.migration_steps import way_to
 from pool_master.shell.hosts.measurements import HostMeasurements
-from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.move_checks import (
     CHECKS_MOVES,
     CheckArrival,
     DescribeGuest,
     MoveAnswer,
-    MoveQuestion,
 )
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import CannotContactHost, CannotEvacuateHost, VmMigrateFailed, XenApiError
@@ -114,19 +111,12 @@ async def _refusal(
     question = DescribeGuest(vm_uuid=vm.uuid, incarnation=vm.incarnation, there=way)
     arrival = arrival_of(pool, vm, place, source=source.address)
     try:
-        leaving = await _ask(hosts, source, question)
+        leaving = await hosts.ask(source, question, MoveAnswer)
         if not leaving.problem:
             asked = CheckArrival(arrival=arrival, definition=leaving.definition)
-            leaving = await _ask(hosts, there, asked)
+            leaving = await hosts.ask(there, asked, MoveAnswer)
     except CannotContactHost as error:
         return error
     if leaving.problem:
         return VmMigrateFailed(vm.ref, source.ref, there.ref, leaving.problem)
     return None
-
-
-async def _ask(hosts: HostMeasurements, host: Host, question: MoveQuestion) -> MoveAnswer:
-    try:
-        return decode(await hosts.ask(host, encode(question)), MoveAnswer)
-    except DecodeError as error:
-        raise CannotContactHost(host.ref) from error

@@ -5,9 +5,7 @@ from typing import Any
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.probes import SrProbe, place_to_probe, shown_to_client
 from pool_master.shell.hosts.measurements import HostMeasurements
-from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.probes import PROBE_S_MAX, StorageFound
-from shared.xenapi.errors import CannotContactHost
 
 
 async def answer_probe(hosts: HostMeasurements, pool: Pool, request: SrProbe) -> Any:
@@ -18,8 +16,5 @@ async def answer_probe(hosts: HostMeasurements, pool: Pool, request: SrProbe) ->
         XenApiError: it cannot look there.
     """
     host, asked = place_to_probe(pool, request)
-    try:
-        found = decode(await hosts.ask(host, encode(asked), PROBE_S_MAX), StorageFound)
-    except DecodeError as error:
-        raise CannotContactHost(host.ref) from error
+    found = await hosts.ask(host, asked, StorageFound, PROBE_S_MAX)
     return shown_to_client(request, asked, found)

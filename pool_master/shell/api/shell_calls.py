@@ -65,23 +65,16 @@ from shared.xenapi.work import work_shown
 
 LOGIN: Final = next(m for m in SESSION_MODEL.messages if m.name == "login_with_password")
 
-# What only a host can answer.
-HostRequest = (
-    MeasurementRequest
-    | SrProbe
-    | VdiListChangedBlocks
-    | VdiGetNbdInfo
-    | VtpmGetContents
-    | VtpmSetContents
-    | MachineOrder
-)
-
+# What only a host can answer, from nothing but the pool and the request.
 _ANSWERS: Final[tuple[tuple[Any, Callable[..., Awaitable[Any]]], ...]] = (
     (SrProbe, answer_probe),
     (VdiListChangedBlocks, answer_changed_blocks),
     (VtpmGetContents | VtpmSetContents, answer_about_vtpm),
     (MachineOrder, pass_on),
+    (GetFindings | GetHostFindings, answer_about_findings),
+    (GetServerCertificate, server_certificate),
 )
+_OF_HOSTS: Final[Any] = (MeasurementRequest, VdiGetNbdInfo, *(kind for kind, _ in _ANSWERS))
 
 _session_record = record_builder(SESSION_MODEL.fields)
 
@@ -118,7 +111,7 @@ class ShellCalls:
     async def answer(self, caller: Caller, services: LeaderServices) -> Any:  # noqa: PLR0911 - one a class
         """Return the result of one message."""
         request = request_of(caller.method, caller.message, caller.values)
-        if caller.message.asks_hosts or isinstance(request, HostRequest):
+        if caller.message.asks_hosts or isinstance(request, _OF_HOSTS):
             return await self._ask_host(caller, request, services)
         if isinstance(request, ACCOUNT_REQUESTS):
             context = caller.context(services.now)
@@ -162,12 +155,7 @@ class ShellCalls:
             raise OperationNotAllowed("this session shows the past, which cannot be changed")
         return await self._audit.past.ask(position, lambda pool: answer(pool, request))
 
-    async def _ask_host(
-        self,
-        caller: Caller,
-        request: HostRequest,
-        services: LeaderServices,
-    ) -> Any:
+    async def _ask_host(self, caller: Caller, request: object, services: LeaderServices) -> Any:
         pool, now = services.writer.pool, services.now
         if caller.message.asks_hosts:
             name = caller.message.name
@@ -185,8 +173,6 @@ class ShellCalls:
     ) -> Any:
         pool = services.writer.pool
         match request:
-            case GetFindings():
-                return await answer_about_findings(self._measurements, pool, request)
             case SetAlertSecrets(value=value):
                 return await services.alerts.keep_secrets(value, caller.actor, caller.command_id)
             case SetBackupSecrets() | GetBackupSecrets() | SetSiteAccount() | GetSiteAccount():
@@ -232,12 +218,6 @@ class ShellCalls:
             case MigrateReceive():
                 addresses = services.leadership_transfer.addresses()
                 return self.tickets.issue(services.writer.pool, request, caller.actor, addresses)
-            case GetServerCertificate(host=host):
-                return await server_certificate(self._measurements, services.writer.pool, host)
-            case GetHostFindings():
-                return await answer_about_findings(
-                    self._measurements, services.writer.pool, request
-                )
             case GetUnknownDomains(host=host):
                 return await services.unknown_domains.of_host(services.writer.pool, host)
             case _:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -18,6 +18,8 @@ from shared.protocol.measurements import (
     Row,
 )
 from shared.xenapi.errors import CannotContactHost
+
+T = TypeVar("T")
 
 ANSWER_S_MAX: Final = 5.0
 # Some are added while others are read.
@@ -40,12 +42,8 @@ class HostMeasurements:
         """
         parts, rows, size, has_more = list[Measurements](), 0, 0, True
         while has_more:
-            data = await self.ask(host, encode(request))
-            try:
-                part = decode(data, Measurements)
-            except DecodeError as error:
-                raise CannotContactHost(host.ref) from error
-            rows, size, has_more = rows + len(part.rows), size + len(data), part.has_more
+            part, length = await self._answer(host, request, Measurements, ANSWER_S_MAX)
+            rows, size, has_more = rows + len(part.rows), size + length, part.has_more
             is_table = all(len(row.values) == len(part.columns) for row in part.rows)
             is_endless = has_more and (not part.rows or rows > ROWS_MAX or size > BYTES_MAX)
             if is_endless or not is_table:
@@ -55,16 +53,25 @@ class HostMeasurements:
                 request = replace(request, after_s=part.rows[-1].at_s)
         return joined(parts)
 
-    async def ask(self, host: Host, request: bytes, wait_s_max: float = ANSWER_S_MAX) -> bytes:
-        """Return a host's answer to a request for something that it reads at once.
+    async def ask(
+        self, host: Host, question: object, kind: type[T], wait_s_max: float = ANSWER_S_MAX
+    ) -> T:
+        """Return a host's answer, which is of this `kind`, to a question about something that it reads at once.
 
         Raises:
-            CannotContactHost: it does not answer.
+            CannotContactHost: it does not answer, or not as an agent does.
         """
+        return (await self._answer(host, question, kind, wait_s_max))[0]
+
+    async def _answer(
+        self, host: Host, question: object, kind: type[T], wait_s_max: float
+    ) -> tuple[T, int]:
+        """Return the answer, and how many bytes it had."""
         topic = self._topics.console(host.uuid)
         try:
-            return await self._bus.request(topic, request, timeout_s=wait_s_max)
-        except BusUnavailable as error:
+            data = await self._bus.request(topic, encode(question), timeout_s=wait_s_max)
+            return decode(data, kind), len(data)
+        except (BusUnavailable, DecodeError) as error:
             raise CannotContactHost(host.ref) from error
 
     async def read_all(self, requests: Iterable[tuple[Host, ReadMeasurements]]) -> Measurements:

@@ -9,11 +9,10 @@ from pool_master.core.hosts.adoption import is_own, unknown_domain
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
-from shared.messaging.bus import Bus, BusUnavailable
+from pool_master.shell.hosts.measurements import HostMeasurements
+from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
-from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.found_domains import DomainsFound, FindDomains, FoundDomain
-from shared.xenapi.errors import CannotContactHost
 from shared.xenapi.refs import HostRef
 
 ANSWER_S_MAX: Final = 30.0
@@ -24,8 +23,7 @@ class UnknownDomains:
     """The domains of the pool's hosts that are no VMs."""
 
     def __init__(self, bus: Bus, topics: Topics) -> None:
-        self._bus = bus
-        self._topics = topics
+        self._hosts = HostMeasurements(bus, topics)
 
     async def of_host(self, pool: Pool, ref: HostRef) -> dict[str, dict[str, str]]:
         """Return what host.get_unknown_domains does.
@@ -48,12 +46,7 @@ class UnknownDomains:
         found: list[FoundDomain] = []
         while len(found) < DOMAINS_MAX:
             request = FindDomains(after=found[-1].uuid if found else "", only=only)
-            topic = self._topics.console(host.uuid)
-            try:
-                answer = await self._bus.request(topic, encode(request), timeout_s=ANSWER_S_MAX)
-                more = decode(answer, DomainsFound).domains
-            except (BusUnavailable, DecodeError) as error:
-                raise CannotContactHost(host.ref) from error
+            more = (await self._hosts.ask(host, request, DomainsFound, ANSWER_S_MAX)).domains
             if not more:
                 break
             found += more

@@ -10,7 +10,6 @@ from pool_master.core.vm.answers import decide_answers, question_about, unanswer
 from pool_master.shell.hosts.measurements import HostMeasurements
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.jobs import periodic
-from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.measurements import PortSeen
 from shared.xenapi.errors import CannotContactHost, XenApiError
 
@@ -46,8 +45,8 @@ async def _is_open(hosts: HostMeasurements, pool: Pool, vm: Vm) -> bool:
     if host is None or (question := question_about(pool, vm)) is None:
         return False
     try:
-        return decode(await hosts.ask(host, encode(question)), PortSeen).is_open
-    except (CannotContactHost, DecodeError):
+        return (await hosts.ask(host, question, PortSeen)).is_open
+    except CannotContactHost:
         return False
 
 

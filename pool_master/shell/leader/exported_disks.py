@@ -9,8 +9,7 @@ from pool_master.core.storage.nbd import host_to_export
 from pool_master.shell.api.disk_calls import export_by_nbd
 from pool_master.shell.hosts.measurements import HostMeasurements
 from pool_master.shell.http.addresses import netloc_of
-from shared.protocol.codec import encode
-from shared.protocol.nbd import LASTS_S, RENEWED_S, RenewNbd
+from shared.protocol.nbd import LASTS_S, RENEWED_S, NbdRenewed, RenewNbd
 from shared.xenapi.errors import CannotContactHost, SrHasNoPbds
 from shared.xenapi.refs import TaskRef, VdiRef
 
@@ -56,7 +55,7 @@ class ExportedDisks:
 
     async def _renew(self, host: Host, now: float) -> None:
         try:
-            await self._hosts.ask(host, encode(RenewNbd(sessions=(self._task,))))
+            await self._hosts.ask(host, RenewNbd(sessions=(self._task,)), NbdRenewed)
         except CannotContactHost:
             if now - self._exporting[host.uuid][1] >= LASTS_S:
                 raise

@@ -15,9 +15,8 @@ from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.log.audit import Audit
 from pool_master.shell.log.audit_text import audit_text
 from pool_master.shell.measurements.leader_only import LeaderOnly, host_meant
-from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.findings import COLLECT_S_MAX, CollectLogs, LogsCollected
-from shared.xenapi.errors import CannotContactHost, HostOffline
+from shared.xenapi.errors import HostOffline
 from shared.xenapi.paths import AUDIT_LOG_PATH, HOST_LOGS_PATH, SYSTEM_STATUS_PATH
 from shared.xenapi.refs import NULL_HOST
 
@@ -62,11 +61,6 @@ class _Answers:
         meant = host_meant(asker.services.writer.pool, request)
         if not meant:
             raise HostOffline(NULL_HOST)
-        answer = await self.hosts.ask(
-            meant[0], encode(CollectLogs(is_status=is_status)), COLLECT_S_MAX
-        )
-        try:
-            kind = "application/x-bzip2" if is_status else "application/gzip"
-            return respond(decode(answer, LogsCollected).archive, kind)
-        except DecodeError as error:
-            raise CannotContactHost(meant[0].ref) from error
+        question = CollectLogs(is_status=is_status)
+        answer = await self.hosts.ask(meant[0], question, LogsCollected, COLLECT_S_MAX)
+        return respond(answer.archive, "application/x-bzip2" if is_status else "application/gzip")
