@@ -23,9 +23,9 @@ from pool_master.shell.http.parameters import is_set, number
 from pool_master.shell.http.responses import respond
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.measurements.leader_only import (
-    LeaderOnly,
     host_meant,
     hosts_meant,
+    leader_routes,
     live_hosts,
 )
 from pool_master.shell.measurements.rrd import (
@@ -59,29 +59,17 @@ def measurement_routes(
     api: Api, measurements: HostMeasurements, trusted: ssl.SSLContext | None = None
 ) -> list[XenServerRoute]:
     """Return the routes for the HTTP application; `trusted` is for connections to the leader."""
-    answers = _Answers(LeaderOnly(api, trusted), measurements)
-    return [
-        XenServerRoute(UPDATES_PATH, answers.updates, methods=["GET"]),
-        XenServerRoute(HOST_PATH, answers.host, methods=["GET"]),
-        XenServerRoute(VM_PATH, answers.vm, methods=["GET"]),
-    ]
+    of = _Answers(measurements)
+    return leader_routes(
+        api, trusted, {UPDATES_PATH: of.updates, HOST_PATH: of.host, VM_PATH: of.vm}
+    )
 
 
 @dataclass(frozen=True, slots=True)
 class _Answers:
-    leader: LeaderOnly
     measurements: HostMeasurements
 
-    async def updates(self, request: Request) -> Response:
-        return await self.leader.answer(request, self._updates)
-
-    async def host(self, request: Request) -> Response:
-        return await self.leader.answer(request, self._host)
-
-    async def vm(self, request: Request) -> Response:
-        return await self.leader.answer(request, self._vm)
-
-    async def _updates(self, asker: Requester, request: Request) -> Response:
+    async def updates(self, asker: Requester, request: Request) -> Response:
         pool, asked = asker.services.writer.pool, _asked(request, int(time.time()))
         wanted = _requests(pool, request, asked, _vms_seen(asker))
         found = await self.measurements.read_all(wanted)
@@ -95,12 +83,12 @@ class _Answers:
         write = xport_json if is_set(request, "json") else xport_xml
         return _file(request, await asyncio.to_thread(write, export))
 
-    async def _host(self, asker: Requester, request: Request) -> Response:
+    async def host(self, asker: Requester, request: Request) -> Response:
         wanted = ReadMeasurements(vm_uuids=())
         hosts = host_meant(asker.services.writer.pool, request)
         return await self._archives(request, [(host, wanted) for host in hosts])
 
-    async def _vm(self, asker: Requester, request: Request) -> Response:
+    async def vm(self, asker: Requester, request: Request) -> Response:
         pool = asker.services.writer.pool
         uuid = request.query_params.get("uuid", "")
         if pool.vm_of_uuid(uuid) is None:

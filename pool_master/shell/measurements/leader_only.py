@@ -5,8 +5,7 @@ another one, or `all`.
 """
 
 import ssl
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 from starlette.datastructures import URL
@@ -20,6 +19,7 @@ from pool_master.shell.api.requester import Requester, requester
 from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.http.forward import answer_from
 from pool_master.shell.http.responses import moved, refusal
+from pool_master.shell.http.routes import XenServerRoute
 from shared.xenapi.errors import HostIsSlave, UuidInvalid, XenApiError
 
 HOST_PARAMETER: Final = "host_uuid"
@@ -28,24 +28,23 @@ ALL: Final = "all"
 Answer = Callable[[Requester, Request], Awaitable[Response]]
 
 
-@dataclass(frozen=True, slots=True)
-class LeaderOnly:
-    """Answers where this master leads; `trusted` is for connections to another one."""
+def leader_routes(
+    api: Api, trusted: ssl.SSLContext | None, answers: Mapping[str, Answer]
+) -> list[XenServerRoute]:
+    """Return the routes that answer, by path, where this master leads; `trusted` is for connections to another one."""
 
-    api: Api
-    trusted: ssl.SSLContext | None
-
-    async def answer(self, request: Request, answer: Answer) -> Response:
-        """Return what `answer` makes of a request for a file."""
+    async def serve(request: Request) -> Response:
+        path = request.scope["path"]
         try:
-            method = f"http/get_{request.url.path.removeprefix('/')}"
-            async with requester(self.api, request, method) as found:
-                return await answer(found, request)
+            async with requester(api, request, f"http/get_{path.removeprefix('/')}") as found:
+                return await answers[path](found, request)
         except HostIsSlave as error:
-            url = _at_leader(request, error.description[1], self.api.leader.followed())
-            return await answer_from(url, request, self.trusted) or moved(url)
+            url = _at_leader(request, error.description[1], api.leader.followed())
+            return await answer_from(url, request, trusted) or moved(url)
         except XenApiError as error:
             return refusal(error)
+
+    return [XenServerRoute(path, serve, methods=["GET"]) for path in answers]
 
 
 def live_hosts(pool: Pool) -> list[Host]:

@@ -1,7 +1,6 @@
 """Serves XenServer's requests for logs: GET /audit_log of the pool; /host_logs_download and /system-status of a host."""
 
 import ssl
-from dataclasses import dataclass
 from functools import partial
 
 from starlette.requests import Request
@@ -14,7 +13,7 @@ from pool_master.shell.http.responses import plain, respond
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.log.audit import Audit
 from pool_master.shell.log.audit_text import audit_text
-from pool_master.shell.measurements.leader_only import LeaderOnly, host_meant
+from pool_master.shell.measurements.leader_only import host_meant, leader_routes
 from shared.protocol.findings import COLLECT_S_MAX, CollectLogs, LogsCollected
 from shared.xenapi.errors import HostOffline
 from shared.xenapi.paths import AUDIT_LOG_PATH, HOST_LOGS_PATH, SYSTEM_STATUS_PATH
@@ -25,42 +24,27 @@ def log_routes(
     api: Api, hosts: HostMeasurements, audit: Audit, trusted: ssl.SSLContext | None = None
 ) -> list[XenServerRoute]:
     """Return the routes for the HTTP application; `trusted` is for connections to the leader."""
-    answers = _Answers(LeaderOnly(api, trusted), hosts, audit)
-    return [
-        XenServerRoute(AUDIT_LOG_PATH, answers.of_pool, methods=["GET"]),
-        XenServerRoute(HOST_LOGS_PATH, answers.of_host, methods=["GET"]),
-        XenServerRoute(SYSTEM_STATUS_PATH, answers.status_of_host, methods=["GET"]),
-    ]
+    answers = {
+        AUDIT_LOG_PATH: partial(_of_pool, audit),
+        HOST_LOGS_PATH: partial(_of_host, hosts),
+        SYSTEM_STATUS_PATH: partial(_of_host, hosts, is_status=True),
+    }
+    return leader_routes(api, trusted, answers)
 
 
-@dataclass(frozen=True, slots=True)
-class _Answers:
-    leader: LeaderOnly
-    hosts: HostMeasurements
-    audit: Audit
+async def _of_pool(audit: Audit, asker: Requester, request: Request) -> Response:
+    since = request.query_params.get("since", "")
+    return plain(await audit_text(audit, since, asker.services.changes, asker.services.writer))
 
-    async def of_pool(self, request: Request) -> Response:
-        return await self.leader.answer(request, self._of_pool)
 
-    async def of_host(self, request: Request) -> Response:
-        return await self.leader.answer(request, self._of_host)
-
-    async def status_of_host(self, request: Request) -> Response:
-        return await self.leader.answer(request, partial(self._of_host, is_status=True))
-
-    async def _of_pool(self, asker: Requester, request: Request) -> Response:
-        since = request.query_params.get("since", "")
-        return plain(
-            await audit_text(self.audit, since, asker.services.changes, asker.services.writer)
-        )
-
-    async def _of_host(
-        self, asker: Requester, request: Request, *, is_status: bool = False
-    ) -> Response:
-        """Return a packed tar archive, from which the host has removed secrets."""
-        meant = host_meant(asker.services.writer.pool, request)
-        if not meant:
-            raise HostOffline(NULL_HOST)
-        question = CollectLogs(is_status=is_status)
-        answer = await self.hosts.ask(meant[0], question, LogsCollected, COLLECT_S_MAX)
-        return respond(answer.archive, "application/x-bzip2" if is_status else "application/gzip")
+async def _of_host(
+    hosts: HostMeasurements, asker: Requester, request: Request, *, is_status: bool = False
+) -> Response:
+    """Return a packed tar archive, from which the host has removed secrets."""
+    meant = host_meant(asker.services.writer.pool, request)
+    if not meant:
+        raise HostOffline(NULL_HOST)
+    answer = await hosts.ask(
+        meant[0], CollectLogs(is_status=is_status), LogsCollected, COLLECT_S_MAX
+    )
+    return respond(answer.archive, "application/x-bzip2" if is_status else "application/gzip")

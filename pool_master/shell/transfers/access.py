@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from starlette.requests import Request
-from starlette.types import Receive, Scope, Send
 
 from pool_master.core.api.reach import assert_request
 from pool_master.core.api.session import Session
@@ -31,11 +30,10 @@ from pool_master.shell.api.requester import requester
 from pool_master.shell.hosts.host_disk import HostDisk, TransferBroken
 from pool_master.shell.http.calls import Call, Failure
 from pool_master.shell.http.peers import Peer, peer_of
-from pool_master.shell.http.responses import ServerBusy, plain, refusal
+from pool_master.shell.http.responses import ServerBusy
 from pool_master.shell.log.changes import while_running
 from pool_master.shell.log.writer import Proposal
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
-from pool_master.shell.transfers.relay import ClientLeft
 from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
 from shared.xenapi.errors import (
@@ -94,27 +92,6 @@ class TransferAccess:
             finally:
                 self.running -= 1
                 self.api.transfers.pop(id(caller), None)
-
-
-@dataclass(frozen=True, slots=True)
-class Taking:
-    """Serves a request with a body, which `take` takes: the answer only says what went wrong."""
-
-    access: TransferAccess
-    method: str
-    take: Callable[["TransferCaller", Request], Awaitable[None]]
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serve it."""
-        request, response = Request(scope, receive), plain("")
-        try:
-            async with self.access.caller(request, self.method) as caller:
-                await self.take(caller, request)
-        except XenApiError as error:
-            response = refusal(error)
-        except ClientLeft:
-            return
-        await response(scope, receive, send)
 
 
 @dataclass(frozen=True, slots=True)

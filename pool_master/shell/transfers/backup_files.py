@@ -7,16 +7,16 @@ as it is, a folder as a tar archive. Nothing of it is kept here, or in the log b
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from starlette.requests import Request
-from starlette.types import Receive, Scope, Send
 
 from pool_master.shell.api.requester import task_named
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.log.changes import while_running
-from pool_master.shell.transfers.access import Taking, TransferAccess, TransferCaller
-from pool_master.shell.transfers.http import Download, download
+from pool_master.shell.transfers.access import TransferAccess, TransferCaller
+from pool_master.shell.transfers.http import Download, Giving, Taking
 from pool_master.shell.transfers.relay import body_of, length_of
 from shared.xenapi.errors import HandleInvalid, VdiIoError
 from shared.xenapi.paths import BACKUP_FILES_PATH
@@ -35,9 +35,13 @@ class _Arrival:
     is_sent: asyncio.Event = field(default_factory=asyncio.Event)
 
 
+# What clients wait for, by the tasks that read it.
+_Awaited = dict[str, asyncio.Future[_Arrival]]
+
+
 def backup_file_routes(access: TransferAccess) -> list[XenServerRoute]:
     """Return the routes for the HTTP application."""
-    awaited: dict[str, asyncio.Future[_Arrival]] = {}
+    awaited: _Awaited = {}
 
     async def take(caller: TransferCaller, request: Request) -> None:
         """Hand over what the machine sends, and end its request when that has gone on."""
@@ -51,48 +55,41 @@ def backup_file_routes(access: TransferAccess) -> list[XenServerRoute]:
             client.set_result(arrival)
             await arrival.is_sent.wait()
 
+    give = partial(_give, awaited)
     return [
-        XenServerRoute(BACKUP_FILES_PATH, _Reading(access, awaited), methods=["GET"]),
+        XenServerRoute(BACKUP_FILES_PATH, Giving(access, METHOD, give), methods=["GET"]),
         XenServerRoute(BACKUP_FILES_PATH, Taking(access, METHOD, take), methods=["PUT"]),
     ]
 
 
-@dataclass(frozen=True, slots=True)
-class _Reading:
-    access: TransferAccess
-    awaited: dict[str, asyncio.Future[_Arrival]]
+async def _give(
+    awaited: _Awaited, caller: TransferCaller, request: Request, response: Download
+) -> None:
+    asked = request.query_params
+    backup, made, path = (asked.get(name, "") for name in ("backup", "made", "path"))
+    takes = asked.get("takes") == "true"
+    task = await caller.call("Async.VM_backup.read_files", backup, made, path, takes)
+    arrival = await _arrival(awaited, caller, task)
+    try:
+        await response.begin(arrival.size, name=arrival.name if takes else "")
+        async for piece in arrival.content:
+            await response.send(piece)
+    finally:
+        arrival.is_sent.set()
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await download(self._send, scope, receive, send)
 
-    async def _send(self, request: Request, response: Download) -> None:
-        asked = request.query_params
-        async with self.access.caller(request, METHOD) as caller:
-            backup, made, path = (asked.get(name, "") for name in ("backup", "made", "path"))
-            takes = asked.get("takes") == "true"
-            task = await caller.call("Async.VM_backup.read_files", backup, made, path, takes)
-            arrival = await self._arrival(caller, task)
-            try:
-                await response.begin(arrival.size, name=arrival.name if takes else "")
-                async for piece in arrival.content:
-                    await response.send(piece)
-            finally:
-                arrival.is_sent.set()
-        await response.end()
+async def _arrival(awaited: _Awaited, caller: TransferCaller, task: TaskRef) -> _Arrival:
+    """Wait for what is asked for.
 
-    async def _arrival(self, caller: TransferCaller, task: TaskRef) -> _Arrival:
-        """Wait for what is asked for.
-
-        Raises:
-            XenApiError: it cannot be read.
-        """
-        coming: asyncio.Future[_Arrival] = asyncio.get_running_loop().create_future()
-        self.awaited[task] = coming
-        try:
-            async with while_running(task, caller.services.writer, caller.services.changes):
-                return await coming
-        except TimeoutError:
-            await caller.ended(task)  # this raises why
-            raise VdiIoError("nothing was read") from None
-        finally:
-            self.awaited.pop(task, None)
+    Raises:
+        XenApiError: it cannot be read.
+    """
+    coming = awaited[task] = asyncio.Future[_Arrival]()
+    try:
+        async with while_running(task, caller.services.writer, caller.services.changes):
+            return await coming
+    except TimeoutError:
+        await caller.ended(task)  # this raises why
+        raise VdiIoError("nothing was read") from None
+    finally:
+        awaited.pop(task, None)

@@ -22,9 +22,9 @@ from pool_master.core.storage.vdi import created_vdi
 from pool_master.shell.api.requester import task_named
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.http.xmlrpc import value_text
-from pool_master.shell.transfers.access import ClientTask, Taking, TransferAccess, TransferCaller
+from pool_master.shell.transfers.access import ClientTask, TransferAccess, TransferCaller
 from pool_master.shell.transfers.arriving import Arriving
-from pool_master.shell.transfers.http import reference_named
+from pool_master.shell.transfers.http import Taking, reference_named
 from pool_master.shell.transfers.new_disk import new_disk_of
 from pool_master.shell.transfers.relay import body_of, length_of
 from pool_master.shell.transfers.vms import sr_named

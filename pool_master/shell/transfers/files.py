@@ -21,15 +21,16 @@ from pool_master.shell.http.outside import opened, reach_beyond
 from pool_master.shell.http.responses import LengthMissing
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.http.xmlrpc import value_text
-from pool_master.shell.transfers.access import Taking, TransferAccess, TransferCaller
+from pool_master.shell.transfers.access import TransferAccess, TransferCaller
 from pool_master.shell.transfers.arriving import Arriving
+from pool_master.shell.transfers.http import Taking
 from pool_master.shell.transfers.new_disk import new_disk_of
 from pool_master.shell.transfers.ova import OvaImport
-from pool_master.shell.transfers.relay import body_of, relayed
+from pool_master.shell.transfers.relay import body_of
 from pool_master.shell.transfers.visits import expected
-from pool_master.shell.transfers.vms import receive_vm, sr_named
+from pool_master.shell.transfers.vms import relay_vm, sr_named
 from shared.xenapi.compression import compression_of, unpacked
-from shared.xenapi.errors import ImportFailed, VdiIoError
+from shared.xenapi.errors import ImportFailed
 from shared.xenapi.paths import FILE_PATH
 from shared.xenapi.refs import SrRef
 from shared.xenapi.xva import INDEX
@@ -74,11 +75,7 @@ async def _import_file(caller: TransferCaller, request: Request, file: Arriving,
     first = _first_file(head)
     if first == INDEX:
         visit = await expected(caller, SrRef(sr), brings_vm=True)
-        if visit is None:
-            raise VdiIoError("no host can receive a VM for this SR")
-        content, trusted = file.pieces(file.length), caller.access.trusted
-        async with relayed(content, file.length, visit.url, trusted):
-            await receive_vm(caller, request, visit)
+        await relay_vm(caller, request, visit, file.pieces(file.length), file.length)
         return
     async with caller.task(task_named(request)) as task:
         if first and not compression_of(head):

@@ -13,7 +13,7 @@ could not go there, and to that host for imports whose client does not ask befor
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,6 +21,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from starlette.requests import Request
+from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from pool_master.core.rules.replicator import IMPORT_DISK
@@ -29,7 +30,7 @@ from pool_master.core.storage.transfers import DiskTransfer, decide_export, deci
 from pool_master.shell.api.requester import task_named
 from pool_master.shell.hosts.host_disk import AT_ONCE_MAX, HostDisk
 from pool_master.shell.http.peers import disconnected
-from pool_master.shell.http.responses import CORS, LengthMissing, plain
+from pool_master.shell.http.responses import CORS, LengthMissing, plain, refusal
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.transfers.access import TransferAccess, TransferCaller
 from pool_master.shell.transfers.relay import ClientLeft, body_of, length_of, relayed
@@ -63,16 +64,69 @@ TAR: Final = "tar"
 PART: Final = re.compile(r"(\d{1,18})-(\d{1,18})", re.ASCII)
 
 
-# Sends a disk as a tar archive: see vms.py.
-SendTar = Callable[[TransferAccess, Request, "Download"], Coroutine[Any, Any, None]]
+Give = Callable[[TransferCaller, Request, "Download"], Awaitable[None]]
 
 
-def transfer_routes(access: TransferAccess, send_tar: SendTar) -> list[XenServerRoute]:
-    """Return the routes for the HTTP application."""
+def transfer_routes(access: TransferAccess, send_tar: Give) -> list[XenServerRoute]:
+    """Return the routes for the HTTP application; `send_tar` sends a disk as a tar archive: see vms.py."""
+    export = Giving(access, "http/get_export_raw_vdi", partial(_export, send_tar))
     return [
-        XenServerRoute(IMPORT_PATH, _Import(access), methods=["PUT"]),
-        XenServerRoute(EXPORT_PATH, _Export(access, send_tar), methods=["GET"]),
+        XenServerRoute(IMPORT_PATH, Taking(access, IMPORT_DISK, _import, refused), methods=["PUT"]),
+        XenServerRoute(EXPORT_PATH, export, methods=["GET"]),
     ]
+
+
+class Upload(Request):
+    """A request with a body."""
+
+    is_answered = False
+
+    async def redirect(self, url: str) -> None:
+        """Send the client elsewhere at once; what is done here for it goes on."""
+        self.is_answered = True
+        await moved_to(url)(self.scope, self.receive, self._send)
+
+
+@dataclass(frozen=True, slots=True)
+class Taking:
+    """Serves a request with a body, which `take` takes: unless that returns an answer, this only says what went wrong."""
+
+    access: TransferAccess
+    method: str
+    take: Callable[[TransferCaller, Upload], Awaitable[Response | None]]
+    refuse: Callable[[Request, XenApiError], Response] = lambda _request, error: refusal(error)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serve it."""
+        request = Upload(scope, receive, send)
+        try:
+            async with self.access.caller(request, self.method) as caller:
+                response = await self.take(caller, request) or plain("")
+        except XenApiError as error:
+            response = self.refuse(request, error)
+        except ClientLeft:
+            return
+        if not request.is_answered:
+            await response(scope, receive, send)
+
+
+@dataclass(frozen=True, slots=True)
+class Giving:
+    """Serves a request for content, which `give` sends but for its end: a client that has that finds its task ended."""
+
+    access: TransferAccess
+    method: str
+    give: Give
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serve it."""
+        await download(self._send, scope, receive, send)
+
+    async def _send(self, request: Request, response: "Download") -> None:
+        async with self.access.caller(request, self.method) as caller:
+            await self.give(caller, request, response)
+        if response.conclude is None:
+            await response.end()
 
 
 def transfer_of(pool: Pool, request: Request, *, length: int = 0) -> DiskTransfer:
@@ -132,60 +186,45 @@ def refuse_endless(request: Request, *, ends_itself: bool = False) -> None:
         raise LengthMissing("send a Content-Length, or the body in chunks")
 
 
-@dataclass(frozen=True, slots=True)
-class _Import:
-    access: TransferAccess
+async def _import(caller: TransferCaller, request: Upload) -> Response | None:
+    refuse_endless(request, ends_itself=_is_chunked(request))
+    if asks_where(request):
+        visit = await _expected(caller, request)
+        if visit is not None and goes_to(caller.pool, request, visit.url):
+            await request.redirect(visit.url)
+            await _receive_elsewhere(caller, request, visit)
+        return None
+    disk = await _begin(caller, request)
+    if disk.is_handed_over and goes_to(caller.pool, request, disk.url):
+        await request.redirect(disk.url)
+        await caller.conclude(disk)
+    elif disk.is_handed_over:
+        content, length = body_of(request.receive), length_of(request)
+        async with relayed(content, length, disk.url, caller.access.trusted) as answer:
+            try:
+                await caller.concluded(disk)
+            except HostStillBooting:
+                # Another master leads. The host goes on, and says itself what came of it.
+                return await answer
+    return None
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        request = Request(scope, receive)
-        response = plain("")
-        try:
-            async with self.access.caller(request, IMPORT_DISK) as caller:
-                refuse_endless(request, ends_itself=_is_chunked(request))
-                if asks_where(request):
-                    visit = await _expected(caller, request)
-                    if visit is not None and goes_to(caller.pool, request, visit.url):
-                        await moved_to(visit.url)(scope, receive, send)
-                        await _receive_elsewhere(caller, request, visit)
-                        return
-                else:
-                    disk = await self._begin(caller, request)
-                    if disk.is_handed_over:
-                        if goes_to(caller.pool, request, disk.url):
-                            await moved_to(disk.url)(scope, receive, send)
-                            await caller.conclude(disk)
-                            return
-                        content, length = body_of(request.receive), length_of(request)
-                        trusted = self.access.trusted
-                        async with relayed(content, length, disk.url, trusted) as answer:
-                            try:
-                                await caller.concluded(disk)
-                            except HostStillBooting:
-                                # Another master leads. The host goes on, and says itself what came of it.
-                                response = await answer
-        except XenApiError as error:
-            response = refused(request, error)
-        except ClientLeft:
-            return
-        await response(scope, receive, send)
 
-    @staticmethod
-    async def _begin(caller: TransferCaller, request: Request) -> HostDisk:
-        """Return the disk: handed over to its host, or written already if no client can reach that."""
-        length = int(request.headers.get("content-length", "0"))
-        is_chunked = _is_chunked(request)
-        # Chunks need more than the disk has, or much less.
-        wanted = transfer_of(caller.pool, request, length=0 if is_chunked else length)
-        async with caller.transfer(decide_import, wanted) as disk:
-            await disk.open(length, is_direct=length > 0)
-            if disk.url:
-                disk.is_handed_over = True
-                disk.url += f"?{CHUNKED}=true" if is_chunked else ""
-            elif is_chunked:
-                await _fill_by_chunks(disk, body_of(request.receive))
-            else:
-                await fill(disk, body_of(request.receive))
-        return disk
+async def _begin(caller: TransferCaller, request: Request) -> HostDisk:
+    """Return the disk: handed over to its host, or written already if no client can reach that."""
+    length = int(request.headers.get("content-length", "0"))
+    is_chunked = _is_chunked(request)
+    # Chunks need more than the disk has, or much less.
+    wanted = transfer_of(caller.pool, request, length=0 if is_chunked else length)
+    async with caller.transfer(decide_import, wanted) as disk:
+        await disk.open(length, is_direct=length > 0)
+        if disk.url:
+            disk.is_handed_over = True
+            disk.url += f"?{CHUNKED}=true" if is_chunked else ""
+        elif is_chunked:
+            await _fill_by_chunks(disk, body_of(request.receive))
+        else:
+            await fill(disk, body_of(request.receive))
+    return disk
 
 
 async def _expected(caller: TransferCaller, request: Request) -> Visit | None:
@@ -284,37 +323,27 @@ async def chunks(body: AsyncIterator[bytes], size: int = CHUNK_BYTES_MAX) -> Asy
         yield bytes(waiting)
 
 
-@dataclass(frozen=True, slots=True)
-class _Export:
-    access: TransferAccess
-    send_tar: SendTar
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await download(self._send, scope, receive, send)
-
-    async def _send(self, request: Request, response: "Download") -> None:
-        if request.query_params.get("format") == TAR:
-            await self.send_tar(self.access, request, response)
+async def _export(
+    send_tar: Give, caller: TransferCaller, request: Request, response: "Download"
+) -> None:
+    if request.query_params.get("format") == TAR:
+        await send_tar(caller, request, response)
+        return
+    async with caller.transfer(decide_export, transfer_of(caller.pool, request)) as disk:
+        size = await disk.open(is_direct=True)
+        if can_go(caller.pool, request, disk.url):
+            disk.is_handed_over = True
+            await response.redirect(disk.url, partial(caller.conclude, disk))
             return
-        async with self.access.caller(request, "http/get_export_raw_vdi") as caller:
-            wanted = transfer_of(caller.pool, request)
-            async with caller.transfer(decide_export, wanted) as disk:
-                size = await disk.open(is_direct=True)
-                if can_go(caller.pool, request, disk.url):
-                    disk.is_handed_over = True
-                    response.conclude = partial(caller.conclude, disk)
-                    await response.redirect(disk.url)
-                    return
-                await response.begin(size)
-                async with aclosing(disk.contents(size, CHUNK_BYTES_MAX)) as contents:
-                    done = 0
-                    async for place, piece in contents:
-                        for hole in range(done, place, CHUNK_BYTES_MAX):
-                            await response.send(ZEROES[: place - hole])
-                        await response.send(piece)
-                        done = place + len(piece)
-                await response.received()
-            await response.end()
+        await response.begin(size)
+        async with aclosing(disk.contents(size, CHUNK_BYTES_MAX)) as contents:
+            done = 0
+            async for place, piece in contents:
+                for hole in range(done, place, CHUNK_BYTES_MAX):
+                    await response.send(ZEROES[: place - hole])
+                await response.send(piece)
+                done = place + len(piece)
+        await response.received()
 
 
 class Download:
@@ -331,7 +360,7 @@ class Download:
         self._last = b""
         self._sent, self._began_at = 0, 0.0
         self.has_begun = False
-        self.conclude: Callable[[], Coroutine[Any, Any, None]] | None = None
+        self.conclude: Callable[[], Awaitable[None]] | None = None
 
     async def begin(self, size: int | None = None, *, name: str = "") -> None:
         """Send the header; with a name, browsers keep the body as a file that is called so."""
@@ -345,10 +374,10 @@ class Download:
         self.has_begun = True
         await self._send({"type": "http.response.start", "status": 200, "headers": headers})
 
-    async def redirect(self, url: str) -> None:
+    async def redirect(self, url: str, conclude: Callable[[], Awaitable[None]]) -> None:
         """Send the client elsewhere."""
         headers = [(b"location", url.encode()), (b"content-length", b"%d" % len(ELSEWHERE))]
-        self.has_begun = True
+        self.has_begun, self.conclude = True, conclude
         await self._send({"type": "http.response.start", "status": 302, "headers": headers})
         await self._send({"type": "http.response.body", "body": ELSEWHERE.encode()})
 

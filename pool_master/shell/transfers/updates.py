@@ -18,9 +18,9 @@ from starlette.requests import Request
 
 from pool_master.core.hosts.machines import assert_updatable, machines_of
 from pool_master.shell.http.routes import XenServerRoute
-from pool_master.shell.transfers.access import Taking, TransferAccess, TransferCaller
+from pool_master.shell.transfers.access import TransferAccess, TransferCaller
 from pool_master.shell.transfers.arriving import Arriving
-from pool_master.shell.transfers.http import chunks
+from pool_master.shell.transfers.http import Taking, chunks
 from pool_master.shell.transfers.relay import body_of, length_of
 from pool_master.shell.transfers.scratch import scratch
 from shared.process.package_signature import NotSigned, assert_signed

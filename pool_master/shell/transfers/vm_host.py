@@ -60,8 +60,7 @@ async def is_sent_by_host(
         url = await _offered(caller, host, offer)
         for disk in disks.values():
             disk.is_handed_over = True
-        response.conclude = partial(_conclude, caller, [*disks.values()])
-        await response.redirect(url)
+        await response.redirect(url, partial(_conclude, caller, [*disks.values()]))
     return True
 
 

@@ -11,13 +11,13 @@ those of the pool's disks that have the same uuids.
 
 import asyncio
 import io
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from starlette.requests import Request
-from starlette.types import Receive, Scope, Send
 
 from pool_master.core.api.reach import assert_granted, assert_request
 from pool_master.core.api.roles import HTTP_ROLES
@@ -35,27 +35,28 @@ from pool_master.shell.api.caller import rights_of, sight_of
 from pool_master.shell.api.requester import task_named
 from pool_master.shell.http.bodies import BodyRefused, HeldBody
 from pool_master.shell.http.parameters import is_set
-from pool_master.shell.http.responses import ServerBusy, plain
+from pool_master.shell.http.responses import ServerBusy
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.transfers.access import ClientTask, TransferAccess, TransferCaller
 from pool_master.shell.transfers.http import (
     TAR,
     Download,
-    download,
+    Giving,
+    Taking,
+    Upload,
     reference_named,
     refuse_endless,
     transfer_of,
 )
 from pool_master.shell.transfers.packing import Packed, compression_asked
-from pool_master.shell.transfers.relay import ClientLeft, body_of, length_of, relayed
+from pool_master.shell.transfers.relay import body_of, length_of, relayed
 from pool_master.shell.transfers.visits import (
     Visit,
     asks_where,
     can_go,
     expected,
     goes_to,
-    moved_to,
     refused,
     repeated,
 )
@@ -102,78 +103,62 @@ METADATA_BYTES_MAX: Final = INDEX_BYTES_MAX + 64 * 1024
 
 def vm_routes(access: TransferAccess) -> list[XenServerRoute]:
     """Return the routes for the HTTP application."""
+    giving = partial(Giving, access, "http/get_export")
+    taking = partial(Taking, access, "http/put_import", refuse=refused)
     return [
-        XenServerRoute(EXPORT_PATH, _Export(access), methods=["GET"]),
-        XenServerRoute(EXPORT_METADATA_PATH, _Export(access, has_disks=False), methods=["GET"]),
-        XenServerRoute(IMPORT_PATH, _Import(access), methods=["PUT"]),
-        XenServerRoute(IMPORT_METADATA_PATH, _Import(access, has_disks=False), methods=["PUT"]),
+        *(XenServerRoute(x, giving(partial(_export, x)), methods=["GET"]) for x in OPERATIONS),
+        XenServerRoute(IMPORT_PATH, taking(_import), methods=["PUT"]),
+        XenServerRoute(IMPORT_METADATA_PATH, taking(_import_metadata), methods=["PUT"]),
     ]
 
 
-@dataclass(frozen=True, slots=True)
-class _Export:
-    access: TransferAccess
-    has_disks: bool = True
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await download(self._send, scope, receive, send)
-
-    async def _send(self, request: Request, response: Download) -> None:
-        async with (
-            self.access.caller(request, "http/get_export") as caller,
-            caller.task(task_named(request)) as task,
-        ):
-            vms = self._wanted(caller, request)
-            vtpms = {
-                vtpm: (vm.ref, await caller.call("VTPM.get_contents", vtpm))
-                for vm in vms
-                for vtpm in vtpms_of(caller.pool, vm)
-            }
-            records = records_of(caller.pool, [vm.ref for vm in vms], vtpms)
-            if rights := sight_of(caller.session, caller.pool):
-                records = {ref: (name, rights.shown(x)) for ref, (name, x) in records.items()}
-            export = await asyncio.to_thread(describe, records)
-            if not self.has_disks:
-                export = replace(export, disks={})
-            if await is_sent_by_host(caller, request, response, export):
-                return
+async def _export(path: str, caller: TransferCaller, request: Request, response: Download) -> None:
+    async with caller.task(task_named(request)) as task:
+        vms = _wanted(path, caller, request)
+        vtpms = {
+            vtpm: (vm.ref, await caller.call("VTPM.get_contents", vtpm))
+            for vm in vms
+            for vtpm in vtpms_of(caller.pool, vm)
+        }
+        records = records_of(caller.pool, [vm.ref for vm in vms], vtpms)
+        if rights := sight_of(caller.session, caller.pool):
+            records = {ref: (name, rights.shown(x)) for ref, (name, x) in records.items()}
+        export = await asyncio.to_thread(describe, records)
+        if path == EXPORT_METADATA_PATH:
+            export = replace(export, disks={})
+        if not await is_sent_by_host(caller, request, response, export):
             await _send_archive(caller, request, response, export, task)
-        await response.end()
-
-    def _wanted(self, caller: TransferCaller, request: Request) -> list[Vm]:
-        pool = caller.pool
-        if not self.has_disks and is_set(request, "all"):
-            assert_granted(caller.session.grants, HTTP_ROLES[caller.method], f"{caller.method}/all")
-            return [
-                vm
-                for vm in pool.vms.values()
-                if not (vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain)
-            ]
-        vm = vm_of(pool, VmRef(reference_named(pool, request, "VM", "ref")))
-        if rights := rights_of(caller.session, pool):
-            assert_request(rights, caller.method, (x.config.VDI for x in disks_of(pool, vm)))
-        guard_vm(vm, OPERATIONS[EXPORT_PATH if self.has_disks else EXPORT_METADATA_PATH])
-        return [vm]
 
 
-async def send_tar(access: TransferAccess, request: Request, response: Download) -> None:
+def _wanted(path: str, caller: TransferCaller, request: Request) -> list[Vm]:
+    pool = caller.pool
+    if path == EXPORT_METADATA_PATH and is_set(request, "all"):
+        assert_granted(caller.session.grants, HTTP_ROLES[caller.method], f"{caller.method}/all")
+        return [
+            vm
+            for vm in pool.vms.values()
+            if not (vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain)
+        ]
+    vm = vm_of(pool, VmRef(reference_named(pool, request, "VM", "ref")))
+    if rights := rights_of(caller.session, pool):
+        assert_request(rights, caller.method, (x.config.VDI for x in disks_of(pool, vm)))
+    guard_vm(vm, OPERATIONS[path])
+    return [vm]
+
+
+async def send_tar(caller: TransferCaller, request: Request, response: Download) -> None:
     """Answer a request for one disk as a tar archive: as a VM's, without its records.
 
     Raises:
         ValueNotSupported: only a part is wanted, or what has changed.
     """
-    async with (
-        access.caller(request, "http/get_export_raw_vdi") as caller,
-        caller.task(task_named(request)) as task,
-    ):
+    async with caller.task(task_named(request)) as task:
         wanted = transfer_of(caller.pool, request)
         if wanted.end or wanted.base != NULL_VDI:
             raise ValueNotSupported("format", TAR, "it has the whole disk")
         export = VmExport(b"", {vdi_of(caller.pool, wanted.vdi).ref: _DISK_FOLDER})
-        if await is_sent_by_host(caller, request, response, export):
-            return
-        await _send_archive(caller, request, response, export, task)
-    await response.end()
+        if not await is_sent_by_host(caller, request, response, export):
+            await _send_archive(caller, request, response, export, task)
 
 
 async def _send_archive(
@@ -221,48 +206,30 @@ async def _send_disk(
                 await task.progress((number + 1) / (last + 1))
 
 
-@dataclass(frozen=True, slots=True)
-class _Import:
-    access: TransferAccess
-    has_disks: bool = True
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        request = Request(scope, receive)
-        is_empty = request.headers.get("content-length") == "0"
-        response = plain("")
-        try:
-            async with self.access.caller(request, "http/put_import") as caller:
-                refuse_endless(request)
-                if is_empty and not asks_where(request):
-                    raise ImportFailed("the request has no content")
-                if not self.has_disks:
-                    if not is_empty:
-                        await _make_of_metadata(caller, request)
-                else:
-                    sr = SrRef(sr_named(caller.pool, request))
-                    again = repeated(request)
-                    visit = await expected(caller, sr, brings_vm=True, also_at=again)
-                    waits = again and visit is not None and can_go(caller.pool, request, visit.url)
-                    if visit is not None and (waits or goes_to(caller.pool, request, visit.url)):
-                        await moved_to(visit.url)(scope, receive, send)
-                        with suppress(XenApiError):
-                            await receive_vm(caller, request, visit)
-                        return
-                    if not asks_where(request):
-                        if visit is None:
-                            raise VdiIoError("no host can receive a VM for this SR")
-                        content, length = body_of(request.receive), length_of(request)
-                        async with relayed(content, length, visit.url, self.access.trusted):
-                            await receive_vm(caller, request, visit)
-        except XenApiError as error:
-            response = refused(request, error)
-        except ClientLeft:
-            return
-        await response(scope, receive, send)
+async def _import(caller: TransferCaller, request: Upload) -> None:
+    _check_body(request)
+    sr, again = SrRef(sr_named(caller.pool, request)), repeated(request)
+    visit = await expected(caller, sr, brings_vm=True, also_at=again)
+    waits = again and visit is not None and can_go(caller.pool, request, visit.url)
+    if visit is not None and (waits or goes_to(caller.pool, request, visit.url)):
+        await request.redirect(visit.url)
+        with suppress(XenApiError):
+            await _receive_vm(caller, request, visit)
+    elif not asks_where(request):
+        await relay_vm(caller, request, visit, body_of(request.receive), length_of(request))
 
 
-async def _make_of_metadata(caller: TransferCaller, request: Request) -> None:
+def _check_body(request: Request) -> None:
+    refuse_endless(request)
+    if request.headers.get("content-length") == "0" and not asks_where(request):
+        raise ImportFailed("the request has no content")
+
+
+async def _import_metadata(caller: TransferCaller, request: Request) -> None:
     """Make the VMs that a request describes."""
+    _check_body(request)
+    if not length_of(request):
+        return
     async with caller.task(task_named(request)) as task:
         data = bytearray()
         held: HeldBody = request.scope["state"]["body"]
@@ -283,7 +250,25 @@ def _hold(held: HeldBody, count: int) -> None:
         raise ServerBusy(str(error)) from error
 
 
-async def receive_vm(caller: TransferCaller, request: Request, visit: Visit) -> None:
+async def relay_vm(
+    caller: TransferCaller,
+    request: Request,
+    visit: Visit | None,
+    content: AsyncIterator[bytes],
+    length: int,
+) -> None:
+    """Pass a VM on to the host that expects it, if one does, and make it.
+
+    Raises:
+        XenApiError: it has failed.
+    """
+    if visit is None:
+        raise VdiIoError("no host can receive a VM for this SR")
+    async with relayed(content, length, visit.url, caller.access.trusted):
+        await _receive_vm(caller, request, visit)
+
+
+async def _receive_vm(caller: TransferCaller, request: Request, visit: Visit) -> None:
     """Make the VM that a host receives. The client may name its task only there, where it hears what came of it.
 
     Raises:
