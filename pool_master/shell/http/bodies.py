@@ -27,8 +27,8 @@ class BodyLimits:
     discard_bytes_max: int = 64 * 1024 * 1024
 
 
-class BodyRefused(Exception):
-    """The request is answered with this HTTP status and plain text."""
+class RequestRefused(Exception):
+    """The request is answered with this HTTP status and plain text, and its connection closed."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -59,12 +59,12 @@ class HeldBody:
         """Hold so many bytes more.
 
         Raises:
-            BodyRefused: there are too many already.
+            RequestRefused: there are too many already.
         """
         held = self._all
         is_greedy = held.by_address[self.address] >= HELD_OF_ADDRESS_BYTES_MAX
         if is_greedy or held.total >= HELD_BYTES_MAX:
-            raise BodyRefused(503, "Too much is being sent at once: try again later.\n")
+            raise RequestRefused(503, "Too much is being sent at once: try again later.\n")
         self.size += count
         held.total += count
         held.by_address[self.address] += count
@@ -84,7 +84,7 @@ async def whole_body(
     """Return a request's body; `is_known` says by its beginning whether its sender may send a large one.
 
     Raises:
-        BodyRefused: it is too large, or incomplete.
+        RequestRefused: it is too large, or incomplete.
         NobodyKnown: it is large, and its sender unknown.
     """
     chunks: list[bytes] = []
@@ -94,7 +94,7 @@ async def whole_body(
     while more and size <= limits.discard_bytes_max:
         message: Message = await receive()
         if message["type"] == "http.disconnect":
-            raise BodyRefused(400, "The client left.\n")
+            raise RequestRefused(400, "The client left.\n")
         chunk: bytes = message.get("body", b"")
         more = message.get("more_body", False)
         size += len(chunk)
@@ -105,7 +105,7 @@ async def whole_body(
                     _check_sender(b"".join(chunks), is_known)
                 if size > SMALL_BYTES:
                     held.grow(len(chunk))
-            except (BodyRefused, NobodyKnown) as error:
+            except (RequestRefused, NobodyKnown) as error:
                 problem = error
         if problem is not None or size > limits.bytes_max:
             chunks.clear()
@@ -122,6 +122,6 @@ def _check_sender(beginning: bytes, is_known: Callable[[bytes], bool]) -> None:
         raise NobodyKnown
 
 
-def too_large(limits: BodyLimits) -> BodyRefused:
+def too_large(limits: BodyLimits) -> RequestRefused:
     """Return the refusal of a body that is larger than these limits."""
-    return BodyRefused(413, f"A request holds {limits.bytes_max} bytes at most.\n")
+    return RequestRefused(413, f"A request holds {limits.bytes_max} bytes at most.\n")

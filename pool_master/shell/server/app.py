@@ -28,9 +28,9 @@ from pool_master.shell.http import jsonrpc, xmlrpc
 from pool_master.shell.http.bodies import (
     SMALL_BYTES,
     BodyLimits,
-    BodyRefused,
     HeldBody,
     NobodyKnown,
+    RequestRefused,
     too_large,
     whole_body,
 )
@@ -143,7 +143,7 @@ def make_app(
             Route(anything, front.xml_rpc, methods=["POST"]),
             *root,
         ],
-        exception_handlers={_StopsError: _refer},
+        exception_handlers={RequestRefused: _refuse},
     )
 
 
@@ -159,12 +159,9 @@ class LocalRootApp:
         await self.app(scope, receive, send)
 
 
-class _StopsError(Exception):
-    """This master stops, and has nothing to say any more."""
-
-
-async def _refer(_request: Request, _error: Exception) -> Response:
-    return plain("This master stops. Ask another one.\n", status=503, closes=True)
+async def _refuse(_request: Request, error: Exception) -> Response:
+    assert isinstance(error, RequestRefused)
+    return plain(str(error), status=error.status, closes=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,8 +178,6 @@ class _Front:
         try:
             body = await self._body(request)
             call = await self._parsed(xmlrpc.parse, body, request)
-        except BodyRefused as refusal:
-            return plain(str(refusal), status=refusal.status, closes=True)
         except SessionInvalid as error:
             return respond(xmlrpc.answer("", Failure(error.description)), "text/xml")
         except xmlrpc.XmlCharacterError as error:
@@ -203,8 +198,6 @@ class _Front:
         try:
             body = await self._body(request)
             asked = await self._parsed(jsonrpc.parse, body, request)
-        except BodyRefused as refusal:
-            return plain(str(refusal), status=refusal.status, closes=True)
         except SessionInvalid as error:
             return respond(jsonrpc.refusal(Failure(error.description)), "application/json")
         except jsonrpc.JsonRpcError as error:
@@ -222,7 +215,7 @@ class _Front:
         if is_compressed:
             content = await asyncio.to_thread(gzip.compress, content, 1)
         response = _answer(request, content, "application/json")
-        if is_compressed and response.status_code == 200:
+        if is_compressed:
             response.headers["Content-Encoding"] = "gzip"
         return response
 
@@ -230,7 +223,7 @@ class _Front:
         """Return the body of a call.
 
         Raises:
-            BodyRefused: it is too large, or takes too long.
+            RequestRefused: it is too large, or takes too long.
             SessionInvalid: it is large, and comes from nobody who is signed in.
         """
         limits = BodyLimits(self.limits.body_bytes_max, self.limits.discard_bytes_max)
@@ -246,7 +239,7 @@ class _Front:
                     request.receive, held, limits, lambda body: self._is_known(body, request)
                 )
         except TimeoutError as error:
-            raise BodyRefused(408, "The request took too long to arrive.\n") from error
+            raise RequestRefused(408, "The request took too long to arrive.\n") from error
         except NobodyKnown as error:
             raise SessionInvalid("") from error
 
@@ -281,7 +274,7 @@ class _Front:
             if call.method in ONLY_WAITING:
                 return await self._wait(call, peer, request)
             return await self.api.call(call, peer)
-        except _StopsError:
+        except RequestRefused:
             raise
         except Exception:
             # A defect in vmpool; its details are in the log, not in the answer.
@@ -292,8 +285,8 @@ class _Front:
         """Answer a call that only waits; cancel it when its client disconnects or the server stops.
 
         Raises:
-            _StopsError: the server stops. Xen Orchestra then looks at once which other master answers; a failure of XenAPI
-                would tell it that this one goes on, and it would ask here again a minute later.
+            RequestRefused: the server stops. Xen Orchestra then looks at once which other master answers; a failure of
+                XenAPI would tell it that this one goes on, and it would ask here again a minute later.
         """
         draining: asyncio.Event = request.scope["state"]["draining"]
         async with asyncio.TaskGroup() as group:
@@ -305,7 +298,7 @@ class _Front:
             for task in tasks:
                 task.cancel()
         if waiting.cancelled() or waiting.result() == _LEADERLESS:
-            raise _StopsError
+            raise RequestRefused(503, "This master stops. Ask another one.\n")
         return waiting.result()
 
     async def options(self, request: Request) -> Response:
@@ -354,13 +347,10 @@ async def _is_set(event: asyncio.Event) -> None:
 
 
 def _answer(request: Request, content: bytes, content_type: str) -> Response:
-    """Return the answer to a call, unless clients have yet to read too many others."""
+    """Return the answer to a call; raise RequestRefused if clients have yet to read too many others."""
     held: HeldBody = request.scope["state"]["body"]
-    try:
-        if len(content) > SMALL_BYTES:
-            held.grow(len(content))
-    except BodyRefused as refusal:
-        return plain(str(refusal), status=refusal.status, closes=True)
+    if len(content) > SMALL_BYTES:
+        held.grow(len(content))
     return respond(content, content_type)
 
 

@@ -41,7 +41,6 @@ from pool_master.shell.api.tickets import Tickets
 from pool_master.shell.hosts.measurements import HostMeasurements
 from pool_master.shell.http.bodies import (
     BodyLimits,
-    BodyRefused,
     HeldBody,
     NobodyKnown,
     whole_body,
@@ -104,8 +103,6 @@ class IncomingVms:
             return plain("too slow\n", status=408, closes=True)
         except NobodyKnown:
             return plain("no valid ticket\n", status=403, closes=True)
-        except BodyRefused as refused_body:
-            return plain(str(refused_body), status=refused_body.status, closes=True)
         except DecodeError as error:
             return plain(f"{error}\n", status=400)
         except XenApiError as error:

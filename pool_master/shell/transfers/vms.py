@@ -33,7 +33,7 @@ from pool_master.core.storage.vdi import created_vdi
 from pool_master.core.vm.creation import created_vm
 from pool_master.shell.api.caller import rights_of, sight_of
 from pool_master.shell.api.requester import task_named
-from pool_master.shell.http.bodies import BodyRefused, HeldBody
+from pool_master.shell.http.bodies import HeldBody, RequestRefused
 from pool_master.shell.http.parameters import is_set
 from pool_master.shell.http.responses import ServerBusy
 from pool_master.shell.http.routes import XenServerRoute
@@ -246,7 +246,7 @@ async def _import_metadata(caller: TransferCaller, request: Request) -> None:
 def _hold(held: HeldBody, count: int) -> None:
     try:
         held.grow(count)
-    except BodyRefused as error:
+    except RequestRefused as error:
         raise ServerBusy(str(error)) from error
 
 
