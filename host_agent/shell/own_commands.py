@@ -7,12 +7,12 @@ import asyncio
 import sys
 import tempfile
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from shared.process.background import ran_beside
 from shared.protocol.findings import (
     COLLECT_S_MAX,
     LOOK_S_MAX,
@@ -74,31 +74,13 @@ class OwnCommands:
                 await self._run(*words, wait_s_max=COLLECT_S_MAX)
             return LogsCollected(archive=file.read_bytes())
 
-    async def _run(self, *words: str, wait_s_max: float) -> bytes:
+    async def _run(self, *words: str, wait_s_max: float) -> str:
         """Return what a command prints; one that fails only complains.
 
         Raises:
             OperationNotAllowed: it has failed.
         """
-        pipe = asyncio.subprocess.PIPE
-        try:
-            process = await asyncio.create_subprocess_exec(
-                *(*self._program, *words),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=pipe,
-                stderr=pipe,
-            )
-        except OSError as error:
-            raise OperationNotAllowed(f"vmpool {words[0]}: {error}") from error
-        try:
-            async with asyncio.timeout(_SHARE * wait_s_max):
-                said, complaint = await process.communicate()
-        except TimeoutError as error:
-            raise OperationNotAllowed(f"vmpool {words[0]} takes too long") from error
-        finally:
-            with suppress(ProcessLookupError):
-                process.kill()
-        if not said:
-            why = complaint.decode(errors="replace").strip()
-            raise OperationNotAllowed(f"vmpool {words[0]}: {why}")
-        return said
+        done = await ran_beside((*self._program, *words), timeout_s=_SHARE * wait_s_max)
+        if not done.stdout:
+            raise OperationNotAllowed(f"vmpool {words[0]}: {done.stderr.strip()}")
+        return done.stdout

@@ -1,6 +1,5 @@
 """Reboots this machine, or shuts it down, by its own system, which ends this agent as at any other time."""
 
-import asyncio
 import shlex
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -10,6 +9,7 @@ from typing import Final
 import structlog
 
 from host_agent.shell.machine import boot_id
+from shared.process.background import ran_beside
 from shared.protocol.messages import StopMachine
 from shared.xenapi.errors import OperationNotAllowed
 
@@ -63,11 +63,5 @@ async def is_system_stopping() -> bool:
 
 async def run_command(argv: list[str]) -> tuple[int, str]:
     """Run a command; return its exit code and what it says."""
-    try:
-        process = await asyncio.create_subprocess_exec(
-            *argv, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
-        )
-        said, _ = await asyncio.wait_for(process.communicate(), COMMAND_S_MAX)
-    except (OSError, TimeoutError) as error:
-        return 1, repr(error)
-    return process.returncode or 0, said.decode(errors="replace").strip()
+    done = await ran_beside(argv, timeout_s=COMMAND_S_MAX)
+    return done.returncode, (done.stdout + done.stderr).strip()

@@ -1,13 +1,17 @@
 """Runs what goes on beside the main work of a process, or when nobody waits for it any more."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
-from typing import TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from subprocess import DEVNULL, PIPE, CompletedProcess
+from typing import Final, TypeVar
 
 from shared.process.defects import Defects, name_of
 
 T = TypeVar("T")
+
+# Until a killed program is gone: what it has started may keep its pipes open.
+_KILLED_S_MAX: Final = 1.0
 
 
 @asynccontextmanager
@@ -24,6 +28,27 @@ async def in_background(
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def ran_beside(argv: Sequence[str], *, timeout_s: float) -> CompletedProcess[str]:
+    """Return how a program has ended, as `programs.ran` does, while others go on; a cancellation kills it."""
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *argv, stdin=DEVNULL, stdout=PIPE, stderr=PIPE
+        )
+    except OSError as error:
+        return CompletedProcess(argv, 1, "", str(error))
+    try:
+        async with asyncio.timeout(timeout_s):
+            said, complaint = (x.decode(errors="replace") for x in await process.communicate())
+            return CompletedProcess(argv, await process.wait(), said, complaint)
+    except TimeoutError:
+        return CompletedProcess(argv, 1, "", "it takes too long")
+    finally:
+        with suppress(ProcessLookupError, TimeoutError):
+            process.kill()
+            async with asyncio.timeout(_KILLED_S_MAX):
+                await process.wait()
 
 
 async def shielded(work: Awaitable[T]) -> T:

@@ -12,6 +12,7 @@ import structlog
 
 from host_agent.shell.networks import neighbour
 from host_agent.shell.networks.bridges import is_internal
+from shared.process.background import ran_beside
 from shared.protocol.measurements import ADDRESSES_MAX, LookForPort, PortSeen
 from shared.protocol.names import GuestAddress, InterfaceName, is_guest_address, is_interface_name
 
@@ -55,7 +56,7 @@ async def _look_as_neighbour(request: LookForPort) -> PortSeen:
     looks = (_is_open(bridge, request) for bridge in sorted(bridges))
     try:
         return PortSeen(is_internal=bool(bridges), is_open=any(await asyncio.gather(*looks)))
-    except (OSError, TimeoutError) as error:
+    except OSError as error:
         log.warning("port.not_looked_for", why=str(error))
         return PortSeen(is_internal=False)
 
@@ -64,24 +65,13 @@ async def _is_open(bridge: InterfaceName, request: LookForPort) -> bool:
     """Return whether the guest accepts a connection on this bridge.
 
     Raises:
-        OSError: there can be no neighbour.
-        TimeoutError: it does not end.
+        OSError: there can be no neighbour, or it does not end.
     """
     manner = neighbour.QUIET if request.is_in_service else neighbour.ALONE
     arguments = (str(request.port), str(LOOK_S), manner, *sorted(request.nics))
     program = (sys.executable, "-I", "-S", neighbour.__file__, *arguments)
-    process = await asyncio.create_subprocess_exec(
-        *("unshare", "--net", "sh", "-c", BESIDE, bridge, *program),
-        stdin=asyncio.subprocess.DEVNULL,
-        stderr=asyncio.subprocess.PIPE,
-    )
-    try:
-        async with asyncio.timeout(LOOK_S + END_S_MAX):
-            _, errors = await process.communicate()
-    except TimeoutError:
-        process.kill()
-        await process.wait()
-        raise
-    if process.returncode not in {0, neighbour.CLOSED}:
-        raise OSError(errors.decode(errors="replace").strip())
-    return process.returncode == 0
+    argv = ("unshare", "--net", "sh", "-c", BESIDE, bridge, *program)
+    done = await ran_beside(argv, timeout_s=LOOK_S + END_S_MAX)
+    if done.returncode not in {0, neighbour.CLOSED}:
+        raise OSError(done.stderr.strip())
+    return done.returncode == 0

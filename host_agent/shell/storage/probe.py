@@ -5,7 +5,6 @@ Rule: nothing is written there, and a server that does not respond is given up s
 
 import re
 import shutil
-import subprocess
 import tempfile
 from pathlib import Path
 from typing import Final
@@ -31,7 +30,7 @@ async def probe_storage(request: ProbeStorage) -> StorageFound:
         return await anyio.to_thread.run_sync(_look, request)
     except XenApiError as error:
         return StorageFound(problem=error.parameters[-1])
-    except (OSError, subprocess.SubprocessError) as error:
+    except OSError as error:
         return StorageFound(problem=str(error))
 
 
@@ -65,10 +64,9 @@ def _sr_in(folder: Path) -> str:
 
 
 def _shares_of(server: Server) -> StorageFound:
-    try:
-        done = ended("showmount", "--no-headers", "--exports", server.strip("[]"))
-    except FileNotFoundError:
+    if shutil.which("showmount") is None:
         return StorageFound(problem="the package nfs-common is missing")
+    done = ended("showmount", "--no-headers", "--exports", server.strip("[]"))
     if done.returncode:
         why = " ".join(done.stderr.split())
         return StorageFound(problem=f"{server} does not say which shares it has: {why}")

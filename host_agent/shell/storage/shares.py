@@ -17,6 +17,7 @@ import msgspec
 import structlog
 
 from shared.process.files import write_whole
+from shared.process.programs import ran
 from shared.protocol.names import Share, is_share
 from shared.protocol.sr_places import mounted_at, place_of, share_of
 from shared.protocol.storage import StorageConfig
@@ -143,20 +144,9 @@ def unmount(folder: Path) -> None:
 
 def ended(*command: str) -> subprocess.CompletedProcess[str]:
     """Run a command that asks a server, and return how it has ended."""
-    return subprocess.run(  # noqa: S603 - no shell, and the server's name has been checked
-        command,
-        capture_output=True,
-        text=True,
-        timeout=MOUNT_S_MAX,
-        check=False,
-        env={**os.environ, "LC_ALL": "C"},
-    )
+    return ran(command, timeout_s=MOUNT_S_MAX, env={**os.environ, "LC_ALL": "C"})
 
 
 def _run(*command: str) -> str:
     """Run a command, and return what it complains of."""
-    try:
-        done = ended(*command)
-    except (OSError, subprocess.TimeoutExpired) as error:
-        return str(error)
-    return " ".join(done.stderr.split())
+    return " ".join(ended(*command).stderr.split())

@@ -2,10 +2,13 @@
 
 import asyncio
 import gc
+import os
+import select
+from pathlib import Path
 
 import pytest
 
-from shared.process.background import in_background, shielded
+from shared.process.background import in_background, ran_beside, shielded
 from shared.process.defects import AGAIN_S
 from simulator.world.virtual_time import run_virtual
 
@@ -74,3 +77,20 @@ async def test_a_caller_that_waits_gets_the_result_or_the_failure() -> None:
     assert await shielded(work(1)) == 1
     with pytest.raises(ZeroDivisionError):
         await shielded(work(0))
+
+
+async def test_a_program_says_how_it_has_ended_also_if_it_never_began_or_takes_too_long() -> None:
+    done = await ran_beside(("sh", "-c", "echo said; echo complaint >&2; exit 3"), timeout_s=60.0)
+    assert (done.returncode, done.stdout, done.stderr) == (3, "said\n", "complaint\n")
+    assert (await ran_beside(("/nowhere",), timeout_s=60.0)).returncode == 1
+    assert (await ran_beside(("sleep", "600"), timeout_s=0.0)).stderr == "it takes too long"
+
+
+async def test_a_program_ends_when_nobody_waits_for_it_any_more(tmp_path: Path) -> None:
+    os.mkfifo(line := tmp_path / "line")
+    argv = ("sh", "-c", 'exec sleep 600 >"$0"', str(line))
+    waiting = asyncio.create_task(ran_beside(argv, timeout_s=600.0))
+    with await asyncio.to_thread(line.open) as opened:
+        waiting.cancel()
+        await asyncio.wait((waiting,))
+        assert select.select([opened], [], [], 30.0)[0]
