@@ -292,12 +292,7 @@ class SimulatedStorage:
         await self._point("resize")
         self._check(storage)
         disk = self._read(storage, location)
-        grown = SimulatedDisk(
-            size=max(size, disk.size),
-            format=image_format,
-            backing=disk.backing,
-            content=disk.content,
-        )
+        grown = replace(disk, size=max(size, disk.size), format=image_format)
         self._write(storage, location, grown)
         return self._observation(storage, location)
 
@@ -387,11 +382,7 @@ class SimulatedStorage:
 
     def write(self, storage: StorageConfig, location: str, content: str) -> None:
         """Write to the disk, as its guest would."""
-        disk = self._read(storage, location)
-        written = SimulatedDisk(
-            size=disk.size, format=disk.format, backing=disk.backing, content=content
-        )
-        self._write(storage, location, written)
+        self._write(storage, location, replace(self._read(storage, location), content=content))
 
     def content(self, storage: StorageConfig, location: str) -> str:
         """Read the disk, as its guest would."""

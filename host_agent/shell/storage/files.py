@@ -28,6 +28,7 @@ from host_agent.shell.images.image_map import empty
 from host_agent.shell.images.merges import build_on, merge_down
 from host_agent.shell.images.qemu_img import ImageOf, chain_place, run, source_of
 from host_agent.shell.ports.storage import ImagePlace, Work, full, gone, image_named
+from host_agent.shell.storage.isos import measured
 from shared.process.files import flush
 from shared.protocol.disk_images import RAW, Qcow2Header
 from shared.protocol.disk_places import boot_image
@@ -68,7 +69,7 @@ class FileStorage:
             _check(storage)
 
         await anyio.to_thread.run_sync(mark)
-        return await self._observation(storage)
+        return await _observation(storage)
 
     async def detach(self, storage: StorageConfig, *, is_final: bool) -> None:
         """Do nothing, or remove the SR's uuid and drafts if `is_final`."""
@@ -105,7 +106,7 @@ class FileStorage:
                     log.warning("scan.image_passed_over", sr=storage.sr_uuid, why=str(error))
             return disks
 
-        return await self._observation(storage, *await anyio.to_thread.run_sync(look))
+        return await _observation(storage, *await anyio.to_thread.run_sync(look))
 
     async def make(self, orders: tuple[DiskOrder, ...], work: Work) -> StorageObservation:
         """Create the files, one after another."""
@@ -119,7 +120,7 @@ class FileStorage:
         except Exception:  # Not on a cancellation: the next agent resumes the command.
             await self.drop(orders)
             raise
-        return await self._observation(orders[0].storage, *disks)
+        return await _observation(orders[0].storage, *disks)
 
     async def _make_one(self, order: DiskOrder, work: Work) -> list[DiskObservation]:
         folder = await anyio.to_thread.run_sync(_check, order.storage)
@@ -134,8 +135,7 @@ class FileStorage:
             elif order.source:
                 await self._copy(order, path, work)
             else:
-                create = ("create", "-q", "-f", _format(order.format))
-                await _made(path, order, work, *create, "{}", str(order.size))
+                await _created(path, order, work)
         return [*bases, await _seen(path)]
 
     async def _copy(self, order: DiskOrder, path: Path, work: Work) -> None:
@@ -167,12 +167,9 @@ class FileStorage:
         had_data = await empty(place, disk.size, work)
         if had_data and disk.format != RAW and "backing.driver" not in place.options:
             # A qcow2 image keeps the tables of what it held, some MB: a new one has none.
-            path, create = (
-                _image(disk.storage, disk.name),
-                ("create", "-q", "-f", _format(disk.format)),
-            )
+            path = _image(disk.storage, disk.name)
             try:
-                await _made(path, disk, work, *create, "{}", str(disk.size))
+                await _created(path, disk, work)
             except SrFull:  # Others were quicker: the old one will do.
                 await anyio.to_thread.run_sync(_draft(path).unlink, True)
         return place
@@ -221,7 +218,7 @@ class FileStorage:
     async def look(self, orders: tuple[DiskOrder, ...]) -> StorageObservation:
         """Return the files."""
         disks = [await _seen(_image(order.storage, order.name)) for order in orders]
-        return await self._observation(orders[0].storage, *disks)
+        return await _observation(orders[0].storage, *disks)
 
     async def delete(self, storage: StorageConfig, location: str) -> StorageObservation:
         """Remove the file, and what a guest has written instead of it if it is reset at each boot."""
@@ -234,7 +231,7 @@ class FileStorage:
             flush(folder)
 
         await anyio.to_thread.run_sync(remove)
-        return await self._observation(storage)
+        return await _observation(storage)
 
     async def resize(
         self, storage: StorageConfig, location: str, *, image_format: str, size: int
@@ -249,7 +246,7 @@ class FileStorage:
             arguments = ("resize", "-q", "--image-opts", place, str(size))
             await run(arguments, size=size, folder=folder)
             await anyio.to_thread.run_sync(flush, path)
-        return await self._observation(storage, await _seen(path))
+        return await _observation(storage, await _seen(path))
 
     async def merge(
         self, storage: StorageConfig, images: tuple[str, str, str], work: Work
@@ -265,7 +262,7 @@ class FileStorage:
             await anyio.to_thread.run_sync(flush, above)
         elif below != base.name:
             raise SrBackendFailure("", "", f"{', '.join(images)} are not built on each other")
-        return await self._observation(storage, await _seen(above))
+        return await _observation(storage, await _seen(above))
 
     async def rebased(self, storage: StorageConfig, location: str, base: str) -> StorageObservation:
         """Return the file, if its header names this base."""
@@ -273,7 +270,7 @@ class FileStorage:
         disk = await _seen(folder / image_named(location))
         if disk.backing != base:
             raise SrBackendFailure("", "", f"{location} is built on {disk.backing}, not {base}")
-        return await self._observation(storage, disk)
+        return await _observation(storage, disk)
 
     async def reserve(self, storage: StorageConfig, location: str, *, room: int) -> Path:
         """Return the path of a draft, if there is enough space."""
@@ -300,7 +297,7 @@ class FileStorage:
             return path
 
         path = await anyio.to_thread.run_sync(name)
-        return await self._observation(storage, await _seen(path))
+        return await _observation(storage, await _seen(path))
 
     async def find(self, storage: StorageConfig, location: str) -> Path | None:
         """Return the file's path."""
@@ -315,16 +312,9 @@ class FileStorage:
         """Return the SR's own."""
         return await anyio.to_thread.run_sync(_check, storage)
 
-    async def _observation(
-        self, storage: StorageConfig, *disks: DiskObservation
-    ) -> StorageObservation:
-        free = await anyio.to_thread.run_sync(os.statvfs, _folder(storage))
-        size = free.f_blocks * free.f_frsize
-        return StorageObservation(
-            physical_size=size,
-            physical_utilisation=size - free.f_bavail * free.f_frsize,
-            disks=disks,
-        )
+
+async def _observation(storage: StorageConfig, *disks: DiskObservation) -> StorageObservation:
+    return await anyio.to_thread.run_sync(measured, _folder(storage), *disks)
 
 
 def _folder(storage: StorageConfig) -> Path:
@@ -417,7 +407,10 @@ async def _overlay(base: Path, path: Path, order: DiskOrder, work: Work) -> None
     # Without opening the base, and all that its header names.
     backing = ("-u", "-F", _format(order.source_format), "-b", base.name)
     clusters = await cluster_bytes(base, order.size, work) if order.is_live else USUAL_BYTES
-    options = ("-o", f"cluster_size={clusters}", *backing)
+    await _created(path, order, work, "-o", f"cluster_size={clusters}", *backing)
+
+
+async def _created(path: Path, order: DiskOrder, work: Work, *options: str) -> None:
     create = ("create", "-q", "-f", _format(order.format), *options)
     await _made(path, order, work, *create, "{}", str(order.size))
 

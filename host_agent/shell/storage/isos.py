@@ -102,14 +102,14 @@ def folder_of(storage: StorageConfig, *, is_new: bool = False) -> Path:
     return folder
 
 
-def measured(folder: Path, *isos: DiskObservation) -> StorageObservation:
-    """Return the size of a library, with these files."""
+def measured(folder: Path, *disks: DiskObservation) -> StorageObservation:
+    """Return the size of an SR in a folder, with these files."""
     room = os.statvfs(folder)
     size = room.f_blocks * room.f_frsize
     return StorageObservation(
         physical_size=size,
         physical_utilisation=size - room.f_bavail * room.f_frsize,
-        disks=isos,
+        disks=disks,
     )
 
 

@@ -10,6 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from host_agent.core.domains.storage_pool_xml import (
     DRAFT,
     MARK_SIZE,
@@ -342,8 +344,4 @@ def _with(seen: StorageObservation, volumes: list[Volume | None]) -> StorageObse
         for volume in volumes
         if volume is not None
     )
-    return StorageObservation(
-        physical_size=seen.physical_size,
-        physical_utilisation=seen.physical_utilisation,
-        disks=disks,
-    )
+    return replace(seen, disks=disks)

@@ -219,10 +219,8 @@ async def apply_image(source: ImagePlace, target: ImagePlace, size: int, work: W
 
 
 def _header(path: Path) -> ImageHeader:
-    with path.open("rb") as file:
+    with _reading(path) as read:
         try:
-            return image_header(
-                lambda offset, length: os.pread(file.fileno(), length, offset), path.stat().st_size
-            )
+            return image_header(read, path.stat().st_size)
         except ImageError as error:
             raise VdiIoError(str(error)) from error
