@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final
 
 from pool_master.core.api.reach import assert_request
@@ -84,14 +85,8 @@ class ConsoleAccess:
         console = HostConsole(self._bus, self._topics.console(target.host), name)
         try:
             await console.open(target)
-            await services.writer.submit(
-                Proposal(
-                    lambda pool: decide_console_opened(pool, target),
-                    actor_of(session),
-                    name,
-                    CONSOLE_METHOD,
-                )
-            )
+            decide = partial(decide_console_opened, target=target)
+            await services.writer.submit(Proposal(decide, actor_of(session), name, CONSOLE_METHOD))
             yield console
         finally:
             await _closed(console)

@@ -11,9 +11,8 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from pool_master.core.log.events import Actor, ActorKind, Event, RecordsArchived
+from pool_master.core.log.events import RecordsArchived
 from pool_master.core.log.hash_chain import Break, Tail, follow, is_foreign, unseal
-from pool_master.core.state.pool import Pool
 from pool_master.shell.archive.segments import Archive
 from pool_master.shell.election.registry import MasterRegistry
 from pool_master.shell.log.replica import LogReplica, LogReplicaDamaged, LogReplicaError
@@ -97,14 +96,7 @@ async def shorten_log(
     if known and await bus.discard(topics.log_stream, up_to=known):
         return PAUSE_S
     if (end := registry.archived()) > known:
-        await writer.submit(_archived(end, writer))
+        context = writer.context(f"archived/{end}", "archiving")
+        await writer.submit(Proposal.of(context, lambda _: [RecordsArchived(record=end)]))
         return PAUSE_S
     return None
-
-
-def _archived(end: int, writer: Writer) -> Proposal:
-    def decide(_pool: Pool) -> list[Event]:
-        return [RecordsArchived(record=end)]
-
-    me = Actor(ActorKind.MASTER, writer.pool.master)
-    return Proposal(decide, me, f"archived/{end}", "archiving")

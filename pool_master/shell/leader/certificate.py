@@ -3,7 +3,6 @@
 from collections.abc import Callable
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.events import Actor, ActorKind
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import TlsCertificate
 from pool_master.shell.log.writer import Proposal, Writer
@@ -17,15 +16,9 @@ async def note_certificate(writer: Writer, shown: Callable[[], TlsCertificate | 
     """Let the pool's record have the certificate that the API shows."""
     certificate = shown()
     if certificate is not None and _renewed(writer.pool, certificate):
-        me = Actor(ActorKind.MASTER, writer.pool.master)
-        await writer.submit(_proposal(certificate, me))
-
-
-def _proposal(shown: TlsCertificate, me: Actor) -> Proposal:
-    def decide(_pool: Pool) -> list[ev.Event]:
-        return [ev.CertificateRenewed(certificate=shown)]
-
-    return Proposal(decide, me, f"certificate/{shown.fingerprint_sha256}", "renewal")
+        context = writer.context(f"certificate/{certificate.fingerprint_sha256}", "renewal")
+        event = ev.CertificateRenewed(certificate=certificate)
+        await writer.submit(Proposal.of(context, lambda _: [event]))
 
 
 def _renewed(pool: Pool, shown: TlsCertificate) -> bool:

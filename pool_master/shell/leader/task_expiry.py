@@ -10,7 +10,6 @@ from typing import Final
 from pool_master.core.api.task import is_to_be_destroyed
 from pool_master.core.hosts.ejection import decide_abandoned
 from pool_master.core.log import events as ev
-from pool_master.core.log.events import Actor, ActorKind
 from pool_master.core.state.pool import Pool
 from pool_master.core.vm.copies import is_step_of_copy
 from pool_master.core.vm.transfers import is_kept
@@ -62,7 +61,6 @@ def tasks_to_forget(pool: Pool) -> list[ev.Event]:
 @periodic("expiry of tasks", every_s=30.0, foreseen=(XenApiError,))
 async def forget_tasks(writer: Writer) -> None:
     """Delete expired tasks."""
-    me = Actor(ActorKind.MASTER, writer.pool.master)
     while tasks_to_forget(writer.pool):
-        identity = f"expiry/{writer.tail.position}"
-        await writer.submit(Proposal(tasks_to_forget, me, identity, "task expiry"))
+        context = writer.context(f"expiry/{writer.tail.position}", "task expiry")
+        await writer.submit(Proposal.of(context, tasks_to_forget))

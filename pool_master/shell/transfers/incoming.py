@@ -7,6 +7,7 @@ of the VM is removed after a while.
 import asyncio
 import contextlib
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import msgpack
@@ -31,8 +32,7 @@ from pool_master.core.cross_pool.migrate_send import (
 )
 from pool_master.core.cross_pool.outgoing import refusal as refused
 from pool_master.core.devices.vtpm import host_of_vtpms
-from pool_master.core.log.context import Context
-from pool_master.core.log.events import Actor, ActorKind, Event
+from pool_master.core.log.events import Event
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.caller import LeaderServices
 from pool_master.shell.api.disk_calls import ask_about_vtpm
@@ -50,7 +50,7 @@ from pool_master.shell.log.writer import Proposal
 from shared.process.jobs import periodic
 from shared.protocol.authorities import checked_authority
 from shared.protocol.certificate import HostsAuthority
-from shared.protocol.codec import DecodeError, decode, encode, moment_from_us
+from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.vtpm import ReadVtpm, WriteVtpm
 from shared.xenapi.errors import HostStillBooting, OperationNotAllowed, XenApiError
 from shared.xenapi.refs import NULL_HOST, SrRef, TaskRef, derive_ref
@@ -132,13 +132,12 @@ class IncomingVms:
         """
         writer, ticket = services.writer, self._tickets.find(asked.ticket)
         task = TaskRef(derive_ref(asked.identity, "task"))
-        actor = Actor(ActorKind.MASTER, writer.pool.master)
+        actor = None
         if ticket is not None:
             actor = ticket.actor
         elif task in writer.pool.tasks:
             actor = writer.pool.tasks[task].owner
-        now = moment_from_us(writer.now_us())
-        context = Context(command_id=asked.identity, now=now, actor=actor, label=METHOD)
+        context = writer.context(asked.identity, METHOD, actor)
         host = NULL_HOST if ticket is None else ticket.host
 
         def decide(pool: Pool) -> list[Event]:
@@ -150,7 +149,7 @@ class IncomingVms:
             if ticket is not None and task not in writer.pool.tasks:
                 await self._check_vtpm(writer.pool, asked.sent)
             # Even if nothing is to be written: the writer answers only while no other master leads.
-            await writer.submit(Proposal(decide, actor, context.command_id, METHOD))
+            await writer.submit(Proposal.of(context, decide))
             answer = answer_request(writer.pool, asked, task)
             if answer.state in ON_ITS_WAY:
                 await self._fill_vtpm(writer.pool, asked.sent)
@@ -194,17 +193,13 @@ class IncomingVms:
         pool, now = services.writer.pool, asyncio.get_running_loop().time()
         coming = unsettled(pool)
         self._heard_at = {task: self._heard_at.get(task, now) for task in coming}
-        me = Actor(ActorKind.MASTER, pool.master)
         for task, heard_at in self._heard_at.items():
             if now - heard_at < UNHEARD_S_MAX:
                 continue
-            identity = f"unheard/{task}"
-
-            def decide(pool: Pool, task: TaskRef = task) -> list[Event]:
-                return decide_unheard(pool, task)
-
+            context = services.writer.context(f"unheard/{task}", "migration")
+            decide = partial(decide_unheard, task=task)
             with contextlib.suppress(XenApiError):
-                await services.writer.submit(Proposal(decide, me, identity, "migration"))
+                await services.writer.submit(Proposal.of(context, decide))
                 log.warning("incoming_vm.unheard", task=task)
 
 
