@@ -84,13 +84,12 @@ class OfferVm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Return where one client can get these exports as one XVA, which `index` describes.
 
     `folders` has the disks' folders by their transfers, which are all open, in order. Without any, nothing is offered, and
-    the answer says to which server the client would have to go. It `is_compressed` by gzip, if `compression` does not name
-    another way. The client may also ask for `also_at`, as XCP-ng Center does, which repeats its request there.
+    the answer says to which server the client would have to go. `compression` names how it is compressed, if at all.
+    The client may also ask for `also_at`, as XCP-ng Center does, which repeats its request there.
     """
 
     index: bytes = b""
     folders: dict[str, str] = {}
-    is_compressed: bool = False
     compression: str = ""
     also_at: str = ""
 

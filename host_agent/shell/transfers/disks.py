@@ -62,7 +62,6 @@ from shared.protocol.transfer import (
     WriteTransfer,
     is_zero,
 )
-from shared.xenapi.compression import GZIP
 from shared.xenapi.errors import ReportedError, SrBackendFailure, VdiIoError, XenApiError
 
 _LOOK_S: Final = 1.0
@@ -376,8 +375,7 @@ class DiskTransfers:
             assert isinstance(transfer.stream, Sending), "the master asks this for exports"
             disks[folder] = transfer.stream
             transfer.length = size  # Each shows the progress of all.
-        compression = request.compression or (GZIP if request.is_compressed else "")
-        stream = SendingVm(request.index, disks, compression=compression)
+        stream = SendingVm(request.index, disks, compression=request.compression)
         return TransferOpened(url=self._offered([*request.folders], stream, request.also_at))
 
     def _let_in(self, request: LetClientIn) -> TransferAnswer:

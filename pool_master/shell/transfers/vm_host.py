@@ -53,7 +53,6 @@ async def is_sent_by_host(
         offer = OfferVm(
             index=export.index,
             folders=folders,
-            is_compressed=bool(compression),
             compression=compression,
             also_at=repeated(request),
         )
