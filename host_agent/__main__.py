@@ -6,6 +6,9 @@ uses the same data folder. On SIGTERM or SIGINT the agent takes no more commands
 agent continues those under way. Guests keep running until the watchdog's deadline.
 """
 
+import shared.process.lean_imports  # noqa: F401 - before all that logs
+
+# isort: split
 import argparse
 import asyncio
 import contextlib

@@ -7,8 +7,8 @@ names), `command` (kills by other means), `left` (for the lease proxy). It outli
 until it has passed or another watchdog, which reads it from the state file, takes over. After a pause of this process, those
 that wait are read before the deadline is checked; time in which the machine was suspended counts.
 
-It starts the agent's lease proxy (lease_proxy.py) beforehand. Once the agent is gone, this gets what it has left, renews the
-lease, and answers with lines, each a new deadline.
+It starts the agent's lease proxy (lease_proxy.py): beforehand, if there may be guests to kill. Once the agent is gone, this
+gets what it has left, renews the lease, and answers with lines, each a new deadline.
 
 A hardware watchdog, if there is one, resets the machine when it has not been fed for its timeout. It is fed only while the
 reset would still come before the guests must be dead, or while there are no guests.
@@ -44,6 +44,10 @@ STACK_BYTES = 1 << 18
 LINGER_S = 5.0
 # In the environment: the lease proxy's argv in JSON. Whoever looks for the agent by its arguments must not find it.
 LEASE_PROXY = "VMPOOL_LEASE_PROXY"
+# Until it is needed, a shell waits in its place, in a twentieth of the memory: to start a process later could block this one.
+AFTER_A_LINE = ("/bin/sh", "-c", 'read -r _ && exec "$@"', "lease-proxy")
+# A new host's first leases bind all guests to them, until the log says otherwise.
+NEW_HOST_S = 5.0
 LOCK_CURRENT_AND_FUTURE_MEMORY = 3
 # linux/watchdog.h: _IOWR('W', 6, int)
 WDIOC_SETTIMEOUT = 0xC0045706
@@ -118,7 +122,8 @@ class Watchdog:
     """What to kill, and when."""
 
     def __init__(self, folder: Path, lease_proxy: subprocess.Popen[bytes] | None = None) -> None:
-        self.lease_proxy = lease_proxy
+        self.lease_proxy, self.is_proxy_woken = lease_proxy, False
+        self.leased_at = math.inf
         self.state_file = folder / "watchdog.json"
         self.order: dict[str, Any] = {"deadline": None}
         self.remembered: dict[str, Any] | None = None
@@ -238,6 +243,17 @@ class Watchdog:
                 with contextlib.suppress(OSError):
                     os.write(1, b"ok\n")
 
+    def wake(self, lease_proxy: subprocess.Popen[bytes]) -> None:
+        """Let the lease proxy start, if there may be guests that depend on it, or if the agent is gone."""
+        assert lease_proxy.stdin is not None
+        self.leased_at = min(self.leased_at, time.monotonic())
+        is_new = not self.was_taken_over and time.monotonic() < self.leased_at + NEW_HOST_S
+        may_kill = not is_new and any(map(self.order.get, ("pid_files", "pids", "command")))
+        if not self.is_proxy_woken and (may_kill or not self.is_agent_there):
+            self.is_proxy_woken = True
+            with contextlib.suppress(OSError):
+                os.write(lease_proxy.stdin.fileno(), b"\n")
+
     def follow(self, lease_proxy: subprocess.Popen[bytes]) -> None:
         """Let the lease proxy renew the lease, and take over its deadlines."""
         assert lease_proxy.stdin is not None
@@ -268,9 +284,10 @@ class Watchdog:
             self.listen(pause_s)
             if time.monotonic() - slept_at > pause_s + STOPPED_S:
                 log(f"was stopped for {time.monotonic() - slept_at:.1f} s")
-            is_left = not self.is_agent_there and self.order.get("left") and self.left_s() > 0
-            if is_left and self.lease_proxy is not None:
-                self.follow(self.lease_proxy)
+            if self.lease_proxy is not None and self.order.get("left") and self.left_s() > 0:
+                self.wake(self.lease_proxy)
+                if not self.is_agent_there:
+                    self.follow(self.lease_proxy)
             if self.left_s() <= 0:
                 self.kill()
             # The same if there is no deadline: the state file keeps that for the next agent.
@@ -299,6 +316,7 @@ def main() -> None:
     signal.signal(signal.SIGCONT, lambda *_: None)
     lease_proxy = None
     if argv := json.loads(os.environ.get(LEASE_PROXY, "[]")):
+        argv = [*AFTER_A_LINE, *argv]
         lease_proxy = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE)  # noqa: S603 - the agent's own
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).mlockall(LOCK_CURRENT_AND_FUTURE_MEMORY)
