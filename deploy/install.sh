@@ -23,7 +23,7 @@ keep_own_certificates() {
     local file own=()
     cd /etc/pki
     for file in CA/{cacert,cacrl}.pem libvirt/{clientcert,private/clientkey}.pem \
-        qemu/{ca-cert,ca-crl,server-cert,server-key,client-cert,client-key}.pem; do
+        qemu/{ca-cert,ca-crl,server-cert,server-key,client-cert,client-key,dh-params}.pem; do
         [[ ! -e $file ]] || own+=("$file")
     done
     rm -rf "$BEFORE.draft"
@@ -112,7 +112,7 @@ chmod 644 /etc/pki/CA/{cacert,cacrl}.pem /etc/pki/libvirt/clientcert.pem /etc/sy
 # Guests migrate encrypted: their QEMU reads the key, as a user that distributions call differently.
 for group in libvirt-qemu qemu kvm; do
     getent group "$group" >/dev/null || continue
-    for file in /etc/pki/qemu/{ca-cert,server-cert,server-key,client-cert,client-key}.pem; do
+    for file in /etc/pki/qemu/{ca-cert,server-cert,server-key,client-cert,client-key,dh-params}.pem; do
         [[ ! -f $file ]] || { chown "root:$group" "$file" && chmod 640 "$file"; }
     done
     break

@@ -43,6 +43,17 @@ LIBVIRT_REVOKED_FILE: Final = LIBVIRT_CA_FILE.with_name(REVOKED_NAME)
 PKI: Final = Path("etc/pki")
 LIBVIRT: Final = PKI / "libvirt"
 QEMU: Final = PKI / "qemu"
+# The group of RFC 7919. Without one, QEMU searches for a prime whenever a guest is to arrive: up to seconds of a processor.
+FFDHE2048: Final = b"""\
+-----BEGIN DH PARAMETERS-----
+MIIBCAKCAQEA//////////+t+FRYortKmq/cViAnPTzx2LnFg84tNpWp4TZBFGQz
++8yTnc4kmz75fS/jY2MMddj2gbICrsRhetPfHtXV/WVhJDP1H18GbtCFY2VVPe0a
+87VXE15/V8k1mE8McODmi3fipona8+/och3xWKE2rec1MKzKT0g6eXq8CrGCsyT7
+YdEIqUuyyOP7uWrat2DX9GgdT0Kj3jlN9K5W7edjcrsZCwenyO4KbXCeAvzhzffi
+7MA0BM0oNC9hkXL+nOmFg/+OTxIy7vKBg8P+OxtMb61zO7X8vC7CIAXFjvGDfRaD
+ssbzSibBsu/6iGtCOGEoXJf//////////wIBAg==
+-----END DH PARAMETERS-----
+"""
 HOST_SEED: Final = ETC / "host.seed"
 MASTER_SEED: Final = ETC / "master.seed"
 CERTIFICATE: Final = ETC / "certificate.pem"
@@ -164,6 +175,7 @@ def certificate_files(certificate: str, key: bytes) -> dict[Path, bytes]:
         QEMU / "client-cert.pem": signed,
         QEMU / "server-key.pem": key,
         QEMU / "client-key.pem": key,
+        QEMU / "dh-params.pem": FFDHE2048,
     }
 
 
