@@ -294,7 +294,7 @@ def _arriving(config: AgentConfig, agent: Agent) -> list[Loop]:
     proxy = MigrationProxy(
         tls=tls,
         guests_ca_file=GUESTS_CA_FILE if GUESTS_CA_FILE.exists() else Path(config.tls_ca_file),
-        expected=agent.lease.arrivals,
+        expected=agent.arrivals,
         ports=MigrationPorts(),
         console_of=console_of(config),
     )

@@ -69,6 +69,7 @@ from shared.protocol.messages import (
     MachineStops,
     StopMachine,
 )
+from shared.protocol.migration import Arrival
 from shared.protocol.unbound import UnboundGuests
 
 HYPERVISOR_PAUSE_S: Final = 1.0
@@ -143,6 +144,7 @@ class Agent:
         self.lease = self._lease_keeper(watchdog, notes)
         self.transfers = self._disk_transfers(storage, images, files)
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
+        self._leaving: dict[str, anyio.Event] = {}
         self._runner = self._command_runner(storage)
 
     async def run(self, *others: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -183,6 +185,12 @@ class Agent:
         """The next agent would end like this one, as on a full disk: the guests are better off elsewhere."""
         if isinstance(error, Exception):
             await self.lease.end()
+
+    async def arrivals(self, vm_uuid: str) -> tuple[Arrival, ...] | None:
+        """Return what `LeaseKeeper.arrivals` does; of a guest that has only just left, once nothing of it is here."""
+        if leaving := self._leaving.get(vm_uuid):
+            await leaving.wait()
+        return await self.lease.arrivals(vm_uuid)
 
     async def report_free_memory(self, changed: FreeMemoryChanged) -> None:
         """Report the host's free memory."""
@@ -265,6 +273,7 @@ class Agent:
             request_inventory=self._request_inventory,
             stop_machine=self._stop_machine,
             foreign=self.foreign,
+            leaving=self._leaving,
         )
         return CommandRunner(host)
 

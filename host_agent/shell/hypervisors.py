@@ -90,6 +90,7 @@ def choose_backends(config: AgentConfig) -> Backends:
         uri=uri,
         migrate_uri=config.migrate_uri,
         migrate_tls=config.migrate_tls,
+        guards_arrivals=guards_arrivals(config),
         accelerator=config.accelerator,
         kernel_folder=config.kernel_folder,
         console_folder=config.console_folder,

@@ -1,5 +1,6 @@
 """What two hypervisors make of a migration between them, simulated or real: nothing runs there before it is told to."""
 
+import asyncio
 import subprocess
 from pathlib import Path
 
@@ -55,10 +56,12 @@ async def test_a_copy_that_nobody_wants_keeps_the_guest_away_until_it_is_dropped
         guest = config()
         await b.start(guest, paused=True)
         await a.start(guest, paused=False)
+        watching = asyncio.create_task(a.wait_handed_over(guest.vm_uuid))
 
         with pytest.raises(VmMigrateFailed):
             await hand_over(a, guest.vm_uuid, 1, to_b)
 
+        assert watching.cancel(), "it is said to be handed over"
         here = await a.observe(guest.vm_uuid)
         assert here is not None
         assert here.state is DomainState.RUNNING

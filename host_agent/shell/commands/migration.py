@@ -3,6 +3,7 @@
 Rules: as in carries_out.py. A migration continues without the agent, so a repeated command waits for the first migration
 instead of beginning another. While any part of the guest is left on the source, the source owns it: the destination lets its
 copy run only after the source has reported that nothing is left. So after an interruption the guest may continue here.
+That is reported as soon as it is certain, as the guest stands still. What else concerns its VM waits for the hypervisor.
 """
 
 from contextlib import suppress
@@ -45,7 +46,7 @@ class MigrationRun:
     """One MigrateDomain."""
 
     def __init__(self, host: Host, pending: PendingCommand, action: MigrateDomain) -> None:
-        self._hypervisor, self._foreign = host.hypervisor, host.foreign
+        self._hypervisor, self._foreign, self._leaving = host.hypervisor, host.foreign, host.leaving
         self._report_progress = partial(host.on_progress, pending.command)
         self._turn = pending
         self._action = action
@@ -55,7 +56,10 @@ class MigrationRun:
         """Migrate the guest, or find out how its migration ended."""
         error: XenApiError | None = None
         if not self._turn.is_resumed:
-            error = await self._move()
+            try:
+                error = await self._move()
+            finally:
+                self._leaving.pop(self._vm_uuid, anyio.Event()).set()
             if error is None:
                 return succeeded(self._turn.command)
         left: DomainObservation | None
@@ -76,6 +80,7 @@ class MigrationRun:
         error: XenApiError | HypervisorUnavailable | None = None
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._cancel_when_interrupted)
+            tasks.start_soon(self._end_at_hand_over)
             try:
                 for drive in self._action.drives:
                     await self._hypervisor.change(*self._turn.domain, ChangeMedium(disk=drive))
@@ -86,9 +91,17 @@ class MigrationRun:
             except (XenApiError, HypervisorUnavailable) as raised:
                 error = raised
             tasks.cancel_scope.cancel()
+        if self._turn.outcome is not None:
+            return None
         if isinstance(error, HypervisorUnavailable):
             raise error
         return error
+
+    async def _end_at_hand_over(self) -> None:
+        await self._hypervisor.wait_handed_over(self._vm_uuid)
+        self._leaving[self._vm_uuid] = anyio.Event()
+        with anyio.CancelScope(shield=True):
+            await self._turn.end(succeeded(self._turn.command))
 
     async def _cancel_when_interrupted(self) -> None:
         while not self._turn.must_stop:

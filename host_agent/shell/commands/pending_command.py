@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
+from host_agent.core.control.admission import CommandOutcome
 from host_agent.shell.ports.notifier import Notifier
 from shared.protocol.messages import HostCommand
 
@@ -16,6 +17,10 @@ async def not_journaled() -> None:
     """Journal nothing."""
 
 
+async def not_reported(_outcome: CommandOutcome) -> None:
+    """Report nothing."""
+
+
 @dataclass(slots=True, kw_only=True)
 class PendingCommand:
     """One command from its arrival to its end.
@@ -24,6 +29,8 @@ class PendingCommand:
     `interrupted` notifies of either. `run_overtaking` runs the commands that overtake it, if any.
 
     `note_let_run` journals that its guest may have run from now on, `was_let_run` is whether it may have.
+
+    `end` journals and reports its `outcome`; the first counts. A command that calls it keeps the next waiting until it returns.
 
     `is_resumed`: it had begun before, and its effect is unknown.
 
@@ -40,6 +47,8 @@ class PendingCommand:
     run_overtaking: Callable[[], Awaitable[bool]] = nothing_overtakes
     note_let_run: Callable[[], Awaitable[None]] = not_journaled
     was_let_run: bool = False
+    end: Callable[[CommandOutcome], Awaitable[None]] = not_reported
+    outcome: CommandOutcome | None = None
 
     @property
     def domain(self) -> tuple[str, int]:

@@ -14,6 +14,7 @@ import sqlite3
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Protocol
 
 import structlog
@@ -177,7 +178,8 @@ class VmQueues:
             action = type(pending.command.action).__name__
             log.exception("command.defect", command=pending.command.command_id, action=action)
             defect = InternalError(f"{action} at its host: {type(error).__name__}: {error}")
-            await self._reporter.report_end(await self._runner.refuse(pending, defect))
+            outcome = pending.outcome or await self._runner.refuse(pending, defect)
+            await self._reporter.report_end(outcome)
         finally:
             del self._pending[pending.command.command_id]
 
@@ -227,6 +229,12 @@ class VmQueues:
                 outcome = await self._runner.run(pending)
             case _:
                 raise AssertionError("a waiting command is not acted on")
+        await self._end(pending, outcome)
+
+    async def _end(self, pending: PendingCommand, outcome: CommandOutcome) -> None:
+        if pending.outcome is not None:
+            return
+        pending.outcome = outcome
         command = type(pending.command.action).__name__
         ending = "failed" if isinstance(outcome, CommandFailed) else "succeeded"
         took_s = self._clock() - pending.arrived_at
@@ -241,7 +249,7 @@ class VmQueues:
         async def note() -> None:
             await self._journal.write(GuestLetRun(command_id=command_id))
 
-        pending.note_let_run = note
+        pending.note_let_run, pending.end = note, partial(self._end, pending)
 
     async def _begin(self, pending: PendingCommand) -> None:
         """Journal that the command has begun, before it changes anything."""

@@ -353,7 +353,11 @@ class LibvirtConnection:
             if status is None or status.observation.incarnation != incarnation:
                 return None
             if status.is_up(incarnation):
-                return self.set_state(vm_uuid, incarnation, DomainState.RUNNING)
+                # Not by `set_state`, which looks once more while the guest stands still.
+                if status.observation.state is DomainState.RUNNING:
+                    return status
+                domain.resume()
+                return self._active_domain(vm_uuid, incarnation)[1]
             if not status.is_incoming:
                 return status if status.is_active else None
             self._stop(domain)

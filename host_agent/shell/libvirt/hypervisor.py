@@ -56,6 +56,7 @@ from host_agent.shell.ports.hypervisor import (
 )
 from host_agent.shell.ports.storage import Work
 from host_agent.shell.qemu.accelerator import probe_accelerator
+from host_agent.shell.qemu.departure import has_left
 from host_agent.shell.qemu.firmware import read_nvram
 from host_agent.shell.qemu.pid_files import embedded_root
 from host_agent.shell.qemu.processes import kill_guests
@@ -394,6 +395,11 @@ class LibvirtHypervisor:
             moving.add_done_callback(lambda done: done.cancelled() or done.exception())
         await self.vtpms.left(vm_uuid)
         progress(1.0)
+
+    async def wait_handed_over(self, vm_uuid: str) -> None:
+        """Watch the guest's process: libvirt looks only every 0.2 s whether it has ended."""
+        if not (self._settings.guards_arrivals and await has_left(self._settings.uri, vm_uuid)):
+            await asyncio.Event().wait()
 
     async def _report_progress(self, vm_uuid: str, progress: Progress) -> None:
         with contextlib.suppress(XenApiError, HypervisorUnavailable):

@@ -76,11 +76,13 @@ class LibvirtSettings:
     `suspend_folder` is shared by all hosts, and has the memory of suspended guests. `vtpm_folder` has copies of what guests'
     TPMs hold, and is shared by all hosts if `shares_vtpms`; empty: no guest here has a TPM. The file `vtpm_note` names it.
     Kernels and ramdisks are only read in `kernel_folder`. With `migrate_tls` a guest's memory leaves this host encrypted.
+    `guards_arrivals`: libvirt is on this machine, and no guest arrives without the agent.
     """
 
     uri: str
     migrate_uri: str = ""
     migrate_tls: bool = False
+    guards_arrivals: bool = False
     accelerator: str = ""
     console_folder: str = ""
     suspend_folder: str = ""

@@ -92,7 +92,7 @@ class SimulatedHypervisor:
 
     `faults` returns the exception to raise at a named point, if any: the method's name before its effect, the name +
     ".answer" after it, "migrate.copy" while memory is copied, "migrate.hand_over.arrived" and "migrate.hand_over.lost" to
-    interrupt a migration at its hand-over.
+    interrupt a migration at its hand-over, "migrate.tidy" after that.
     """
 
     def __init__(
@@ -109,6 +109,7 @@ class SimulatedHypervisor:
         self._timings = timings
         self._machine = machine
         self._faults = faults
+        self._departures: dict[str, asyncio.Event] = {}
         self._connected: dict[str, HostNetwork] = {}
         self._bonds: dict[str, tuple[str, ...]] = {}
         self._tracker = FabricChangeTracker(fabric, host_name, poll_s=timings.poll_s)
@@ -391,6 +392,16 @@ class SimulatedHypervisor:
             raise VmMigrateFailed(vm_uuid, self._host, target, "the domain has not moved")
         progress(1.0)
         self._raise_fault("migrate.answer")
+        self._departures.pop(vm_uuid, asyncio.Event()).set()
+        await self._point("migrate.tidy")
+
+    async def wait_handed_over(self, vm_uuid: str) -> None:
+        """Return one call's time before `migrate` does."""
+        departure = self._departures[vm_uuid] = asyncio.Event()
+        try:
+            await departure.wait()
+        finally:
+            self._departures.pop(vm_uuid, None)
 
     def _cut_hand_over(self, vm_uuid: str, target: str, *, is_last: bool) -> None:
         for end in ("arrived", "lost") if is_last else ():

@@ -311,6 +311,27 @@ def test_the_console_of_a_guest_that_migrates_is_there_again_at_its_new_host(sta
     api.VM.hard_shutdown(guest.vm)
 
 
+def test_a_guest_can_come_back_at_once_and_one_killed_on_its_way_has_not_left(stage: Stage) -> None:
+    api, guest = stage.api, stage.guest("restless", PV_args=f"{QUICK} vmpool.fill=32")
+    api.VM.start_on(guest.vm, stage.hosts["host1"], False, False)
+    guest.says(r"tick 2 ")
+    for host in ("host2", "host1") * 2:
+        api.VM.pool_migrate(guest.vm, stage.hosts[host], {})
+    guest.says(rf"tick {guest.ticks()[-1] + 2} ")
+
+    source = stage.lab.hosts[0]
+    leaving = libvirt.open(source.migrate_uri).lookupByUUIDString(api.VM.get_uuid(guest.vm))
+    leaving.migrateSetMaxSpeed(1)
+    task = api.Async.VM.pool_migrate(guest.vm, stage.hosts["host2"], {})
+    until(lambda: leaving.jobStats().get(SENT), what="the guest's memory is on its way")
+    pid = (source.folder / f"run/libvirt/qemu/{leaving.name()}.pid").read_text()
+    os.kill(int(pid), signal.SIGKILL)
+    error = until(lambda: api.task.get_error_info(task), what="the migration fails")
+    # That is said of one which its source has given up.
+    assert "the guest did not arrive" not in error
+    until(lambda: api.VM.get_power_state(guest.vm) == "Halted", what="the VM is off")
+
+
 def test_a_guest_whose_hand_over_is_cut_runs_on_one_host_alone(stage: Stage) -> None:
     """host2 takes the guest and cannot say so: then libvirt lets it go on at host1."""
     # What is to be transferred takes long enough to cut host2 off on the way.

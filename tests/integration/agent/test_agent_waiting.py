@@ -4,6 +4,7 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
+from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.simulated.actions import HOLDS_ON_TO_DEVICES, IGNORES_SHUTDOWN
 from host_agent.shell.simulated.machine import SimulatedTimings
 from shared.protocol.messages import (
@@ -163,6 +164,34 @@ async def test_a_migration_moves_the_guest_and_tells_its_progress() -> None:
         progress = bodies(await pool.leader.reports(), CommandProgressed)
         assert 1 < len(progress) <= 21
         assert [each.progress for each in progress] == sorted(each.progress for each in progress)
+
+
+@pytest.mark.parametrize("error", [None, HypervisorUnavailable("it died"), KeyError("a defect")])
+def test_a_guest_is_said_to_have_left_at_once_and_its_vm_waits_for_the_hypervisor(
+    error: Exception | None,
+) -> None:
+    run_virtual(tidied_up_slowly(error))
+
+
+async def tidied_up_slowly(error: Exception | None) -> None:
+    points: list[str] = []
+
+    def fault_at(point: str) -> Exception | None:
+        points.append(point)
+        return error if point == "migrate.tidy" else None
+
+    async with stage() as pool:
+        pool.timings, pool.faults = SimulatedTimings(migrate_s=2.0, call_s=2.0), fault_at
+        async with pool.agent(2), pool.agent(1) as source:
+            await pool.leader.send(HOST, START, command("migrate", migrate(2)))
+            assert isinstance(await pool.leader.outcome("migrate", within_s=60.0), CommandSucceeded)
+            await pool.leader.send(HOST, command("next", ForgetDomain()))
+            assert "migrate.tidy" not in points
+            await source.arrivals(VM)
+            assert points[-1] == "migrate.tidy"
+            await pool.leader.outcome("next", within_s=60.0)
+            reports = await pool.leader.reports()
+    assert [x for x in bodies(reports, CommandFailed) if x.command_id == "migrate"] == []
 
 
 @virtual
