@@ -9,11 +9,13 @@ from pathlib import Path
 from rich.console import Console
 
 from bench import (
+    agents,
     append,
     backups,
     commands,
     copied_guests,
     disks,
+    first_run,
     in_memory,
     large_pool,
     migrations,
@@ -32,7 +34,7 @@ def main() -> None:
     # The path of QEMU's socket may have 107 characters.
     with tempfile.TemporaryDirectory(prefix="v") as folder:
         data = Path(folder)
-        for name in ("log", "simulated", "large", "disks", "copied", "commands", "b", "m"):
+        for name in ("log", "simulated", "large", "disks", "copied", "commands", *"abfm"):
             (data / name).mkdir()
         console.print("append…")
         figures.append(append.run_append(data / "log"))
@@ -52,6 +54,10 @@ def main() -> None:
         figures += migrations.migrations(data / "m")
         console.print("hosts that are cut off…")
         figures += restarts.restarts(data / "r")
+        console.print("memory of hosts…")
+        figures += agents.agents(data / "a")
+        console.print("make run…")
+        figures += first_run.first_run(data / "f")
         console.print("guests that are copied to another host…")
         figures += copied_guests.copied_guests(data / "copied")
     console.print(table(figures))

@@ -12,6 +12,11 @@ readonly DRIVER=connection-driver/libvirt_driver_qemu.so
 readonly TRIES_MAX=4 APT_S_MAX=1200 PIP_S_MAX=1200 UV_S_MAX=300
 # Python's own path, also from within a virtual environment or behind a shim; none where it is too old.
 readonly WHICH_PYTHON='import sys; print(sys._base_executable) if sys.version_info >= (3, 11) else sys.exit(1)'
+# The pip that comes with Python, as a wheel.
+readonly WHICH_PIP='import ensurepip, glob, sysconfig
+folders = sysconfig.get_config_var("WHEEL_PKG_DIR"), ensurepip.__path__[0] + "/_bundled"
+print(max(wheel for folder in folders for wheel in glob.glob(f"{folder}/pip-*.whl")))'
+readonly PIP_OPTIONS=(--disable-pip-version-check --no-input)
 readonly OWN_PYTHON=/usr/bin/python3
 readonly PYTHONS=(python3 python3.13 python3.12 python3.11 python3.14)
 
@@ -90,9 +95,10 @@ main() {
     [[ -n $python ]] || no_python
     say_missing "$missing"
     install_for_tests &
+    compile_byte_code "$python" pool_master host_agent machine client cli shared simulator deploy &
     make_venv "$python"
     install_vmpool
-    compile_byte_code
+    compile_byte_code "$VENV/bin/python" "$VENV/lib"
     wait
     {
         fingerprint "$python" "$missing"
@@ -150,7 +156,7 @@ lacking() {
 }
 
 guest_kernel_known() {
-    command -v apt-cache >/dev/null || return 0
+    [[ $OPTION != --to-run ]] && command -v apt-cache >/dev/null || return 0
     [[ -n $(apt-cache show "${KERNELS[@]}" 2>/dev/null) ]]
 }
 
@@ -275,10 +281,14 @@ begin() {
 }
 
 make_venv() {
-    local python=$1
-    if [[ ! -x $VENV/bin/pip ]]; then
-        say "creating $VENV with $python"
-        "$python" -m venv "$VENV" >>"$LOG" 2>&1 || failed "$VENV could not be created"
+    local python=$1 wheel
+    [[ ! -x $VENV/bin/pip ]] || return 0
+    say "creating $VENV with $python"
+    # venv itself would take seconds to compile a pip that has only to fetch uv.
+    if ! { wheel=$("$python" -c "$WHICH_PIP" 2>>"$LOG") && once "$python" -m venv --without-pip "$VENV" &&
+        once timeout "$UV_S_MAX" "$VENV/bin/python" "$wheel/pip" "${PIP_OPTIONS[@]}" install --no-compile "$wheel" uv &&
+        [[ -x $VENV/bin/pip ]]; }; then
+        once "$python" -m venv "$VENV" || failed "$VENV could not be created"
     fi
 }
 
@@ -296,11 +306,11 @@ install_vmpool() {
 # uv needs a third of pip's time. Of pip's settings it is given only the index: where that is not enough, pip installs.
 pip_install() {
     local wanted=(install --editable ".[$1]") index
-    local pip=("$VENV/bin/python" -m pip --disable-pip-version-check --no-input)
+    local pip=("$VENV/bin/python" -m pip "${PIP_OPTIONS[@]}")
     index=$("${pip[@]}" config list | sed -n "s/.*\.index-url='\(.*\)'$/\1/p" | tail -n 1)
     # Not as an option: it may hold a password, and options are logged.
     [[ -z $index ]] || export UV_DEFAULT_INDEX=${UV_DEFAULT_INDEX:-$index}
-    if ! once timeout "$UV_S_MAX" "${pip[@]}" install uv ||
+    if ! { [[ -x $VENV/bin/uv ]] || once timeout "$UV_S_MAX" "${pip[@]}" install uv; } ||
         ! once timeout "$UV_S_MAX" env CFLAGS=-O0 "$VENV/bin/uv" pip "${wanted[@]}" --python "$VENV/bin/python"; then
         retry timeout "$PIP_S_MAX" "${pip[@]}" "${wanted[@]}"
     fi
@@ -309,9 +319,11 @@ pip_install() {
 # Else each of the many programs of a pool, and of its tests, would do so when they first start together. Left out are
 # large packages of which little is imported.
 compile_byte_code() {
-    once "$VENV/bin/python" -m compileall -q -j 0 \
-        -x '/(pip|setuptools|pkg_resources|mypy|mypyc|lexers|grafana_foundation_sdk|virtualenv)/' \
-        "$VENV/lib" pool_master host_agent machine client cli shared simulator deploy || true
+    local python=$1
+    shift
+    once "$python" -m compileall -q -j 0 \
+        -x '/(pip|setuptools|pkg_resources|mypy|mypyc|lexers|grafana_foundation_sdk|virtualenv|pycdlib|pycparser|cffi)/' \
+        "$@" || true
 }
 
 failed() {

@@ -188,6 +188,9 @@ def _host_settings(kind: str, data: Path, machine: Machine, lab: Any) -> dict[st
         case "embed":
             settings["hypervisor_uri"] = f"qemu:///embed?root={data / machine.name / 'embed'}"
         case _:
+            from deploy.lab.hosts import lab_accelerator
+
+            settings["accelerator"] = lab_accelerator()
             settings["console_folder"] = str(lab.shared / "consoles")
     return settings
 
@@ -275,19 +278,21 @@ def _kill(pid: int, folder: Path, kill: Callable[[int, int], None]) -> None:
 
 @contextlib.asynccontextmanager
 async def _lab(options: UpOptions, data: Path) -> AsyncIterator[Any]:
-    from deploy.lab.hosts import Lab, LabConfig
+    from deploy.lab.hosts import Lab, LabConfig, lab_accelerator
     from deploy.lab.preflight import LabFailed, LabUnavailable, lab_unavailable_reason
 
     reason = lab_unavailable_reason()
     if reason:
         raise UpError(f"a lab is not possible here: {reason}")
     try:
-        lab = await asyncio.to_thread(
-            Lab.up, LabConfig(data=data / "lab", hosts=options.hosts, name=options.pool)
-        )
+        config = LabConfig(data=data / "lab", hosts=options.hosts, name=options.pool)
+        # Where KVM does not work, it takes as long to find that out.
+        trying = asyncio.get_running_loop().run_in_executor(None, lab_accelerator)
+        lab = await asyncio.to_thread(Lab.up, config)
     except (LabUnavailable, LabFailed) as error:
         raise UpError(f"the lab cannot start: {error}") from error
     try:
+        await trying
         yield lab
     finally:
         await asyncio.to_thread(lab.down)

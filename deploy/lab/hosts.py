@@ -24,11 +24,13 @@ from deploy.lab.host_files import forget_volatile_state, write_host_files
 from deploy.lab.network import LabNetwork
 from deploy.lab.preflight import LabFailed, LabUnavailable, lab_unavailable_reason, require_root
 from deploy.lab.processes import command_of, kill_all, processes_in, signal_all, wait_until
+from host_agent.shell.qemu.accelerator import probe_accelerator
 
 HOSTS_MAX: Final = 64
 
 _HOLDER: Final = Path(__file__).with_name("holder.sh")
 _REAPER: Final = Path(__file__).with_name("reaper.py")
+_KVM: Final = Path("/dev/kvm")
 _STATE_FILE: Final = "lab.json"
 # Each host mounts its own folders over these, which would hide a data folder below them.
 _HIDDEN: Final = (
@@ -50,8 +52,20 @@ _ANSWER_S_MAX: Final = 5.0
 
 
 def default_cache() -> Path:
-    """Return this user's cache for all labs: the guest's kernel, and QEMU's capabilities."""
+    """Return this user's cache for all labs: the guest's kernel, QEMU's capabilities, and whether KVM works."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "vmpool-lab"
+
+
+def lab_accelerator() -> str:
+    """Return what runs a lab's guests, kvm or tcg. It is tried once for each time that KVM is loaded, not by every host."""
+    if not _KVM.exists():
+        return "tcg"
+    kept = default_cache() / f"accelerator-{_KVM.stat().st_ctime_ns}"
+    if not (kept.exists() and kept.read_text()):
+        found = probe_accelerator()
+        kept.parent.mkdir(parents=True, exist_ok=True)
+        kept.write_text(found)
+    return kept.read_text()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
