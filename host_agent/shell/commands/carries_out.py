@@ -34,8 +34,8 @@ class Host:
     `domains_changed` notifies of changes that the hypervisor has reported. `losses` counts losses of the lease. `starts`
     limits how many guests are started at once. `report_variables` is called with VM and incarnation before a domain is
     removed, and before its snapshot is said to exist. `foreign` lets guests come from other pools, and go there. `making`
-    are the commands that make disks at the moment. `leaving` has, for each VM whose guest is said to have left, the event that
-    the hypervisor has tidied up.
+    are the commands that make disks at the moment. `leaving` has, for each VM whose guest is said to have left, the
+    event that the hypervisor has tidied up.
     """
 
     hypervisor: Hypervisor

@@ -30,7 +30,7 @@ class PendingCommand:
 
     `note_let_run` journals that its guest may have run from now on, `was_let_run` is whether it may have.
 
-    `end` journals and reports its `outcome`; the first counts. A command that calls it keeps the next waiting until it returns.
+    `end` journals and reports its `outcome`; the first counts. The next command still waits until this one returns.
 
     `is_resumed`: it had begun before, and its effect is unknown.
 

@@ -1,7 +1,7 @@
 """Renews the host's lease while its agent is away: one that is killed and restarts slowly costs no guest (I13).
 
 One job: ask the leader as the agent did, and say until when the guests may live. The watchdog gives this process
-what the agent has left once that is gone. Where guests depend on it, it starts beforehand: that takes seconds on a busy machine.
+what the agent has left once that is gone. Where guests depend on it, it starts beforehand: that may take seconds.
 
 Rules: it starts no guests, and promises other hosts nothing. It ends with its watchdog, so when the next agent is there.
 """

@@ -44,7 +44,7 @@ STACK_BYTES = 1 << 18
 LINGER_S = 5.0
 # In the environment: the lease proxy's argv in JSON. Whoever looks for the agent by its arguments must not find it.
 LEASE_PROXY = "VMPOOL_LEASE_PROXY"
-# Until it is needed, a shell waits in its place, in a twentieth of the memory: to start a process later could block this one.
+# Until it is needed, a small shell waits in its place: to start a process later could block this one.
 AFTER_A_LINE = ("/bin/sh", "-c", 'read -r _ && exec "$@"', "lease-proxy")
 # A new host's first leases bind all guests to them, until the log says otherwise.
 NEW_HOST_S = 5.0

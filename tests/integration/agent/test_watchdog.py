@@ -443,7 +443,8 @@ async def test_the_lease_proxy_starts_beforehand_only_where_guests_may_depend_on
             await guard.set_deadline(time.monotonic() + 600.0, last_s, left=LEFT)
             await eventually(partial(has_order, last_s))
         if not is_bound:
-            assert b"read" in Path(f"/proc/{state(tmp_path)['lease_proxy']}/cmdline").read_bytes()
+            command_line = anyio.Path(f"/proc/{state(tmp_path)['lease_proxy']}/cmdline")
+            assert b"read -r" in await command_line.read_bytes()
             await guard.close()
         await eventually(started.exists)
         await guard.close()
