@@ -21,7 +21,7 @@ from host_agent.config import AgentConfig
 from host_agent.core.control.decoding import read_commands
 from host_agent.core.control.outcomes import failed_by_itself
 from host_agent.shell.arrivals.foreign import NO_FOREIGN, ForeignAuthorities
-from host_agent.shell.commands.carries_out import Host
+from host_agent.shell.commands.carries_out import Host, Leaving
 from host_agent.shell.commands.post_install import PostInstallScripts
 from host_agent.shell.commands.runner import CommandRunner
 from host_agent.shell.commands.vm_queues import VmQueues
@@ -125,7 +125,7 @@ class Agent:
         self._domains_changed, self._inventory_requested = Notifier(), Notifier()
         self._is_inventory_due, self._is_first_inventory = True, True
         self._term_of_inventory, self._replied_at = 0, -1.0
-        self._stopping, self._progressed = anyio.Event(), Notifier()
+        self._stopping, self._progressed, self._leaving = anyio.Event(), Notifier(), Leaving()
         self._progress: dict[str, tuple[HostCommand, float]] = {}
         self._machine, self._guest_files, self.metrics = machine, guest_files, metrics or Metrics()
         self.defects = Defects(self._note_defect, fatal=FATAL, foreseen=FORESEEN)
@@ -144,7 +144,6 @@ class Agent:
         self.lease = self._lease_keeper(watchdog, notes)
         self.transfers = self._disk_transfers(storage, images, files)
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
-        self._leaving: dict[str, anyio.Event] = {}
         self._runner = self._command_runner(storage)
 
     async def run(self, *others: Callable[[], Coroutine[Any, Any, None]]) -> None:

@@ -25,6 +25,7 @@ from shared.protocol.messages import DomainObservation, HostAction, HostCommand,
 from shared.protocol.storage import StorageObservation
 
 A = TypeVar("A")
+Leaving = dict[str, anyio.Event]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,7 +54,7 @@ class Host:
     stop_machine: Callable[[StopMachine], Awaitable[None]]
     foreign: ForeignAuthorities = NO_FOREIGN
     making: list[HostCommand] = field(default_factory=list)
-    leaving: dict[str, anyio.Event] = field(default_factory=dict)
+    leaving: Leaving = field(default_factory=dict)
 
     def has_lost_lease(self, pending: PendingCommand) -> bool:
         """Return whether the lease was lost since the command was admitted."""
