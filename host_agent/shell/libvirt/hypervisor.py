@@ -103,6 +103,8 @@ class LibvirtHypervisor:
         self._migrations = ThreadPoolExecutor(settings.migrations_max, "libvirt-migration")
         self._locks: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
         self._tracker = DomainChangeTracker()
+        # For each guest that migrates, whether it is said to have left: what libvirt shows of it then would count as stale.
+        self._has_left: dict[str, bool] = {}
         self._connection: LibvirtConnection | None = None
         self._connecting = asyncio.Lock()
         self._emulation = DomainEmulation(driver="")
@@ -167,8 +169,10 @@ class LibvirtHypervisor:
 
     async def inventory(self) -> tuple[DomainObservation, ...]:
         """Return all of vmpool's domains."""
+        had_left = dict(self._has_left)
         own, _ = await self._call(LibvirtConnection.domains)
         seen = [self._tracker.shown(status.observation) for status in own if not status.is_incoming]
+        seen = [x for x in seen if not (had_left.get(x.vm_uuid) or self._has_left.get(x.vm_uuid))]
         return tuple(sorted(seen, key=lambda each: each.vm_uuid))
 
     async def unknown_domains(self) -> tuple[str, ...]:
@@ -381,6 +385,7 @@ class LibvirtHypervisor:
         moving = asyncio.get_running_loop().run_in_executor(
             self._migrations, connection.migrate, vm_uuid, incarnation, target
         )
+        self._has_left[vm_uuid] = False
         try:
             while not (await asyncio.wait({moving}, timeout=_PROGRESS_PERIOD_S))[0]:
                 await self._report_progress(vm_uuid, progress)
@@ -393,13 +398,18 @@ class LibvirtHypervisor:
         finally:
             # If this call was cancelled, nobody else retrieves the exception.
             moving.add_done_callback(lambda done: done.cancelled() or done.exception())
+            # After a look for changes that has begun while it was here.
+            async with self._lock(vm_uuid) if self._has_left[vm_uuid] else contextlib.nullcontext():
+                del self._has_left[vm_uuid]
         await self.vtpms.left(vm_uuid)
         progress(1.0)
 
     async def wait_handed_over(self, vm_uuid: str) -> None:
         """Watch the guest's process: libvirt looks only every 0.2 s whether it has ended."""
-        if not (self._settings.guards_arrivals and await has_left(self._settings.uri, vm_uuid)):
+        is_gone = self._settings.guards_arrivals and await has_left(self._settings.uri, vm_uuid)
+        if not (is_gone and vm_uuid in self._has_left):
             await asyncio.Event().wait()
+        self._has_left[vm_uuid] = True
 
     async def _report_progress(self, vm_uuid: str, progress: Progress) -> None:
         with contextlib.suppress(XenApiError, HypervisorUnavailable):
@@ -486,8 +496,9 @@ class LibvirtHypervisor:
             raise
 
     async def _look(self, vm_uuid: str) -> DomainStatus | None:
+        had_left = self._has_left.get(vm_uuid)
         status = await self._call(lambda libvirt: libvirt.look(vm_uuid))
-        if status is None or status.is_incoming:
+        if status is None or status.is_incoming or had_left or self._has_left.get(vm_uuid):
             return None
         return replace(status, observation=self._tracker.shown(status.observation))
 

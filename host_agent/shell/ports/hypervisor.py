@@ -343,8 +343,9 @@ class Hypervisor(Protocol):
     async def wait_handed_over(self, vm_uuid: str) -> None:
         """Return as soon as a `migrate` that is called after this has handed the guest over, and its process here has ended.
 
-        That is certain, whatever `migrate` raises later. Until that returns it tidies up, and the VM must not come here
-        again. Never returns if the migration fails, or if the hypervisor cannot tell sooner than `migrate` does.
+        That is certain, whatever `migrate` raises later, and the domain is not shown any more. Until that returns it tidies
+        up, and the VM must not come here again. Never returns if the migration fails, or if the hypervisor cannot tell
+        sooner than `migrate` does.
         """
         ...
 

@@ -323,7 +323,11 @@ def test_a_guest_can_come_back_at_once_and_one_killed_on_its_way_has_not_left(st
     leaving = libvirt.open(source.migrate_uri).lookupByUUIDString(api.VM.get_uuid(guest.vm))
     leaving.migrateSetMaxSpeed(1)
     task = api.Async.VM.pool_migrate(guest.vm, stage.hosts["host2"], {})
-    until(lambda: leaving.jobStats().get(SENT), what="the guest's memory is on its way")
+    until(
+        lambda: leaving.jobStats().get(SENT) or api.task.get_status(task) != "pending",
+        what="the guest's memory is on its way",
+    )
+    assert api.task.get_error_info(task) == []
     pid = (source.folder / f"run/libvirt/qemu/{leaving.name()}.pid").read_text()
     os.kill(int(pid), signal.SIGKILL)
     error = until(lambda: api.task.get_error_info(task), what="the migration fails")
