@@ -1,7 +1,7 @@
 // Reads whole tables of the pool: first what lists show of each object, then the rest, in parts that nobody feels.
 
 import { batch, signal, type Signal } from "@preact/signals";
-import { byName, compare, FIRST_FIELDS, NOT_YET_KNOWN, WANTED_FIELDS, type Classes, type Ref, type Vm } from "./records";
+import { byName, compare, EMPTY_VM, FIRST_FIELDS, WANTED_FIELDS, type Classes, type Ref, type Vm } from "./records";
 import { pause } from "./xenapi";
 
 export type ClassName = keyof Classes;
@@ -67,7 +67,7 @@ function tableOf(records: Snapshot[], name: ClassName): Map<Ref, Snapshot> {
 
 function recordsOf(tables: Answer["tables"], name: ClassName): Snapshot[] {
   const { ref: refs, ...columns } = tables[name]!;
-  const records = refs.map((ref): any => (name === "vm" ? { __proto__: NOT_YET_KNOWN, ref } : { ref }));
+  const records = refs.map((ref): any => (name === "vm" ? { __proto__: EMPTY_VM, ref } : { ref }));
   // Field by field, which browsers do several times as fast.
   for (const [field, values] of Object.entries(columns)) records.forEach((record, row) => (record[field] = values[row]));
   return name === "vm" ? records.map(named) : records;
