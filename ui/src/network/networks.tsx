@@ -8,6 +8,7 @@ import { may, refusal } from "../api/role";
 import { report, run, runTask } from "../api/tasks";
 import { call, Failure, NULL_REF } from "../api/xenapi";
 import { ask } from "../ask";
+import { Choice, Field, Form, optionsOf, Select, type Option, type Values } from "../form";
 import { Reach } from "../pool/reach";
 import { isNamed, query } from "../pool/search";
 import { byName, hosts, namesIn } from "../pool/view";
@@ -177,41 +178,23 @@ const KINDS = { vlan: "VLAN", bond: "bond", host: "within a host" };
 function NewNetwork() {
   const chosen = useSignal("");
   const kind = chosen.value || (carriers().length > 0 ? "vlan" : "host");
+  const kinds = Object.entries(KINDS).map(([value, label]): Option => [value, label, value === "vlan" && carriers().length === 0]);
 
-  function submit(event: SubmitEvent) {
-    event.preventDefault();
-    const form = event.target as HTMLFormElement;
-    const values = new FormData(form);
-    const [name, tag, carrier, bond] = ["name", "tag", "carrier", "bond"].map((field) => String(values.get(field) ?? ""));
-    const wanted = { name: name!, tag: tag!, carrier: carrier!, bond: bond!, lacp: values.has("lacp") };
+  function submit(values: Values, form: HTMLFormElement) {
+    const name = values.text("name");
+    const wanted = { name, tag: values.text("tag"), carrier: values.text("carrier"), bond: values.text("bond"), lacp: values.has("lacp") };
     createNetwork(wanted).then(() => (form.reset(), (chosen.value = "")), (error) => report(`Add ${name}`, error));
   }
 
   return (
-    <form class="card fields new" aria-label="Add a network" onSubmit={submit}>
-      <label>
-        New network
-        <input name="name" required placeholder="Name" />
-      </label>
-      <label>
-        Kind
-        <select value={kind} onChange={(event) => (chosen.value = event.currentTarget.value)}>
-          {Object.entries(KINDS).map(([value, label]) => <option key={value} value={value} disabled={value === "vlan" && carriers().length === 0}>{label}</option>)}
-        </select>
-      </label>
+    <Form class="card fields new" aria-label="Add a network" onSend={submit}>
+      <Field label="New network" name="name" required placeholder="Name" />
+      <Select label="Kind" value={kind} options={kinds} onChoose={(value) => (chosen.value = value)} />
       {kind === "vlan" && (
         <>
-          <label>
-            VLAN number
-            <input type="number" name="tag" min="0" max="4094" required />
-          </label>
+          <Field label="VLAN number" type="number" name="tag" min="0" max="4094" required />
           {carriers().length > 1 ? (
-            <label>
-              Carried by
-              <select name="carrier">
-                {carriers().map((network) => <option key={network.ref} value={network.ref}>{network.name_label}</option>)}
-              </select>
-            </label>
+            <Select label="Carried by" name="carrier" options={optionsOf(carriers())} />
           ) : (
             <input type="hidden" name="carrier" value={carriers()[0]?.ref} />
           )}
@@ -219,17 +202,11 @@ function NewNetwork() {
       )}
       {kind === "bond" && (
         <>
-          <label>
-            Free interfaces
-            <input name="bond" required placeholder="eth1, eth2" />
-          </label>
-          <label class="choice">
-            <input type="checkbox" name="lacp" />
-            The switch has it, too (LACP)
-          </label>
+          <Field label="Free interfaces" name="bond" required placeholder="eth1, eth2" />
+          <Choice name="lacp">The switch has it, too (LACP)</Choice>
         </>
       )}
       <button>Add</button>
-    </form>
+    </Form>
   );
 }

@@ -5,6 +5,7 @@ import { past } from "../api/live";
 import { report } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { Changeable } from "../changeable";
+import { Field, Form, Select, type Values } from "../form";
 import { Facts } from "../panel";
 import { OF_MAIL, SettingField, saveSettings } from "./declared";
 import { pool } from "./view";
@@ -14,10 +15,9 @@ const SHOWN = ["mail-destination", "ssmtp-mailhub", "mail-user", "mail-min-prior
 const SECRETS = ["mail-password", "webhook-url"];
 const URGENCIES = { 2: "crashes, and VMs that did not restart", 3: "also hosts and storage that fail", 4: "all alerts" };
 
-async function save(form: HTMLFormElement): Promise<void> {
-  await saveSettings(form, OF_MAIL);
-  const wanted = new FormData(form);
-  const secrets = SECRETS.map((key) => [key, String(wanted.get(key) ?? "").trim()]).filter(([, value]) => value);
+async function save(wanted: Values): Promise<void> {
+  await saveSettings(wanted, OF_MAIL);
+  const secrets = SECRETS.map((key) => [key, wanted.text(key).trim()]).filter(([, value]) => value);
   if (secrets.length > 0) await call("pool.set_alert_secrets", Object.fromEntries(secrets));
 }
 
@@ -34,14 +34,11 @@ export function Alerts() {
     work().catch((error) => report(title, error)).finally(() => (isBusy.value = false));
   }
 
-  function submit(event: SubmitEvent, end: () => void) {
-    event.preventDefault();
-    const form = event.target as HTMLFormElement;
-    const isTest = (event.submitter as HTMLButtonElement).value === "test";
+  function submit(values: Values, form: HTMLFormElement, end: () => void) {
     act("Save who is sent alerts", async () => {
-      await save(form);
+      await save(values);
       form.querySelectorAll<HTMLInputElement>("[data-secret]").forEach((field) => (field.value = ""));
-      if (isTest) outcome.value = await call<Record<string, string>>("pool.send_test_alert");
+      if (values.has("test")) outcome.value = await call<Record<string, string>>("pool.send_test_alert");
       else end();
     });
   }
@@ -61,20 +58,15 @@ export function Alerts() {
       />
       <Changeable label="Change notifications" to="pool.set_alert_secrets">
         {(end, cancel) => (
-          <form onSubmit={(event) => submit(event, end)}>
+          <Form onSend={(values, form) => submit(values, form, end)}>
             <div class="fields">
-              <Field name="mail-destination" label="Mail to" value={config} placeholder="a@example.org" />
-              <Field name="ssmtp-mailhub" label="Mail server" value={config} placeholder="server:587" />
+              <Field label="Mail to" name="mail-destination" defaultValue={config["mail-destination"]} placeholder="a@example.org" />
+              <Field label="Mail server" name="ssmtp-mailhub" defaultValue={config["ssmtp-mailhub"]} placeholder="server:587" />
             </div>
             <div class="fields">
-              <Field name="mail-user" label="User" value={config} />
+              <Field label="User" name="mail-user" defaultValue={config["mail-user"]} />
               <Secret name="mail-password" label="Password" isKept={kept.includes("mail-password")} />
-              <label class="wide">
-                Send
-                <select name="mail-min-priority" value={config["mail-min-priority"] ?? "4"}>
-                  {Object.entries(URGENCIES).map(([value, label]) => <option key={value} value={value}>{label}</option>)}
-                </select>
-              </label>
+              <Select isWide label="Send" name="mail-min-priority" value={config["mail-min-priority"] ?? "4"} options={Object.entries(URGENCIES)} />
             </div>
             <div class="fields">
               <Secret name="webhook-url" label="Webhook" isKept={hasWebhook} placeholder="https://" />
@@ -87,7 +79,7 @@ export function Alerts() {
             </details>
             <div class="actions">
               <button class="primary" disabled={!!past.value || isBusy.value}>Save</button>
-              <button value="test" disabled={!!past.value || isBusy.value}>Save, and send one now</button>
+              <button name="test" disabled={!!past.value || isBusy.value}>Save, and send one now</button>
               {hasWebhook && (
                 <button
                   type="button"
@@ -99,7 +91,7 @@ export function Alerts() {
               )}
               {cancel}
             </div>
-          </form>
+          </Form>
         )}
       </Changeable>
       {outcome.value && <Outcome outcome={outcome.value} />}
@@ -117,26 +109,6 @@ function Outcome({ outcome }: { outcome: Record<string, string> }) {
   );
 }
 
-function Field({ name, label, value, placeholder }: { name: string; label: string; value: Record<string, string>; placeholder?: string }) {
-  return (
-    <label>
-      {label}
-      <input name={name} defaultValue={value[name] ?? ""} placeholder={placeholder} />
-    </label>
-  );
-}
-
-function Secret({ name, label, isKept, placeholder }: { name: string; label: string; isKept: boolean; placeholder?: string }) {
-  return (
-    <label>
-      {label}
-      <input
-        name={name}
-        data-secret
-        type="password"
-        autocomplete="new-password"
-        placeholder={isKept ? "set; type to replace it" : placeholder}
-      />
-    </label>
-  );
+function Secret({ isKept, placeholder, ...field }: { name: string; label: string; isKept: boolean; placeholder?: string }) {
+  return <Field {...field} data-secret type="password" autocomplete="new-password" placeholder={isKept ? "set; type to replace it" : placeholder} />;
 }

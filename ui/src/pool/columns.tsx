@@ -3,6 +3,7 @@
 import { computed, signal } from "@preact/signals";
 import { records } from "../api/live";
 import type { Vm } from "../api/records";
+import { Choice } from "../form";
 import { isForVms, loadOfVm } from "./load";
 import { change, formatBytes, formatDuration, guests, memoryOf, nameOf, place, timeOf } from "./view";
 
@@ -91,18 +92,12 @@ function layoutFor(width: number): Layout {
 export function ColumnChoice() {
   const wanted = wantedColumns();
   const lacking = wanted.filter((wanted) => !layout.value.columns.some(({ id }) => id === wanted));
+  const toggle = (id: string) => change({ columns: (wanted.includes(id) ? wanted.filter((each) => each !== id) : [...wanted, id]).join() });
   return (
     <details>
       <summary>Columns</summary>
       {Object.entries(COLUMNS).map(([id, { label }]) => (
-        <label key={id} class="choice">
-          <input
-            type="checkbox"
-            checked={wanted.includes(id)}
-            onChange={() => change({ columns: (wanted.includes(id) ? wanted.filter((each) => each !== id) : [...wanted, id]).join() })}
-          />
-          {label}
-        </label>
+        <Choice key={id} checked={wanted.includes(id)} onChange={() => toggle(id)}>{label}</Choice>
       ))}
       {lacking.length > 0 && <p class="detail">No room for {lacking.map((id) => COLUMNS[id]!.label).join(", ")}</p>}
     </details>

@@ -5,6 +5,7 @@ import { past } from "../api/live";
 import { attempt } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { Changeable } from "../changeable";
+import { Form, type Values } from "../form";
 import { Facts } from "../panel";
 import declared from "./declared.json";
 import { pool } from "./view";
@@ -16,11 +17,10 @@ export const OF_MAIL = declared.filter(({ key }) => key.includes("mail"));
 const OTHERS = declared.filter((setting) => !OF_MAIL.includes(setting));
 
 /** Change what a form says otherwise than the pool; an empty field sets the default. */
-export async function saveSettings(form: HTMLFormElement, settings: Setting[]): Promise<void> {
-  const wanted = new FormData(form);
+export async function saveSettings(wanted: Values, settings: Setting[]): Promise<void> {
   const { ref, other_config } = pool.value!;
   for (const { key } of settings) {
-    const value = String(wanted.get(key) ?? "").trim();
+    const value = wanted.text(key).trim();
     if (value === (other_config[key] ?? "")) continue;
     await call("pool.remove_from_other_config", ref, key);
     if (value) await call("pool.add_to_other_config", ref, key, value);
@@ -49,10 +49,9 @@ export function Declared() {
   const isBusy = useSignal(false);
   const set = OTHERS.flatMap(({ key }) => (pool.value?.other_config[key] ? [[key, pool.value.other_config[key]]] : []));
 
-  async function submit(event: SubmitEvent, end: () => void) {
-    event.preventDefault();
+  async function submit(values: Values, end: () => void) {
     isBusy.value = true;
-    const saved = saveSettings(event.target as HTMLFormElement, OTHERS).then(end);
+    const saved = saveSettings(values, OTHERS).then(end);
     await attempt("Save the settings", saved).finally(() => (isBusy.value = false));
   }
 
@@ -63,13 +62,13 @@ export function Declared() {
       <Facts facts={Object.fromEntries(set)} />
       <Changeable label="Change settings" to="pool.add_to_other_config">
         {(end, cancel) => (
-          <form onSubmit={(event) => void submit(event, end)}>
+          <Form onSend={(values) => submit(values, end)}>
             <div class="fields declared">{OTHERS.map((setting) => <SettingField key={setting.key} setting={setting} />)}</div>
             <div class="actions">
               <button class="primary" disabled={!!past.value || isBusy.value}>Save</button>
               {cancel}
             </div>
-          </form>
+          </Form>
         )}
       </Changeable>
     </section>

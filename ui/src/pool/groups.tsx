@@ -7,6 +7,7 @@ import { attempt, runTask } from "../api/tasks";
 import { Allowed } from "../allowed";
 import { ask } from "../ask";
 import { Changeable } from "../changeable";
+import { Field, Form, Select, type Values } from "../form";
 import { guests, namesIn } from "./view";
 
 export const PLACEMENTS: Record<VmGroup["placement"], string> = {
@@ -21,9 +22,7 @@ export function Groups() {
   const groups = [...records.vm_group.value.values()].sort(byName);
   if (groups.length === 0 && (past.value || !may("VM_group.create"))) return null;
 
-  function submit(event: SubmitEvent, end: () => void) {
-    event.preventDefault();
-    const values = new FormData(event.target as HTMLFormElement);
+  function submit(values: Values, end: () => void) {
     const record = { name_label: values.get("name"), name_description: "", placement: values.get("placement") };
     void attempt(`Add the group ${record.name_label}`, runTask("VM_group.create", record).then(end));
   }
@@ -35,20 +34,12 @@ export function Groups() {
       <ul class="devices">{groups.map((group) => <Row key={group.ref} group={group} />)}</ul>
       <Changeable label="Add a group" to="VM_group.create">
         {(end, cancel) => (
-          <form class="fields" aria-label="Add a group" onSubmit={(event) => submit(event, end)}>
-            <label>
-              Name
-              <input name="name" required />
-            </label>
-            <label class="wide">
-              Its VMs run
-              <select name="placement">
-                {Object.entries(PLACEMENTS).filter(([value]) => value !== "normal").map(([value, text]) => <option key={value} value={value}>{text}</option>)}
-              </select>
-            </label>
+          <Form class="fields" aria-label="Add a group" onSend={(values) => submit(values, end)}>
+            <Field label="Name" name="name" required />
+            <Select isWide label="Its VMs run" name="placement" options={Object.entries(PLACEMENTS).filter(([value]) => value !== "normal")} />
             <button class="primary">Add</button>
             {cancel}
-          </form>
+          </Form>
         )}
       </Changeable>
     </section>

@@ -10,6 +10,7 @@ import { call, NULL_REF } from "../api/xenapi";
 import { Allowed } from "../allowed";
 import { ask } from "../ask";
 import { Changeable } from "../changeable";
+import { Choice, Field, Form, type Values } from "../form";
 import { NumberField } from "../number-field";
 import { guests, namesIn } from "./view";
 
@@ -34,7 +35,7 @@ export function Schedules() {
       <h2>Snapshot schedules</h2>
       {schedules.length === 0 && <p class="detail">The pool takes snapshots of VMs at set times, and deletes the old ones.</p>}
       <ul class="devices">{schedules.map((vmss) => <Row key={vmss.ref} vmss={vmss} />)}</ul>
-      <Changeable label="Add a schedule" to="VMSS.create">{(end, cancel) => <Form end={end}>{cancel}</Form>}</Changeable>
+      <Changeable label="Add a schedule" to="VMSS.create">{(end, cancel) => <ScheduleForm end={end}>{cancel}</ScheduleForm>}</Changeable>
     </section>
   );
 }
@@ -58,7 +59,7 @@ function Row({ vmss }: { vmss: Vmss }) {
           <div class="actions">
             <button disabled={!!past.value || vms.length === 0} onClick={() => void run(`Snapshots of ${name}`, "VMSS.snapshot_now", vmss.ref)}>Run now</button>
             <button class="harsh" disabled={!!past.value} onClick={() => void attempt(`Remove the schedule ${name}`, remove())}>Remove</button>
-            <Changeable label="Change" to="VMSS.set_schedule">{(end, cancel) => <Form held={vmss} end={end}>{cancel}</Form>}</Changeable>
+            <Changeable label="Change" to="VMSS.set_schedule">{(end, cancel) => <ScheduleForm held={vmss} end={end}>{cancel}</ScheduleForm>}</Changeable>
           </div>
         </Allowed>
       </div>
@@ -81,7 +82,7 @@ function recordOf(form: FormData) {
   };
 }
 
-function Form({ held, end, children }: { held?: Vmss; end: () => void; children: ComponentChildren }) {
+function ScheduleForm({ held, end, children }: { held?: Vmss; end: () => void; children: ComponentChildren }) {
   const isHourly = useSignal(held?.frequency === "hourly");
 
   async function save(record: ReturnType<typeof recordOf>) {
@@ -90,51 +91,32 @@ function Form({ held, end, children }: { held?: Vmss; end: () => void; children:
     end();
   }
 
-  function submit(event: SubmitEvent) {
-    event.preventDefault();
-    const record = recordOf(new FormData(event.target as HTMLFormElement));
+  function submit(values: Values) {
+    const record = recordOf(values);
     void attempt(`Save the schedule ${record.name_label}`, save(record));
   }
 
   return (
-    <form class="settings" aria-label="Snapshot schedule" onSubmit={submit}>
+    <Form class="settings" aria-label="Snapshot schedule" onSend={submit}>
       <div class="fields">
-        <label>
-          Name
-          <input name="name" required defaultValue={held?.name_label} />
-        </label>
-        <label>
-          Time, UTC
-          <input type="time" name="time" required defaultValue={held ? timeOf(held) : "02:00"} />
-        </label>
+        <Field label="Name" name="name" required defaultValue={held?.name_label} />
+        <Field label="Time, UTC" type="time" name="time" required defaultValue={held ? timeOf(held) : "02:00"} />
         <NumberField label="Snapshots kept" name="keep" value={Number(held?.retained_snapshots ?? 7)} least={1} most={RETAINED_MAX} step="1" />
       </div>
-      <label class="choice">
-        <input type="checkbox" name="hourly" checked={isHourly.value} onChange={(event) => (isHourly.value = event.currentTarget.checked)} />
-        Each hour, at that minute
-      </label>
+      <Choice name="hourly" checked={isHourly.value} onChange={(event) => (isHourly.value = event.currentTarget.checked)}>Each hour, at that minute</Choice>
       {!isHourly.value && (
         <div class="actions" role="group" aria-label="Days">
           {DAYS.map((day) => (
-            <label key={day} class="choice">
-              <input type="checkbox" name="day" value={day} defaultChecked={!held || daysOf(held).includes(day)} />
-              {day.slice(0, 3)}
-            </label>
+            <Choice key={day} name="day" value={day} defaultChecked={!held || daysOf(held).includes(day)}>{day.slice(0, 3)}</Choice>
           ))}
         </div>
       )}
-      <label class="choice">
-        <input type="checkbox" name="memory" defaultChecked={held?.type === "checkpoint"} />
-        With the memory of running VMs
-      </label>
-      <label class="choice">
-        <input type="checkbox" name="enabled" defaultChecked={held?.enabled ?? true} />
-        Enabled
-      </label>
+      <Choice name="memory" defaultChecked={held?.type === "checkpoint"}>With the memory of running VMs</Choice>
+      <Choice name="enabled" defaultChecked={held?.enabled ?? true}>Enabled</Choice>
       <div class="actions">
         <button class="primary">Save</button>
         {children}
       </div>
-    </form>
+    </Form>
   );
 }

@@ -2,6 +2,7 @@
 
 import { useSignal } from "@preact/signals";
 import { records } from "../api/live";
+import { Choice, Select, type Option } from "../form";
 
 /** The roles that can count for some VMs only. */
 export const SCOPED_ROLES = ["read-only", "vm-operator", "vm-admin", "vm-power-admin"];
@@ -33,24 +34,16 @@ export function ScopeFields({ scope }: { scope: string[] }) {
   return (
     <>
       {scope.map((selector) => (
-        <label key={selector} class="choice wide">
-          <input type="checkbox" name="scope-kept" value={selector} defaultChecked />
-          VMs {worded(selector)}
-        </label>
+        <Choice key={selector} isWide name="scope-kept" value={selector} defaultChecked>VMs {worded(selector)}</Choice>
       ))}
-      <label>
-        {scope.length > 0 ? "Also for" : "Counts for"}
-        <select name="scope-kind" value={kind} onChange={(event) => (kind.value = event.currentTarget.value as Kind)}>
-          <option value="">{scope.length > 0 ? "no others" : "the whole pool"}</option>
-          {Object.entries(KINDS).map(([value, text]) => <option key={value} value={value}>VMs {text}…</option>)}
-        </select>
-      </label>
-      {kind.value === "group" && (
-        <label>
-          VM group
-          <select name="scope-name" required>{groups().map(({ uuid, name_label }) => <option key={uuid} value={uuid}>{name_label}</option>)}</select>
-        </label>
-      )}
+      <Select
+        label={scope.length > 0 ? "Also for" : "Counts for"}
+        name="scope-kind"
+        value={kind}
+        options={[["", scope.length > 0 ? "no others" : "the whole pool"], ...Object.entries(KINDS).map(([value, text]): Option => [value, `VMs ${text}…`])]}
+        onChoose={(value) => (kind.value = value as Kind)}
+      />
+      {kind.value === "group" && <Select label="VM group" name="scope-name" required options={groups().map(({ uuid, name_label }) => [uuid, name_label])} />}
       {(kind.value === "tag" || kind.value === "folder") && (
         <label>
           {kind.value === "tag" ? "Tag" : "Folder"}

@@ -2,15 +2,14 @@
 
 import { useSignal } from "@preact/signals";
 import { useEffect, useRef } from "preact/hooks";
-import { explain } from "../api/errors";
 import { connection, originOf, server, session, signIn, Unreachable } from "../api/xenapi";
+import { Field, Form, useWork, type Values } from "../form";
 
 /** Where the browser comes back to after it has been at the sign-in service; /sign-in/done reads it. */
 const STORED_PLACE = "vmpool.place";
 
 export function SignIn() {
-  const problem = useSignal("");
-  const isBusy = useSignal(false);
+  const { carryOut, isBusy, problem } = useWork();
   const hasService = useSignal(false);
   const isLeaving = useSignal(false);
   const dialog = useRef<HTMLDialogElement>(null);
@@ -33,44 +32,32 @@ export function SignIn() {
     location.assign(`${origin}/ui/${location.hash}`);
   }
 
-  async function submit(event: SubmitEvent) {
-    event.preventDefault();
-    const form = new FormData(event.target as HTMLFormElement);
-    isBusy.value = true;
-    problem.value = "";
+  async function enter(values: Values) {
     try {
-      await signIn(String(form.get("user")), String(form.get("password")));
+      await signIn(values.text("user"), values.text("password"));
     } catch (error) {
       // A browser that does not trust the leader's certificate yet asks for that only on its page.
       if (error instanceof Unreachable && server.peek() !== location.origin && connection.peek() === "") leaveFor(server.peek());
-      else problem.value = explain(error);
-    } finally {
-      isBusy.value = false;
+      else throw error;
     }
   }
 
   return (
     // Chromium closes it at the second Escape all the same, but for `closedby`, which other browsers do not know yet.
     <dialog ref={dialog} class="sign-in" closedby="none" onCancel={(event) => event.preventDefault()} aria-labelledby="sign-in-title">
-      <form onSubmit={submit}>
+      <Form onSend={(values) => carryOut(enter(values))}>
         <h1 id="sign-in-title">vmpool</h1>
         {connection.value !== "" && <p>Your session has ended. Sign in again to go on where you were.</p>}
-        <label>
-          User
-          <input name="user" autocomplete="username" required autofocus disabled={isLeaving.value} />
-        </label>
-        <label>
-          Password
-          <input name="password" type="password" autocomplete="current-password" required disabled={isLeaving.value} />
-        </label>
-        {problem.value && <p role="alert" class="problem">{problem}</p>}
-        <button class="primary" disabled={isBusy.value}>Sign in</button>
+        <Field label="User" name="user" autocomplete="username" required autofocus disabled={isLeaving.value} />
+        <Field label="Password" name="password" type="password" autocomplete="current-password" required disabled={isLeaving.value} />
+        {problem}
+        <button class="primary" disabled={isBusy}>Sign in</button>
         {hasService.value && (
           <a href={`${server.value}/sign-in`} onClick={() => sessionStorage.setItem(STORED_PLACE, location.hash)}>
             Use single sign-on
           </a>
         )}
-      </form>
+      </Form>
     </dialog>
   );
 }

@@ -11,6 +11,7 @@ import { call, changePassword } from "../api/xenapi";
 import { Allowed } from "../allowed";
 import { Changeable } from "../changeable";
 import { ask } from "../ask";
+import { Field, Form, Options, Select, type Option, type Values } from "../form";
 import { opensFirst } from "../opens-first";
 import { SCOPED_ROLES, ScopeFields, scopeIn, scopeText } from "./scope";
 import { timeOf } from "./view";
@@ -25,11 +26,14 @@ const ROLES: Record<string, string> = {
   "pool-admin": "May do everything.",
   replicator: "For another pool: brings replicas of its VMs, and asks for those that are replicated there.",
 };
+const KINDS = { user: "user", group: "group of a directory", token: "API token" };
 const TOKEN_DAYS = 90;
 const TOKEN_DAYS_MAX = 3_650;
 const DAY_MS = 86_400_000;
 
 type Roles = Record<string, Ref>;
+
+const roleOptions = (roles: Roles): Option[] => Object.entries(roles).map(([role, ref]) => [ref, role]);
 
 export function Users() {
   const roles = useSignal<Roles>({});
@@ -65,10 +69,8 @@ function Row({ subject, roles }: { subject: Subject; roles: Roles }) {
   const isPast = !!past.value;
   const isOpen = useSignal(false);
 
-  function setScope(event: SubmitEvent) {
-    event.preventDefault();
-    const scope = scopeIn(new FormData(event.target as HTMLFormElement));
-    attempt(`VMs of ${name}`, call("subject.set_scope", subject.ref, scope).then(() => (isOpen.value = false)));
+  function setScope(values: Values) {
+    attempt(`VMs of ${name}`, call("subject.set_scope", subject.ref, scopeIn(values)).then(() => (isOpen.value = false)));
   }
 
   async function setRole(role: Ref) {
@@ -99,7 +101,7 @@ function Row({ subject, roles }: { subject: Subject; roles: Roles }) {
           value={subject.roles[0]}
           onChange={(event) => attempt(`Role of ${name}`, setRole(event.currentTarget.value))}
         >
-          {Object.entries(roles).map(([role, ref]) => <option key={ref} value={ref}>{role}</option>)}
+          <Options of={roleOptions(roles)} />
         </select>
         {SCOPED_ROLES.some((role) => subject.roles.includes(roles[role]!)) && (
           <button disabled={isPast} aria-label={`VMs of ${name}`} aria-expanded={isOpen.value} onClick={() => (isOpen.value = !isOpen.value)}>Which VMs…</button>
@@ -110,12 +112,12 @@ function Row({ subject, roles }: { subject: Subject; roles: Roles }) {
         <button class="harsh" disabled={isPast} aria-label={`Remove ${name}`} onClick={() => attempt(`Remove ${name}`, remove())}>Remove</button>
       </div>
       {isOpen.value && (
-        <form class="fields" aria-label={`Scope of ${name}`} onSubmit={setScope}>
+        <Form class="fields" aria-label={`Scope of ${name}`} onSend={setScope}>
           <ScopeFields scope={subject.scope} />
           <button class="primary">Save</button>
           <button type="button" onClick={() => (isOpen.value = false)}>Cancel</button>
           <p class="detail wide">With any of these, {name} sees no other VMs; with none, the role counts for the whole pool.</p>
-        </form>
+        </Form>
       )}
     </li>
   );
@@ -153,27 +155,14 @@ interface Ending {
 }
 
 function OwnPassword({ end, cancel }: Ending) {
-  function submit(event: SubmitEvent) {
-    event.preventDefault();
-    const form = event.target as HTMLFormElement;
-    const values = new FormData(form);
-    const [old, next] = ["old", "next"].map((field) => String(values.get(field)));
-    attempt("Change your password", changePassword(old!, next!).then(end));
-  }
-
+  const submit = (values: Values) => attempt("Change your password", changePassword(values.text("old"), values.text("next")).then(end));
   return (
-    <form class="fields" aria-label="Change your password" onSubmit={submit}>
-      <label>
-        Your password
-        <input name="old" type="password" required autocomplete="current-password" />
-      </label>
-      <label>
-        New one
-        <input name="next" type="password" required minLength={8} autocomplete="new-password" />
-      </label>
+    <Form class="fields" aria-label="Change your password" onSend={submit}>
+      <Field label="Your password" name="old" type="password" required autocomplete="current-password" />
+      <Field label="New one" name="next" type="password" required minLength={8} autocomplete="new-password" />
       <button class="primary">Change</button>
       {cancel}
-    </form>
+    </Form>
   );
 }
 
@@ -181,50 +170,25 @@ function NewUser({ roles, end, cancel }: { roles: Roles } & Ending) {
   const kind = useSignal("user");
   const chosen = useSignal("read-only");
 
-  function submit(event: SubmitEvent) {
-    event.preventDefault();
-    const form = event.target as HTMLFormElement;
-    const values = new FormData(form);
-    const [name, role, password] = ["name", "role", "password"].map((field) => String(values.get(field) ?? ""));
-    const scope = scopeIn(values);
-    const created = kind.value === "token" ? createToken(name!, role!, Number(values.get("days")), scope) : createUser(name!, role!, password!, scope);
+  function submit(values: Values) {
+    const [name, role, scope] = [values.text("name"), values.text("role"), scopeIn(values)];
+    const created = kind.value === "token" ? createToken(name, role, Number(values.get("days")), scope) : createUser(name, role, values.text("password"), scope);
     attempt(`Add ${name}`, created.then(end));
   }
 
   return (
-    <form class="fields" aria-label="Add a user" onSubmit={submit}>
-      <label>
-        New
-        <select value={kind} onChange={(event) => (kind.value = event.currentTarget.value)}>
-          <option value="user">user</option>
-          <option value="group">group of a directory</option>
-          <option value="token">API token</option>
-        </select>
-      </label>
-      <label>
-        Name
-        <input name="name" required autocomplete="off" />
-      </label>
-      {kind.value === "user" && (
-        <label>
-          Password
-          <input name="password" type="password" required minLength={8} autocomplete="new-password" />
-        </label>
-      )}
+    <Form class="fields" aria-label="Add a user" onSend={submit}>
+      <Select label="New" value={kind} options={Object.entries(KINDS)} onChoose={(value) => (kind.value = value)} />
+      <Field label="Name" name="name" required autocomplete="off" />
+      {kind.value === "user" && <Field label="Password" name="password" type="password" required minLength={8} autocomplete="new-password" />}
       {kind.value === "token" && (
-        <label>
-          Valid, days
-          <input name="days" type="number" min="1" max={TOKEN_DAYS_MAX} required defaultValue={String(TOKEN_DAYS)} />
-        </label>
+        <Field label="Valid, days" name="days" type="number" min="1" max={TOKEN_DAYS_MAX} required defaultValue={String(TOKEN_DAYS)} />
       )}
-      <label>
-        Role
-        <select name="role" onChange={(event) => (chosen.value = event.currentTarget.selectedOptions[0]!.text)}>{Object.entries(roles).map(([role, ref]) => <option key={ref} value={ref}>{role}</option>)}</select>
-      </label>
+      <Select label="Role" name="role" options={roleOptions(roles)} onChoose={(ref) => (chosen.value = Object.keys(roles).find((role) => roles[role] === ref)!)} />
       {SCOPED_ROLES.includes(chosen.value) && <ScopeFields scope={[]} />}
       <button class="primary">Add</button>
       {cancel}
       <p class="detail wide">{ROLES[chosen.value]}</p>
-    </form>
+    </Form>
   );
 }

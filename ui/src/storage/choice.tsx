@@ -2,6 +2,7 @@
 
 import { records } from "../api/live";
 import type { Ref, Sr } from "../api/records";
+import { type Option } from "../form";
 import { byName, nameOf, pool } from "../pool/view";
 
 export const isIsoLibrary = (sr: Sr): boolean => sr.content_type === "iso";
@@ -21,7 +22,5 @@ const hostsOf = (sr: Ref): Ref[] =>
 export const shareHost = (one: Ref, other: Ref): boolean => hostsOf(one).some((host) => hostsOf(other).includes(host));
 
 /** Storage to choose from. That of single hosts is often called alike. */
-export function SrOptions({ of }: { of: Sr[] }) {
-  const named = (sr: Sr) => (sr.shared ? sr.name_label : [sr.name_label, ...hostsOf(sr.ref).map(nameOf)].join(" · "));
-  return <>{of.map((sr) => <option key={sr.ref} value={sr.ref}>{named(sr)}</option>)}</>;
-}
+export const srOptions = (srs: Sr[]): Option[] =>
+  srs.map((sr) => [sr.ref, sr.shared ? sr.name_label : [sr.name_label, ...hostsOf(sr.ref).map(nameOf)].join(" · ")]);

@@ -4,9 +4,9 @@ import { past, records } from "../api/live";
 import type { Ref, Vdi } from "../api/records";
 import { run } from "../api/tasks";
 import { ask } from "../ask";
-import { opensFirst } from "../opens-first";
+import { ActionList } from "../form";
 import { formatBytes, nameOf } from "../pool/view";
-import { diskSrs, SrOptions } from "./choice";
+import { diskSrs, srOptions } from "./choice";
 
 const GIB = 2 ** 30;
 
@@ -24,20 +24,13 @@ export function DiskActions({ vdi }: { vdi: Vdi }) {
         Enlarge
       </button>
       {others.length > 0 && (
-        <select
-          {...opensFirst}
+        <ActionList
+          label="Move to"
           aria-label={`Move ${name} to`}
           disabled={!!past.value}
-          value=""
-          onChange={(event) => {
-            const sr = event.currentTarget.value;
-            event.currentTarget.value = "";
-            void run(`Move ${name} to ${nameOf(sr)}`, "VDI.pool_migrate", vdi.ref, sr, {});
-          }}
-        >
-          <option value="">Move to…</option>
-          <SrOptions of={others} />
-        </select>
+          options={srOptions(others)}
+          onChoose={(sr) => void run(`Move ${name} to ${nameOf(sr)}`, "VDI.pool_migrate", vdi.ref, sr, {})}
+        />
       )}
     </>
   );

@@ -6,6 +6,7 @@ import type { Ref } from "../api/records";
 import { attempt, runTask } from "../api/tasks";
 import { call, NULL_REF } from "../api/xenapi";
 import { ask } from "../ask";
+import { Field, Form, optionsOf, Select, type Option, type Values } from "../form";
 import { hosts, pool, type HostView } from "../pool/view";
 
 /** Where an SR is: its type in XenAPI, and what that needs to find it. */
@@ -19,12 +20,12 @@ const CEPH = ["hosts", "pool", "user", "secret"];
 const USES = { user: "disks", iso: "ISO files", lvm: "disks, on LVM", rbd: "disks, on Ceph" };
 
 /** What was written into the form, as XenAPI has it. */
-function locationOf(use: string, values: FormData): Location {
-  const location = String(values.get("location") ?? "");
+function locationOf(use: string, values: Values): Location {
+  const location = values.text("location");
   if (use === "iso") return { type: "iso", config: { location } };
   if (use === "lvm") return { type: "lvm", config: isDevice(location) ? { device: location.replaceAll(" ", "") } : { vg: location } };
   if (use === "rbd") {
-    const given = CEPH.map((field) => [field, String(values.get(field) ?? "").replaceAll(" ", "")]);
+    const given = CEPH.map((field) => [field, values.text(field).replaceAll(" ", "")]);
     return { type: "rbd", config: Object.fromEntries(given.filter(([, value]) => value)) };
   }
   const [, server, serverpath] = NFS.exec(location) ?? [];
@@ -81,12 +82,10 @@ export function NewSr() {
   const live = hosts.value.filter((host) => host.live);
   const isOfOne = use.value === "lvm";
   const only = use.value === "rbd" ? undefined : (live.find((host) => host.ref === chosen.value) ?? (isOfOne ? live[0] : undefined));
+  const reach: Option[] = isOfOne ? optionsOf(live) : [["", "all hosts"], ...optionsOf(live)];
 
-  function submit(event: SubmitEvent) {
-    event.preventDefault();
-    const form = event.target as HTMLFormElement;
-    const values = new FormData(form);
-    const name = String(values.get("name"));
+  function submit(values: Values, form: HTMLFormElement) {
+    const name = values.text("name");
     const clear = () => (form.reset(), (use.value = "user"), (chosen.value = ""));
     isBusy.value = true;
     const created = create(name, locationOf(use.value, values), only).then((isDone) => isDone && clear());
@@ -94,66 +93,33 @@ export function NewSr() {
   }
 
   return (
-    <form class="card fields new" aria-label="Add storage" onSubmit={submit}>
-      <label>
-        New storage
-        <input name="name" required placeholder="Name" />
-      </label>
-      <label>
-        For
-        <select value={use} onChange={(event) => (use.value = event.currentTarget.value)}>
-          {Object.entries(USES).map(([value, label]) => <option key={value} value={value}>{label}</option>)}
-        </select>
-      </label>
+    <Form class="card fields new" aria-label="Add storage" onSend={submit}>
+      <Field label="New storage" name="name" required placeholder="Name" />
+      <Select label="For" value={use} options={Object.entries(USES)} onChoose={(value) => (use.value = value)} />
       {use.value === "rbd" ? <Ceph /> : <Place isLvm={isOfOne} only={only} />}
-      {use.value !== "rbd" && (
-        <label>
-          Which hosts
-          <select value={only?.ref ?? ""} onChange={(event) => (chosen.value = event.currentTarget.value)}>
-            {!isOfOne && <option value="">all hosts</option>}
-            {live.map((host) => <option key={host.ref} value={host.ref}>{host.name_label}</option>)}
-          </select>
-        </label>
-      )}
+      {use.value !== "rbd" && <Select label="Which hosts" value={only?.ref ?? ""} options={reach} onChoose={(host) => (chosen.value = host)} />}
       <button disabled={isBusy.value}>{isBusy.value ? "Connecting…" : "Add"}</button>
-    </form>
+    </Form>
   );
 }
 
 function Place({ isLvm, only }: { isLvm: boolean; only?: HostView }) {
-  const { label, ...field } = isLvm
+  const field = isLvm
     ? { label: `Volume group of ${only?.name_label}, or a disk to be erased`, pattern: "\\/dev\\/.+|[^\\/\\s]+", placeholder: "vg0 or /dev/sdb" }
     : only
       ? { label: `Directory of ${only.name_label}`, pattern: "\\/.+", placeholder: "/path" }
       : { label: "NFS share, or a shared directory", pattern: "[^\\/]*:?\\/.*", placeholder: "server:/path or /path" };
-  return (
-    <label class="wide">
-      {label}
-      <input name="location" required {...field} />
-    </label>
-  );
+  return <Field isWide name="location" required {...field} />;
 }
 
 /** The key itself is in a secret of each host's libvirt, and never in the pool's log. */
 function Ceph() {
   return (
     <>
-      <label class="wide">
-        Ceph's monitors
-        <input name="hosts" required placeholder="10.0.0.1, 10.0.0.2" pattern="[^\s,]+(\s*,\s*[^\s,]+)*" />
-      </label>
-      <label>
-        Its pool
-        <input name="pool" required />
-      </label>
-      <label>
-        User
-        <input name="user" placeholder="none" />
-      </label>
-      <label>
-        Its key in libvirt
-        <input name="secret" placeholder="UUID" pattern="[0-9a-f\-]{36}" />
-      </label>
+      <Field isWide label="Ceph's monitors" name="hosts" required placeholder="10.0.0.1, 10.0.0.2" pattern="[^\s,]+(\s*,\s*[^\s,]+)*" />
+      <Field label="Its pool" name="pool" required />
+      <Field label="User" name="user" placeholder="none" />
+      <Field label="Its key in libvirt" name="secret" placeholder="UUID" pattern="[0-9a-f\-]{36}" />
     </>
   );
 }

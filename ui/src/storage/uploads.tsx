@@ -5,8 +5,9 @@ import { records } from "../api/live";
 import type { Ref } from "../api/records";
 import { report, unbroken } from "../api/tasks";
 import { send } from "../api/transfers";
+import { Field, Form, Select, type Values } from "../form";
 import { go, isCreating, pool } from "../pool/view";
-import { diskSrs, isIsoLibrary, SrOptions, srs } from "./choice";
+import { diskSrs, isIsoLibrary, srOptions, srs } from "./choice";
 
 /** What is sent from this page, and would break off with it. */
 const sending = signal<readonly string[]>([]);
@@ -37,13 +38,10 @@ const fileAt = (address: string) => new URL(address).pathname.split("/").pop() |
 export function Import() {
   const isOver = useSignal(false);
 
-  function submit(event: SubmitEvent) {
-    event.preventDefault();
-    const form = event.target as HTMLFormElement;
-    const values = new FormData(form);
+  function submit(values: Values, form: HTMLFormElement) {
     const files = (values.getAll("files") as File[]).filter((file) => file.name !== "");
-    const address = String(values.get("address"));
-    void importAll([...files, ...(address ? [address] : [])], String(values.get("sr") ?? ""));
+    const address = values.text("address");
+    void importAll([...files, ...(address ? [address] : [])], values.text("sr"));
     form.querySelectorAll("input").forEach((field) => (field.value = "")); // the next ones may go to the same storage
   }
 
@@ -56,26 +54,17 @@ export function Import() {
   }
 
   return (
-    <form
+    <Form
       class={isOver.value ? "card fields new host target" : "card fields new host"}
       aria-label="Import files"
-      onSubmit={submit}
+      onSend={submit}
       onDragOver={(event) => (event.preventDefault(), (isOver.value = true))}
       onDragLeave={() => (isOver.value = false)}
       onDrop={drop}
     >
-      <label class="wide">
-        Drop ISOs, disk images, OVAs or XVAs here
-        <input type="file" name="files" multiple />
-      </label>
-      <label class="wide">
-        Or an address from which the pool gets one
-        <input type="url" name="address" pattern="https?://.+" title="It begins with https:// or http://" placeholder="https://" />
-      </label>
-      <label>
-        Into
-        <select name="sr" key={pool.value?.default_SR}><SrOptions of={[...diskSrs(), ...srs().filter(isIsoLibrary)]} /></select>
-      </label>
+      <Field isWide label="Drop ISOs, disk images, OVAs or XVAs here" type="file" name="files" multiple />
+      <Field isWide label="Or an address from which the pool gets one" type="url" name="address" pattern="https?://.+" title="It begins with https:// or http://" placeholder="https://" />
+      <Select label="Into" name="sr" key={pool.value?.default_SR} options={srOptions([...diskSrs(), ...srs().filter(isIsoLibrary)])} />
       <button>Import</button>
       {sending.value.length > 0 && <p role="status" class="summary">Importing {sending.value.join(", ")}. Keep this page open.</p>}
       {arrived.value.length > 0 && (
@@ -83,6 +72,6 @@ export function Import() {
           Imported: {arrived.value.join(", ")}. <a href={location.hash} onClick={(event) => (event.preventDefault(), (isCreating.value = true))}>Make a VM from it</a>
         </p>
       )}
-    </form>
+    </Form>
   );
 }

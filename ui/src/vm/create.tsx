@@ -2,16 +2,16 @@
 
 import { useSignal, type Signal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
-import { explain } from "../api/errors";
 import { followDevices, records } from "../api/live";
 import type { Ref, Sr, Vdi } from "../api/records";
 import { refusal } from "../api/role";
 import { run, unbroken } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { useDialog } from "../ask";
+import { Choice, Field, Form, Options, optionsOf, Select, useWork, type Values } from "../form";
 import { NumberField } from "../number-field";
 import { go, isCreating, linkTo, memoryOf, templates } from "../pool/view";
-import { diskSrs, shareHost, SrOptions } from "../storage/choice";
+import { diskSrs, shareHost, srOptions } from "../storage/choice";
 import { createVm, diskOf, getsNewDisk } from "./changes";
 
 const GIB = 2 ** 30;
@@ -20,59 +20,39 @@ export function CreateVm() {
   const dialog = useDialog(() => (isCreating.value = false));
   const chosen = useSignal("");
   const source = useSignal("");
-  const problem = useSignal("");
-  const isBusy = useSignal(false);
+  const { carryOut, isBusy, problem } = useWork();
   // Most people want to install something.
   const usual = templates.value.find((vm) => vm.name_label === "Other install media") ?? templates.value[0];
   const template = records.vm.value.get(chosen.value) ?? usual;
 
   useEffect(followDevices, []);
 
-  async function submit(event: SubmitEvent) {
-    event.preventDefault();
-    const form = new FormData(event.target as HTMLFormElement);
-    const text = (name: string) => String(form.get(name) ?? "");
+  async function create(form: Values) {
     const isImage = images().some((vdi) => vdi.ref === source.value);
-    isBusy.value = true;
-    problem.value = "";
-    try {
-      const vm = await unbroken(createVm({
-        name: text("name"),
-        description: text("description"),
-        template: template?.ref ?? "",
-        memoryGib: Number(text("memory")),
-        cpus: Number(text("cpus")),
-        diskGib: Number(text("disk")),
-        sr: text("sr"),
-        iso: isImage ? "" : source.value,
-        image: isImage ? source.value : "",
-        sshKey: text("ssh-key"),
-        network: text("network"),
-      }));
-      isCreating.value = false;
-      go({ vm: await call<string>("VM.get_uuid", vm), tab: source.value && !isImage ? "console" : "" });
-      if (form.has("start")) void run(`Start ${text("name")}`, "VM.start", vm, false, false);
-    } catch (error) {
-      problem.value = explain(error);
-    } finally {
-      isBusy.value = false;
-    }
+    const vm = await unbroken(createVm({
+      name: form.text("name"),
+      description: form.text("description"),
+      template: template?.ref ?? "",
+      memoryGib: Number(form.text("memory")),
+      cpus: Number(form.text("cpus")),
+      diskGib: Number(form.text("disk")),
+      sr: form.text("sr"),
+      iso: isImage ? "" : source.value,
+      image: isImage ? source.value : "",
+      sshKey: form.text("ssh-key"),
+      network: form.text("network"),
+    }));
+    isCreating.value = false;
+    go({ vm: await call<string>("VM.get_uuid", vm), tab: source.value && !isImage ? "console" : "" });
+    if (form.has("start")) void run(`Start ${form.text("name")}`, "VM.start", vm, false, false);
   }
 
   return (
     <dialog ref={dialog} aria-labelledby="create-title" onClose={() => (isCreating.value = false)}>
-      <form onSubmit={submit}>
+      <Form onSend={(values) => carryOut(create(values))}>
         <h2 id="create-title">New VM</h2>
-        <label>
-          Name
-          <input name="name" required autofocus maxLength={255} />
-        </label>
-        <label>
-          Template
-          <select aria-describedby="template-description" value={template?.ref} onChange={(event) => (chosen.value = event.currentTarget.value)}>
-            {templates.value.map((vm) => <option key={vm.ref} value={vm.ref}>{vm.name_label}</option>)}
-          </select>
-        </label>
+        <Field label="Name" name="name" required autofocus maxLength={255} />
+        <Select label="Template" aria-describedby="template-description" value={template?.ref} options={optionsOf(templates.value)} onChoose={(vm) => (chosen.value = vm)} />
         <p id="template-description" class="detail">{template?.name_description}</p>
         <Source chosen={source} />
         <div class="fields" key={template?.ref}>
@@ -81,30 +61,16 @@ export function CreateVm() {
           {getsNewDisk(template) && <NumberField label="Disk, GiB" name="disk" value={diskOf(template) / GIB} least={0.1} />}
         </div>
         {getsNewDisk(template) && <DiskPlace source={source.value} />}
-        <label>
-          Network
-          {/* A new one as soon as the networks are known: the first of them is chosen. */}
-          <select name="network" key={records.network.value.size}>
-            {[...records.network.value.values()].map((network) => (
-              <option key={network.ref} value={network.ref}>{network.name_label}</option>
-            ))}
-            <option value="">none</option>
-          </select>
-        </label>
-        <label>
-          Description
-          <input name="description" />
-        </label>
-        <label class="choice">
-          <input type="checkbox" name="start" defaultChecked />
-          Start it
-        </label>
+        {/* A new one as soon as the networks are known: the first of them is chosen. */}
+        <Select label="Network" name="network" key={records.network.value.size} options={[...optionsOf(records.network.value.values()), ["", "none"]]} />
+        <Field label="Description" name="description" />
+        <Choice name="start" defaultChecked>Start it</Choice>
         <div class="buttons">
-          {problem.value && <p role="alert" class="problem">{problem}</p>}
+          {problem}
           <button type="button" onClick={() => (isCreating.value = false)}>Cancel</button>
-          <button class="primary" disabled={isBusy.value}>{isBusy.value ? "Creating…" : "Create"}</button>
+          <button class="primary" disabled={isBusy}>{isBusy ? "Creating…" : "Create"}</button>
         </div>
-      </form>
+      </Form>
     </dialog>
   );
 }
@@ -112,7 +78,6 @@ export function CreateVm() {
 /** What is on the new VM: an installer in its drive, or a copy of a disk, such as a cloud image. */
 function Source({ chosen }: { chosen: Signal<string> }) {
   const libraries = [...records.sr.value.values()].filter((sr) => sr.content_type === "iso");
-  const option = (vdi: Vdi) => <option key={vdi.ref} value={vdi.ref}>{vdi.name_label || vdi.location}</option>;
   return (
     <>
       <label>
@@ -120,8 +85,8 @@ function Source({ chosen }: { chosen: Signal<string> }) {
         <span class="row">
           <select name="source" onChange={(event) => (chosen.value = event.currentTarget.value)}>
             <option value="">nothing</option>
-            <optgroup label="Installers">{isos().map(option)}</optgroup>
-            <optgroup label="A copy of a disk">{images().map(option)}</optgroup>
+            <optgroup label="Installers"><Options of={optionsOf(isos())} /></optgroup>
+            <optgroup label="A copy of a disk"><Options of={optionsOf(images())} /></optgroup>
           </select>
           <button
             type="button"
@@ -139,10 +104,7 @@ function Source({ chosen }: { chosen: Signal<string> }) {
         </p>
       )}
       {images().some((vdi) => vdi.ref === chosen.value) && (
-        <label>
-          Public SSH key, for cloud images
-          <input name="ssh-key" placeholder="ssh-ed25519 …" />
-        </label>
+        <Field label="Public SSH key, for cloud images" name="ssh-key" placeholder="ssh-ed25519 …" />
       )}
     </>
   );
@@ -153,14 +115,7 @@ function DiskPlace({ source }: { source: Ref }) {
   const from = records.vdi.value.get(source)?.SR;
   const isBeside = (sr: Sr) => Number(sr.ref === from && images().some((vdi) => vdi.ref === source));
   const fitting = diskSrs().filter((sr) => !from || shareHost(sr.ref, from)).sort((one, other) => isBeside(other) - isBeside(one));
-  return (
-    <label>
-      Storage
-      <select name="sr" key={fitting.map((sr) => sr.ref).join()}>
-        <SrOptions of={fitting} />
-      </select>
-    </label>
-  );
+  return <Select label="Storage" name="sr" key={fitting.map((sr) => sr.ref).join()} options={srOptions(fitting)} />;
 }
 
 const isIso = (vdi: Vdi) => records.sr.value.get(vdi.SR)?.content_type === "iso" || /\.iso$/i.test(vdi.name_label);

@@ -5,12 +5,12 @@ import type { Vbd, Vif, Vm } from "../api/records";
 import { attempt, runTask } from "../api/tasks";
 import { Allowed } from "../allowed";
 import { ask } from "../ask";
+import { ActionList, Form, optionsOf, Select, type Values } from "../form";
 import { AskWhy } from "../history/why";
 import { NumberField } from "../number-field";
-import { opensFirst } from "../opens-first";
 import { formatBytes, nameOf } from "../pool/view";
 import { DiskActions } from "../storage/disk";
-import { diskSrs, SrOptions } from "../storage/choice";
+import { diskSrs, srOptions } from "../storage/choice";
 import { addDisk, addNetwork, attachDisk, drive } from "./changes";
 import { images, isos } from "./create";
 import { Drive } from "./drive";
@@ -74,38 +74,16 @@ function Disk({ vbd }: { vbd: Vbd }) {
 }
 
 function NewDisk({ vm, hasDrive }: { vm: Vm; hasDrive: boolean }) {
-  function submit(event: SubmitEvent) {
-    event.preventDefault();
-    const form = new FormData(event.target as HTMLFormElement);
-    attempt(`Add a disk to ${vm.name_label}`, addDisk(vm, Number(form.get("size")), String(form.get("sr"))));
-  }
-
+  const submit = (values: Values) => attempt(`Add a disk to ${vm.name_label}`, addDisk(vm, Number(values.get("size")), values.text("sr")));
   return (
-    <form class="fields" onSubmit={submit}>
+    <Form class="fields" onSend={submit}>
       <NumberField label="New disk, GiB" name="size" value={USUAL_DISK_GIB} least={0.1} />
-      <label>
-        In
-        <select name="sr">
-          <SrOptions of={diskSrs()} />
-        </select>
-      </label>
+      <Select label="In" name="sr" options={srOptions(diskSrs())} />
       <button>Add disk</button>
       {images().length > 0 && (
         <label>
           Or one of no VM
-          <select
-            {...opensFirst}
-            aria-label="Attach a disk"
-            value=""
-            onChange={(event) => {
-              const vdi = event.currentTarget.value;
-              event.currentTarget.value = "";
-              attempt(`Attach ${nameOf(vdi)}`, attachDisk(vm, vdi));
-            }}
-          >
-            <option value="">Attach…</option>
-            {images().map((vdi) => <option key={vdi.ref} value={vdi.ref}>{vdi.name_label || vdi.location}</option>)}
-          </select>
+          <ActionList label="Attach" aria-label="Attach a disk" options={optionsOf(images())} onChoose={(vdi) => attempt(`Attach ${nameOf(vdi)}`, attachDisk(vm, vdi))} />
         </label>
       )}
       {!hasDrive && isos()[0] && vm.power_state === "Halted" && (
@@ -113,7 +91,7 @@ function NewDisk({ vm, hasDrive }: { vm: Vm; hasDrive: boolean }) {
           Add drive
         </button>
       )}
-    </form>
+    </Form>
   );
 }
 
@@ -148,23 +126,11 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
 }
 
 function NewInterface({ vm }: { vm: Vm }) {
-  function submit(event: SubmitEvent) {
-    event.preventDefault();
-    const network = String(new FormData(event.target as HTMLFormElement).get("network"));
-    attempt(`Connect ${vm.name_label}`, addNetwork(vm.ref, network, vm.power_state === "Running"));
-  }
-
+  const submit = (values: Values) => attempt(`Connect ${vm.name_label}`, addNetwork(vm.ref, values.text("network"), vm.power_state === "Running"));
   return (
-    <form class="fields" onSubmit={submit}>
-      <label>
-        New interface on
-        <select name="network">
-          {[...records.network.value.values()].map((network) => (
-            <option key={network.ref} value={network.ref}>{network.name_label}</option>
-          ))}
-        </select>
-      </label>
+    <Form class="fields" onSend={submit}>
+      <Select label="New interface on" name="network" options={optionsOf(records.network.value.values())} />
       <button>Add interface</button>
-    </form>
+    </Form>
   );
 }

@@ -4,6 +4,7 @@ import { past } from "../api/live";
 import type { Vbd } from "../api/records";
 import { attempt, runTask } from "../api/tasks";
 import { refusal } from "../api/role";
+import { Options, optionsOf } from "../form";
 import { opensFirst } from "../opens-first";
 import { isos } from "./create";
 
@@ -25,8 +26,7 @@ export function Drive({ vbd }: { vbd: Vbd }) {
         value={vbd.empty ? "" : vbd.VDI}
         onChange={(event) => attempt("Change the medium", insert(event.currentTarget.value))}
       >
-        <option value="">empty</option>
-        {isos().map((iso) => <option key={iso.ref} value={iso.ref}>{iso.name_label || iso.location}</option>)}
+        <Options of={[["", "empty"], ...optionsOf(isos())]} />
       </select>
     </li>
   );

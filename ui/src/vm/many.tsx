@@ -8,7 +8,7 @@ import type { Ref, Vm } from "../api/records";
 import { runTask, unbroken } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { ask } from "../ask";
-import { opensFirst } from "../opens-first";
+import { ActionList, optionsOf } from "../form";
 import { Affected } from "../pool/affected";
 import { counted, guests, hosts, namesIn } from "../pool/view";
 import { ACTIONS, HARSH_ACTIONS, RARE_ACTIONS, WAYS_ON, type Action } from "./actions";
@@ -125,22 +125,8 @@ export function Selection() {
 function Migrate({ vms }: { vms: Vm[] }) {
   const goals = hosts.value.filter((host) => host.live && host.enabled);
   if (vms.length === 0 || goals.length < 2) return null;
-  return (
-    <select
-      {...opensFirst}
-      aria-label="Migrate the selected VMs to host"
-      value=""
-      onChange={(event) => {
-        const host = event.currentTarget.value;
-        event.currentTarget.value = "";
-        const moving = vms.filter((vm) => vm.resident_on !== host);
-        void forEach("Migrate", moving, (vm) => runTask("VM.pool_migrate", vm.ref, host, {}));
-      }}
-    >
-      <option value="">Migrate to…</option>
-      {goals.map((host) => <option key={host.ref} value={host.ref}>{host.name_label}</option>)}
-    </select>
-  );
+  const migrate = (host: Ref) => forEach("Migrate", vms.filter((vm) => vm.resident_on !== host), (vm) => runTask("VM.pool_migrate", vm.ref, host, {}));
+  return <ActionList label="Migrate to" aria-label="Migrate the selected VMs to host" options={optionsOf(goals)} onChoose={migrate} />;
 }
 
 function Result({ outcome: { title, all, ended, failures } }: { outcome: Outcome }) {

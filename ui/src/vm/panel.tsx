@@ -3,9 +3,9 @@
 import type { Vm } from "../api/records";
 import { report, run } from "../api/tasks";
 import { ask } from "../ask";
+import { ActionList } from "../form";
 import { Story } from "../history/story";
 import { Menu } from "../menu";
-import { opensFirst } from "../opens-first";
 import { Panel, type Tab } from "../panel";
 import { PowerState } from "../pool/hosts";
 import { activityOf, go, hosts, nameOf } from "../pool/view";
@@ -96,22 +96,16 @@ function Move({ vm }: { vm: Vm }) {
   const way = ways.find(({ way }) => way)?.way;
   const label = way && way.label !== "Migrate" ? `${way.label} on` : "Migrate to";
   return (
-    <select
-      {...opensFirst}
+    <ActionList
+      label={label}
       aria-label={`${label} host`}
       disabled={!way}
       title={way ? "" : obstacleTo(vm, "pool_migrate")}
-      value=""
-      onChange={(event) => {
-        const { way } = ways.find(({ host }) => host.ref === event.currentTarget.value) ?? {};
-        event.currentTarget.value = "";
+      options={ways.map(({ host, way }) => [host.ref, host.name_label, !way])}
+      onChoose={(chosen) => {
+        const { way } = ways.find(({ host }) => host.ref === chosen) ?? {};
         if (way) void act(vm, way);
       }}
-    >
-      <option value="">{label}…</option>
-      {ways.map(({ host, way }) => (
-        <option key={host.ref} value={host.ref} disabled={!way}>{host.name_label}</option>
-      ))}
-    </select>
+    />
   );
 }

@@ -1,11 +1,10 @@
 // When the pool starts a VM, stops it and takes snapshots of it, and which VMs must answer before it starts.
 
-import { useSignal } from "@preact/signals";
-import { explain } from "../api/errors";
 import { records } from "../api/live";
 import { byName, type Vm } from "../api/records";
 import { may } from "../api/role";
 import { call, NULL_REF } from "../api/xenapi";
+import { Choice, EditForm, Field, Select, type Option, type Values } from "../form";
 import { inWords } from "../pool/schedules";
 import { guests, namesIn } from "../pool/view";
 
@@ -38,12 +37,11 @@ export function scheduleFacts(vm: Vm) {
 }
 
 export function Schedule({ vm, onEnd }: { vm: Vm; onEnd: () => void }) {
-  const problem = useSignal("");
   const needed = neededBy(vm);
   const mayOrder = may("VM.set_order");
 
-  async function save(form: FormData) {
-    const text = (name: string) => String(form.get(name) ?? "").trim();
+  async function save(form: Values) {
+    const text = (name: string) => form.text(name).trim();
     const wanted = Object.fromEntries([...TIMES, ...ANSWER].map(([key]) => [key, text(key)]));
     if (mayOrder) wanted.needs = form.getAll("needs").filter(Boolean).join();
     // In one call, so that all stays as it was if one value is refused.
@@ -52,51 +50,23 @@ export function Schedule({ vm, onEnd }: { vm: Vm; onEnd: () => void }) {
     if (form.has("vmss") && text("vmss") !== vm.snapshot_schedule) await call("VM.set_snapshot_schedule", vm.ref, text("vmss"));
   }
 
-  function submit(event: SubmitEvent) {
-    event.preventDefault();
-    save(new FormData(event.target as HTMLFormElement)).then(onEnd, (error) => (problem.value = explain(error)));
-  }
-
   const field = ([key, label, example]: readonly [string, string, string]) => (
-    <label key={key}>
-      {label}
-      <input name={key} defaultValue={vm.other_config[key]} placeholder={example} />
-    </label>
+    <Field key={key} label={label} name={key} defaultValue={vm.other_config[key]} placeholder={example} />
   );
+  const schedules = [...records.vmss.value.values()].sort(byName).map((vmss): Option => [vmss.ref, `${vmss.name_label}: ${inWords(vmss)}`]);
+  const others = guests.value.filter((other) => other.ref !== vm.ref && !needed.includes(other)).map(({ uuid, name_label }): Option => [uuid, name_label]);
 
   return (
-    <form class="settings" aria-label={`Schedule of ${vm.name_label}`} onSubmit={submit}>
+    <EditForm label={`Schedule of ${vm.name_label}`} save={save} onEnd={onEnd}>
       <div class="fields">{TIMES.map(field)}</div>
-      <label>
-        Snapshot schedule
-        <select name="vmss" disabled={!may("VM.set_snapshot_schedule")}>
-          <option value={NULL_REF}>none</option>
-          {[...records.vmss.value.values()].sort(byName).map((vmss) => (
-            <option key={vmss.ref} value={vmss.ref} selected={vmss.ref === vm.snapshot_schedule}>{vmss.name_label}: {inWords(vmss)}</option>
-          ))}
-        </select>
-      </label>
+      <Select label="Snapshot schedule" name="vmss" disabled={!may("VM.set_snapshot_schedule")} initial={vm.snapshot_schedule} options={[[NULL_REF, "none"], ...schedules]} />
       <p class="detail">When the pool starts VMs, each waits until those that it needs answer. It stops them in reverse.</p>
       {needed.map(({ uuid, name_label }) => (
-        <label key={uuid} class="choice">
-          <input type="checkbox" name="needs" value={uuid} defaultChecked disabled={!mayOrder} />
-          Needs {name_label}
-        </label>
+        <Choice key={uuid} name="needs" value={uuid} defaultChecked disabled={!mayOrder}>Needs {name_label}</Choice>
       ))}
-      <label>
-        {needed.length > 0 ? "Also needs" : "Needs"}
-        <select name="needs" disabled={!mayOrder}>
-          <option value="">no other VM</option>
-          {guests.value.filter((other) => other.ref !== vm.ref && !needed.includes(other)).map(({ uuid, name_label }) => <option key={uuid} value={uuid}>{name_label}</option>)}
-        </select>
-      </label>
+      <Select label={needed.length > 0 ? "Also needs" : "Needs"} name="needs" disabled={!mayOrder} options={[["", "no other VM"], ...others]} />
       <p class="detail">For VMs that need {vm.name_label}:</p>
       <div class="fields">{ANSWER.map(field)}</div>
-      {problem.value && <p role="alert" class="problem">{problem}</p>}
-      <div class="buttons">
-        <button type="button" onClick={onEnd}>Cancel</button>
-        <button class="primary">Save</button>
-      </div>
-    </form>
+    </EditForm>
   );
 }

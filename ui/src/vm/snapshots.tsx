@@ -1,10 +1,10 @@
 // A VM's snapshots: take one, go back to one.
 
-import { useSignal } from "@preact/signals";
 import { records } from "../api/live";
 import type { Ref, Vm } from "../api/records";
 import { attempt, report, run, runTask } from "../api/tasks";
 import { ask } from "../ask";
+import { Form, type Values } from "../form";
 import { formatInstant, formatMoment, timeOf } from "../pool/view";
 import { deleteVm } from "./changes";
 import { OperationButton } from "./operation-button";
@@ -22,18 +22,11 @@ function whenTaken({ name_label, snapshot_time }: Vm): string {
 const calledFor = ({ name_label }: Vm): string => (name_label.startsWith("backup for store ") ? "Kept for the next backup" : name_label);
 
 export function Snapshots({ vm }: { vm: Vm }) {
-  const name = useSignal("");
-  const snapshots = vm.snapshots
-    .flatMap((ref) => {
-      const snapshot = records.vm.value.get(ref);
-      return snapshot ? [snapshot] : [];
-    })
-    .sort((one, other) => other.snapshot_time.localeCompare(one.snapshot_time));
+  const snapshots = vm.snapshots.flatMap((ref) => records.vm.value.get(ref) ?? []).sort((one, other) => other.snapshot_time.localeCompare(one.snapshot_time));
 
-  function take(event: SubmitEvent) {
-    event.preventDefault();
-    void takeSnapshot(vm, name.value || undefined);
-    name.value = "";
+  function take(values: Values, form: HTMLFormElement) {
+    void takeSnapshot(vm, values.text("name") || undefined);
+    form.reset();
   }
 
   return (
@@ -66,15 +59,10 @@ export function Snapshots({ vm }: { vm: Vm }) {
           </li>
         ))}
       </ul>
-      <form class="move" onSubmit={take}>
-        <input
-          aria-label="Name of the new snapshot"
-          placeholder="Name, or else the time"
-          value={name}
-          onInput={(event) => (name.value = event.currentTarget.value)}
-        />
+      <Form class="move" onSend={take}>
+        <input name="name" aria-label="Name of the new snapshot" placeholder="Name, or else the time" />
         <OperationButton vm={vm} operation="snapshot">Take snapshot</OperationButton>
-      </form>
+      </Form>
     </>
   );
 }
