@@ -3,6 +3,7 @@
 import { useSignal } from "@preact/signals";
 import { useEffect, useRef } from "preact/hooks";
 import { measurements, type Measurements } from "../api/measurements";
+import { useAnswer } from "../answer";
 import { withRest } from "../later";
 import { formatBytes } from "../pool/view";
 import type { Chart, Drawing, Values } from "./chart";
@@ -21,19 +22,8 @@ const rate = (value: number) => `${formatBytes(value)}/s`;
 
 export function Charts({ kind, uuid }: { kind: "vm" | "host"; uuid: string }) {
   const span = useSignal(SPANS[0]!);
-  const found = useSignal<Measurements | null>(null);
-
-  useEffect(() => {
-    const wanted: Record<string, string> = kind === "vm" ? { vm_uuid: uuid } : { host_uuid: uuid, host: "true" };
-    const read = () =>
-      void measurements({ ...wanted, start: `-${span.value.seconds}` }).then(
-        (values) => (found.value = values),
-        () => undefined, // the next one may come
-      );
-    read();
-    const timer = setInterval(() => document.visibilityState === "visible" && read(), EVERY_MS);
-    return () => clearInterval(timer);
-  }, [span.value]);
+  const wanted: Record<string, string> = kind === "vm" ? { vm_uuid: uuid } : { host_uuid: uuid, host: "true" };
+  const found = useAnswer(() => measurements({ ...wanted, start: `-${span.value.seconds}` }), [span.value], EVERY_MS);
 
   return (
     <section aria-label="Load">
@@ -43,8 +33,8 @@ export function Charts({ kind, uuid }: { kind: "vm" | "host"; uuid: string }) {
         ))}
       </div>
       <div class="charts">
-        {found.value && chartsOf(found.value, uuid, kind).filter(isMeasured).map((chart) => (
-          <ChartFrame key={chart.label} chart={{ ...chart, seconds: span.value.seconds }} times={found.value!.times} />
+        {found && chartsOf(found, uuid, kind).filter(isMeasured).map((chart) => (
+          <ChartFrame key={chart.label} chart={{ ...chart, seconds: span.value.seconds }} times={found.times} />
         ))}
       </div>
     </section>

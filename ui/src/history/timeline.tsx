@@ -1,8 +1,9 @@
 // The controls of time: a slider over the log, its events one by one, and what has changed since.
 
 import { useSignal } from "@preact/signals";
-import { useEffect } from "preact/hooks";
+import { useMemo } from "preact/hooks";
 import { past } from "../api/live";
+import { useAnswer } from "../answer";
 import { ask } from "../ask";
 import { formatInstant } from "../pool/view";
 import { changesSince } from "./changes-since";
@@ -18,18 +19,10 @@ const NEAR = 20;
 
 export function Timeline() {
   const span = useSignal("hour");
-  const now = useSignal(Date.now());
-  const marks = useSignal<LogEvent[]>([]);
   const milliseconds = SPANS[span.value]! * 1_000;
-  const begin = now.value - milliseconds;
+  const begin = useMemo(() => Date.now() - milliseconds, [milliseconds]);
   const shareOf = (time: number) => Math.max(0, Math.min(1, (time - begin) / milliseconds));
-
-  useEffect(() => {
-    now.value = Date.now();
-    void eventsBefore(NO_END, MARKS_MAX, { since: new Date(now.value - milliseconds).toISOString() })
-      .then((found) => (marks.value = worthTelling(found)))
-      .catch(() => undefined);
-  }, [span.value]);
+  const marks = useAnswer(() => eventsBefore(NO_END, MARKS_MAX, { since: new Date(begin).toISOString() }).then(worthTelling), [begin]);
 
   let waiting = 0;
   function slide(step: number) {
@@ -52,7 +45,7 @@ export function Timeline() {
         </select>
         <button aria-label="Event before" onClick={() => void step(false)}>‹</button>
         <div class="slider">
-          {marks.value.map((event) => (
+          {marks?.map((event) => (
             <i key={event.sequence} style={{ left: `${100 * shareOf(Date.parse(event.time))}%` }} />
           ))}
           <input

@@ -1,10 +1,10 @@
 // Why something is as it is: what has happened, who did it, and what can be done. The pool finds that in its log.
 
 import { useSignal } from "@preact/signals";
-import { useEffect } from "preact/hooks";
 import type { Ref } from "../api/records";
 import { may } from "../api/role";
 import { callAt } from "../api/xenapi";
+import { useAnswer } from "../answer";
 import { nameOf, place, whenWas } from "../pool/view";
 import type { LogEvent } from "./log";
 import { Events } from "./story";
@@ -25,16 +25,9 @@ interface Properties {
 }
 
 export function Why({ of, shown, only = [""], isOpen }: Properties) {
-  const all = useSignal<Told[] | null>(null);
-  const reasons = all.value?.filter(({ state }) => only.some((text) => state.includes(text)));
   const moment = place.value.moment ?? "";
-
-  useEffect(() => {
-    // An earlier answer may come after a later one.
-    let isNewest = true;
-    void callAt<Told[]>(moment, "event.get_reasons", of).then((found) => isNewest && (all.value = found), () => undefined); // the header says that the pool does not answer
-    return () => void (isNewest = false);
-  }, [of, moment, shown]);
+  const all = useAnswer(() => callAt<Told[]>(moment, "event.get_reasons", of), [of, moment, shown]);
+  const reasons = all?.filter(({ state }) => only.some((text) => state.includes(text)));
 
   if (isOpen && reasons?.length === 0) return <p class="detail">It has changed meanwhile.</p>;
   return <>{[...Map.groupBy(reasons ?? [], (told) => told.state).values()].map((told) => <Reason key={told[0]!.state} name={nameOf(of)} told={told} isOpen={isOpen} />)}</>;

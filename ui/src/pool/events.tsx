@@ -1,8 +1,8 @@
 // What happened in the pool: alerts, and who did what, on the day that somebody chooses.
 
 import { useSignal } from "@preact/signals";
-import { useEffect } from "preact/hooks";
 import { call } from "../api/xenapi";
+import { useAnswer } from "../answer";
 import type { Filter, LogEvent } from "../history/log";
 import { Story } from "../history/story";
 import { DismissAll, LatestAlerts } from "./messages";
@@ -35,21 +35,16 @@ function wantedOf(actor: string, day: string): Filter {
 function People() {
   const actor = useSignal("");
   const day = useSignal("");
-  const names = useSignal<string[]>([]);
-  useEffect(() => {
-    // Beside those that the pool knows there are the users of the masters' password files.
-    void call<LogEvent[]>("event.get_log", { limit: "1000", bookkeeping: "false" }).then(
-      (events) => (names.value = [...new Set(events.map(({ actor }) => actor).filter((actor) => actor.startsWith("user:")))].sort()),
-      () => undefined, // the header says that the pool does not answer
-    );
-  }, []);
+  // Beside those that the pool knows there are the users of the masters' password files.
+  const events = useAnswer(() => call<LogEvent[]>("event.get_log", { limit: "1000", bookkeeping: "false" }), []);
+  const names = [...new Set(events?.map(({ actor }) => actor).filter((actor) => actor.startsWith("user:")))].sort();
   return (
     <section class="card" aria-label="Who did what">
       <div class="row wrapping">
         <h2 class="spread">Who did what</h2>
         <select aria-label="Whose actions" value={actor} onChange={(event) => (actor.value = event.currentTarget.value)}>
           <option value="">everybody</option>
-          {names.value.map((name) => <option key={name} value={name}>{name.slice("user:".length)}</option>)}
+          {names.map((name) => <option key={name} value={name}>{name.slice("user:".length)}</option>)}
         </select>
         <input type="date" aria-label="On which day" value={day} onChange={(event) => (day.value = event.currentTarget.value)} />
       </div>

@@ -1,6 +1,5 @@
 // What concerns the pool as a whole: high availability, masters, and who may log in.
 
-import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { followDevices, past, records } from "../api/live";
 import type { Master } from "../api/records";
@@ -8,6 +7,7 @@ import { may } from "../api/role";
 import { attempt } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { Allowed } from "../allowed";
+import { useAnswer } from "../answer";
 import { Why } from "../history/why";
 import { Alerts } from "./alerts";
 import { Declared } from "./declared";
@@ -23,27 +23,17 @@ import { hosts, pool } from "./view";
 const EVERY_MS = 10_000;
 
 export function PoolSettings() {
-  const masters = useSignal<Record<string, Master>>({});
+  const masters = useAnswer(() => call<Record<string, Master>>("pool.get_masters"), [], EVERY_MS) ?? {};
   useEffect(followDevices, []);
-  useEffect(() => {
-    const read = () =>
-      void call<Record<string, Master>>("pool.get_masters").then(
-        (found) => (masters.value = found),
-        () => undefined, // the header says that the pool does not answer
-      );
-    read();
-    const timer = setInterval(read, EVERY_MS);
-    return () => clearInterval(timer);
-  }, []);
   return (
     <div class="hosts settings-cards">
       <div class="stack">
         <Protection />
-        <Software masters={masters.value} />
+        <Software masters={masters} />
         <Declared />
       </div>
       <div class="stack">
-        <Masters masters={masters.value} />
+        <Masters masters={masters} />
         <Users />
         {may("pool.set_alert_secrets") && <Alerts />}
         <Sites />

@@ -1,13 +1,12 @@
 // One SR: its disks, and what can be done to it.
 
-import { useSignal } from "@preact/signals";
-import { useEffect } from "preact/hooks";
 import { past, records } from "../api/live";
 import type { Pbd, Ref, Sr, Vdi, Vm } from "../api/records";
 import { refusal } from "../api/role";
 import { attempt, report, run, runNow, runTask } from "../api/tasks";
 import { call, callAt } from "../api/xenapi";
 import { Allowed } from "../allowed";
+import { useAnswer } from "../answer";
 import { ask } from "../ask";
 import { Story } from "../history/story";
 import { AskWhy } from "../history/why";
@@ -131,29 +130,21 @@ const total = (each?: Used) => Number(each?.disks ?? 0) + Number(each?.snapshots
 
 /** Who takes the room, the largest first, and how that has changed in a week. */
 function Usage({ sr }: { sr: Sr }) {
-  const used = useSignal<Used[] | null>(null);
   const reason = refusal("SR.get_usage");
-  useEffect(() => {
-    if (reason) return;
-    call<Used[]>("SR.get_usage", sr.ref).then((found) => (used.value = found), (error) => report(`What fills ${sr.name_label}`, error));
-  }, [sr.ref, sr.physical_utilisation]);
-  const before = useSignal<Used[] | null>(null);
-  useEffect(() => {
-    before.value = null;
-    if (reason) return;
-    // Nothing is said of an SR that is younger.
-    callAt<Used[]>(new Date(Date.now() - WEEK_MS).toISOString(), "SR.get_usage", sr.ref).then((found) => (before.value = found), () => {});
-  }, [sr.ref]);
-  if (!used.value) return <p class="detail">{reason || "…"}</p>;
+  const usageAt = async (moment: string) => (reason ? undefined : callAt<Used[]>(moment, "SR.get_usage", sr.ref));
+  const used = useAnswer(() => usageAt("").catch((error) => void report(`What fills ${sr.name_label}`, error)), [sr.physical_utilisation]);
+  // Nothing is said of an SR that is younger.
+  const before = useAnswer(() => usageAt(new Date(Date.now() - WEEK_MS).toISOString()), []);
+  if (!used) return <p class="detail">{reason || "…"}</p>;
   return (
     <>
       <Fullness sr={sr} />
       <ul class="devices">
-        {used.value.slice(0, SHOWN_MAX).map((each) => {
+        {used.slice(0, SHOWN_MAX).map((each) => {
           const vm = records.vm.value.get(each.VM);
           const snapshots = Number(each.snapshots);
-          const then = before.value?.find((old) => old.VM === each.VM && (vm || old.name_label === each.name_label));
-          const grown = before.value ? total(each) - total(then) : 0;
+          const then = before?.find((old) => old.VM === each.VM && (vm || old.name_label === each.name_label));
+          const grown = before ? total(each) - total(then) : 0;
           const details = [
             !vm && !each.is_shared && "of no VM",
             snapshots > 0 && `${formatBytes(snapshots)} for snapshots`,
@@ -170,7 +161,7 @@ function Usage({ sr }: { sr: Sr }) {
           );
         })}
       </ul>
-      {used.value.length === 0 && <p class="detail">Nothing is in it yet.</p>}
+      {used.length === 0 && <p class="detail">Nothing is in it yet.</p>}
     </>
   );
 }
