@@ -35,6 +35,16 @@ export async function attempt(title: string, work: Promise<unknown>): Promise<vo
   await work.catch((error) => report(title, error));
 }
 
+/** Complete something new; if that fails, `undo` removes it, and the first error says what is wrong. */
+export async function wholeOrGone(undo: () => Promise<unknown>, complete: () => Promise<unknown>): Promise<void> {
+  try {
+    await complete();
+  } catch (error) {
+    await undo().catch(() => undefined);
+    throw error;
+  }
+}
+
 let unfinished = 0;
 
 /** Do what only the page brings to its end: whoever leaves it before is asked whether they mean that. */
@@ -58,6 +68,12 @@ export async function run(title: string, message: string, ...parameters: unknown
 /** Make a call that may be made twice, and so needs no task, and report if it fails. */
 export async function runNow(title: string, message: string, ...parameters: unknown[]): Promise<void> {
   await attempt(title, call(message, ...parameters));
+}
+
+/** Set a key of an object's other_config; "" removes it. */
+export async function configure(kind: string, ref: Ref, key: string, value: string): Promise<void> {
+  await call(`${kind}.remove_from_other_config`, ref, key);
+  if (value) await call(`${kind}.add_to_other_config`, ref, key, value);
 }
 
 /**

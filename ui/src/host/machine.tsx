@@ -8,6 +8,7 @@ import { may } from "../api/role";
 import { call } from "../api/xenapi";
 import { Facts } from "../panel";
 import { formatBytes, linkTo, type HostView } from "../pool/view";
+import { Said } from "../said";
 
 interface Finding {
   level: "ok" | "open" | "wrong";
@@ -73,9 +74,6 @@ function Examination({ host }: { host: HostView }) {
   );
 }
 
-/** As on the command line, commands stand between backquotes. */
-const withCommands = (text: string) => (text.charAt(0).toUpperCase() + text.slice(1)).split("`").map((part, index) => (index % 2 ? <code key={index}>{part}</code> : part));
-
 /** What is wrong or open to others, and then all that is well. */
 function Findings({ findings }: { findings: Finding[] }) {
   const troubles = findings.filter(({ level }) => level !== "ok");
@@ -85,7 +83,7 @@ function Findings({ findings }: { findings: Finding[] }) {
         {troubles.map(({ level, text, advice }) => (
           <li key={text} class={level === "wrong" ? "problem" : "lacking"}>
             {text}
-            {advice && <p class="detail">{withCommands(advice)}</p>}
+            {advice && <p class="detail"><Said text={advice.charAt(0).toUpperCase() + advice.slice(1)} /></p>}
           </li>
         ))}
       </ul>

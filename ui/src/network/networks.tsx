@@ -5,7 +5,7 @@ import { useEffect } from "preact/hooks";
 import { followDevices, past, records } from "../api/live";
 import type { Network, Pif, Ref } from "../api/records";
 import { may, refusal } from "../api/role";
-import { report, run, runTask } from "../api/tasks";
+import { attempt, report, run, runTask, wholeOrGone } from "../api/tasks";
 import { call, Failure, NULL_REF } from "../api/xenapi";
 import { ask } from "../ask";
 import { Choice, Field, Form, optionsOf, Select, type Option, type Values } from "../form";
@@ -75,7 +75,7 @@ function NetworkCard({ network }: { network: Network }) {
           disabled={!!past.value || !isOurs || vms.size > 0 || !may("network.destroy")}
           title={refusal("network.destroy") || (isOurs ? (vms.size > 0 ? "VMs or their snapshots use it." : "") : "It belongs to the machines themselves.")}
           aria-label={`Delete the network ${network.name_label}`}
-          onClick={() => void remove(network, pifs)}
+          onClick={() => attempt(`Delete ${network.name_label}`, remove(network, pifs))}
         >
           Delete
         </button>
@@ -111,20 +111,16 @@ function TryAgain({ network, pifs }: { network: Network; pifs: Pif[] }) {
 async function remove(network: Network, pifs: Pif[]): Promise<void> {
   const detail = "No VM and no snapshot has an interface there: all VMs go on as they are.";
   if (!(await ask({ title: `Delete the network ${network.name_label}?`, detail, verb: "Delete", isHarsh: true }))) return;
-  try {
-    const members: Ref[] = [];
-    for (const pif of pifs) {
-      if (pif.VLAN_master_of !== NULL_REF) await runTask("VLAN.destroy", pif.VLAN_master_of);
-      for (const bond of pif.bond_master_of) {
-        members.push(...(await call<Ref[]>("Bond.get_slaves", bond)));
-        await runTask("Bond.destroy", bond);
-      }
+  const members: Ref[] = [];
+  for (const pif of pifs) {
+    if (pif.VLAN_master_of !== NULL_REF) await runTask("VLAN.destroy", pif.VLAN_master_of);
+    for (const bond of pif.bond_master_of) {
+      members.push(...(await call<Ref[]>("Bond.get_slaves", bond)));
+      await runTask("Bond.destroy", bond);
     }
-    await runTask("network.destroy", network.ref);
-    await forgetMembers(members);
-  } catch (error) {
-    report(`Delete ${network.name_label}`, error);
   }
+  await runTask("network.destroy", network.ref);
+  await forgetMembers(members);
 }
 
 /** Forget the interfaces of a bond that is gone: they, and networks of their own, are there only because it needed such. */
@@ -147,13 +143,10 @@ interface Wanted {
 /** Create a network; without a tag and a bond it is one between the VMs of a host. */
 async function createNetwork({ name, tag, carrier, bond, lacp }: Wanted): Promise<void> {
   const network = await runTask("network.create", { name_label: name, name_description: "", MTU: 1500, other_config: {} });
-  try {
+  await wholeOrGone(() => runTask("network.destroy", network), async () => {
     if (tag) await runTask("pool.create_VLAN_from_PIF", pifsOf(records.network.value.get(carrier)!)[0]!.ref, network, Number(tag));
     else if (bond) await runTask("Bond.create", network, await freePifs(bond.split(/[\s,]+/).filter(Boolean)), "", lacp ? "lacp" : "active-backup", {});
-  } catch (error) {
-    await runTask("network.destroy", network);
-    throw error;
-  }
+  });
 }
 
 /** PIFs of interfaces that no bridge uses, on a host that has all of them. */

@@ -2,8 +2,7 @@
 
 import { useSignal } from "@preact/signals";
 import { past } from "../api/live";
-import { attempt } from "../api/tasks";
-import { call } from "../api/xenapi";
+import { attempt, configure } from "../api/tasks";
 import { Changeable } from "../changeable";
 import { Form, type Values } from "../form";
 import { Facts } from "../panel";
@@ -21,9 +20,7 @@ export async function saveSettings(wanted: Values, settings: Setting[]): Promise
   const { ref, other_config } = pool.value!;
   for (const { key } of settings) {
     const value = wanted.text(key).trim();
-    if (value === (other_config[key] ?? "")) continue;
-    await call("pool.remove_from_other_config", ref, key);
-    if (value) await call("pool.add_to_other_config", ref, key, value);
+    if (value !== (other_config[key] ?? "")) await configure("pool", ref, key, value);
   }
 }
 

@@ -131,6 +131,7 @@ function Meters({ host }: { host: HostView }) {
   const cpu = loadOf(host.uuid);
   const expected = plan.value?.moves.get(host.ref) ?? [];
   const memory = `${formatBytes(host.memoryUsed)} of ${formatBytes(host.memoryTotal)}`;
+  const widthOf = (bytes: number) => ({ width: `${(100 * bytes) / (host.memoryTotal || 1)}%` });
   return (
     <dl class="meters">
       {!past.value && (
@@ -142,13 +143,13 @@ function Meters({ host }: { host: HostView }) {
       )}
       <dt>Memory</dt>
       <dd class="bar">
-        {host.vms.length > shownOfHost.value && <span style={{ width: `${(100 * host.memoryUsed) / (host.memoryTotal || 1)}%` }} />}
+        {host.vms.length > shownOfHost.value && <span style={widthOf(host.memoryUsed)} />}
         {host.vms.length <= shownOfHost.value && host.vms.map((vm) => (
           <span
             key={vm.ref}
             class={vm.uuid === openVm.value ? "selected" : ""}
             title={`${vm.name_label}: ${formatBytes(memoryOf(vm))}`}
-            style={{ width: `${(100 * memoryOf(vm)) / (host.memoryTotal || 1)}%` }}
+            style={widthOf(memoryOf(vm))}
           />
         ))}
         {expected.map((vm) => (
@@ -156,7 +157,7 @@ function Meters({ host }: { host: HostView }) {
             key={vm.ref}
             class="expected"
             title={`${vm.name_label} would come`}
-            style={{ width: `${(100 * memoryOf(vm)) / (host.memoryTotal || 1)}%` }}
+            style={widthOf(memoryOf(vm))}
           />
         ))}
       </dd>

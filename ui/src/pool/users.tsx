@@ -6,7 +6,7 @@ import { useEffect } from "preact/hooks";
 import { past, records } from "../api/live";
 import type { Ref, Subject } from "../api/records";
 import { may } from "../api/role";
-import { attempt, runTask } from "../api/tasks";
+import { attempt, runTask, wholeOrGone } from "../api/tasks";
 import { call, changePassword } from "../api/xenapi";
 import { Allowed } from "../allowed";
 import { Changeable } from "../changeable";
@@ -127,14 +127,11 @@ function Row({ subject, roles }: { subject: Subject; roles: Roles }) {
 async function createUser(name: string, role: Ref, password: string, scope: string[]): Promise<void> {
   const kind = { "subject-is-group": String(!password) };
   const user = await runTask("subject.create", { subject_identifier: name, other_config: kind });
-  try {
+  await wholeOrGone(() => runTask("subject.destroy", user), async () => {
     if (password) await call("subject.set_password", user, password);
     if (scope.length > 0) await call("subject.set_scope", user, scope);
     await runTask("subject.add_to_roles", user, role);
-  } catch (error) {
-    await runTask("subject.destroy", user);
-    throw error;
-  }
+  });
 }
 
 /** Create an API token, and return it: the pool itself does not know it any more. */

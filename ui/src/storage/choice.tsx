@@ -1,8 +1,8 @@
 // The storage that there is to choose from.
 
 import { records } from "../api/live";
-import type { Ref, Sr } from "../api/records";
-import { type Option } from "../form";
+import type { Pbd, Ref, Sr } from "../api/records";
+import type { Option } from "../form";
 import { byName, nameOf, pool } from "../pool/view";
 
 export const isIsoLibrary = (sr: Sr): boolean => sr.content_type === "iso";
@@ -15,8 +15,10 @@ export function diskSrs(): Sr[] {
   return srs().filter((sr) => !isIsoLibrary(sr)).sort((one, other) => rank(one) - rank(other));
 }
 
-const hostsOf = (sr: Ref): Ref[] =>
-  [...records.pbd.value.values()].filter((pbd) => pbd.SR === sr && pbd.currently_attached).map((pbd) => pbd.host);
+export const pbdsOf = (sr: Ref): Pbd[] => [...records.pbd.value.values()].filter((pbd) => pbd.SR === sr);
+
+/** The hosts that reach it. */
+export const hostsOf = (sr: Ref): Ref[] => pbdsOf(sr).filter((pbd) => pbd.currently_attached).map((pbd) => pbd.host);
 
 /** Whether a VM can use both, as one host reaches them. */
 export const shareHost = (one: Ref, other: Ref): boolean => hostsOf(one).some((host) => hostsOf(other).includes(host));

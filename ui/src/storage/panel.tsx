@@ -15,7 +15,7 @@ import { isNamed } from "../pool/search";
 import { byName, formatBytes, go, hosts, linkTo, namesIn, place, pool } from "../pool/view";
 import { rename } from "../rename";
 import { DiskActions, holdersOf, remove } from "./disk";
-import { isIsoLibrary } from "./choice";
+import { isIsoLibrary, pbdsOf } from "./choice";
 import { Fullness } from "./srs";
 
 /** The search finds the others. */
@@ -51,16 +51,14 @@ function Actions({ sr }: { sr: Sr }) {
         <button key={host.ref} onClick={() => attempt(`Connect ${host.name_label}`, connect(sr, host.ref))}>Connect {host.name_label}</button>
       ))}
       <button onClick={() => void rename("SR", sr)}>Rename</button>
-      <button class="harsh" onClick={() => void forget(sr)}>Disconnect</button>
+      <button class="harsh" onClick={() => attempt(`Disconnect ${sr.name_label}`, forget(sr))}>Disconnect</button>
     </Allowed>
   );
 }
 
-const pbdsOf = (sr: Sr) => [...records.pbd.value.values()].filter((pbd) => pbd.SR === sr.ref);
-
 /** The hosts that respond and should reach it, but do not. */
 function lacking(sr: Sr) {
-  const pbds = pbdsOf(sr);
+  const pbds = pbdsOf(sr.ref);
   const isLacked = (host: Ref) => {
     const pbd = pbds.find((pbd) => pbd.host === host);
     return pbd ? !pbd.currently_attached : sr.shared;
@@ -70,7 +68,7 @@ function lacking(sr: Sr) {
 
 /** Connect a host again, or as the others are that reach the storage. */
 async function connect(sr: Sr, host: Ref): Promise<void> {
-  const pbds = pbdsOf(sr);
+  const pbds = pbdsOf(sr.ref);
   const own = pbds.find((pbd) => pbd.host === host)?.ref;
   const like = async () => (await call<Pbd>("PBD.get_record", pbds[0]!.ref)).device_config;
   await runTask("PBD.plug", own ?? (await runTask("PBD.create", { host, SR: sr.ref, device_config: await like() })));
@@ -85,15 +83,10 @@ async function forget(sr: Sr): Promise<void> {
     return void (await ask({ title: `${sr.name_label} is in use`, detail, verb: "Close", isNotice: true }));
   }
   if (!(await ask({ title: `Disconnect ${sr.name_label}?`, detail: <WithoutIt vms={vms} />, verb: "Disconnect", isHarsh: true }))) return;
-  const pbds = [...records.pbd.value.values()].filter((pbd) => pbd.SR === sr.ref && pbd.currently_attached);
-  try {
-    for (const pbd of pbds) await runTask("PBD.unplug", pbd.ref);
-    await runTask("SR.forget", sr.ref);
-    // Not the panel that somebody has opened meanwhile.
-    if (place.peek().sr === sr.uuid) go({});
-  } catch (error) {
-    report(`Disconnect ${sr.name_label}`, error);
-  }
+  for (const pbd of pbdsOf(sr.ref)) if (pbd.currently_attached) await runTask("PBD.unplug", pbd.ref);
+  await runTask("SR.forget", sr.ref);
+  // Not the panel that somebody has opened meanwhile.
+  if (place.peek().sr === sr.uuid) go({});
 }
 
 /** What would become of the VMs that have disks there. */

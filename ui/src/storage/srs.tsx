@@ -7,7 +7,7 @@ import { may } from "../api/role";
 import { Reach } from "../pool/reach";
 import { isNamed, query } from "../pool/search";
 import { formatBytes, linkTo, pool } from "../pool/view";
-import { isIsoLibrary, srs } from "./choice";
+import { hostsOf, isIsoLibrary, srs } from "./choice";
 import { NewSr } from "./new-sr";
 import { Import } from "./uploads";
 
@@ -28,7 +28,6 @@ export function SrGrid() {
 }
 
 function SrCard({ sr }: { sr: Sr }) {
-  const pbds = [...records.pbd.value.values()].filter((pbd) => pbd.SR === sr.ref && pbd.currently_attached);
   return (
     <section class="card host" aria-label={`Storage ${sr.name_label}`}>
       <h2>
@@ -37,7 +36,7 @@ function SrCard({ sr }: { sr: Sr }) {
         {isIsoLibrary(sr) && <span class="badge">ISO files</span>}
       </h2>
       <Fullness sr={sr} />
-      <Reach having={new Set(pbds.map((pbd) => pbd.host))} isForAll={sr.shared} of={sr} />
+      <Reach having={new Set(hostsOf(sr.ref))} isForAll={sr.shared} of={sr} />
     </section>
   );
 }

@@ -2,7 +2,7 @@
 
 import { records } from "../api/live";
 import type { Ref, Vbd, Vm } from "../api/records";
-import { runTask } from "../api/tasks";
+import { configure, runTask, wholeOrGone } from "../api/tasks";
 import { send } from "../api/transfers";
 import { call, NULL_REF } from "../api/xenapi";
 import { memoryOf, pool } from "../pool/view";
@@ -44,7 +44,7 @@ export const diskOf = (template: Vm | undefined) => Number(/size="(\d+)"/.exec(t
 export async function createVm(wanted: NewVm): Promise<Ref> {
   const template = records.vm.peek().get(wanted.template);
   const vm = await runTask("VM.clone", wanted.template, wanted.name);
-  try {
+  await wholeOrGone(() => deleteVm(vm, true), async () => {
     await call("VM.set_name_description", vm, wanted.description);
     // Whoever may make VMs may not always choose how much they have.
     if (!template || wanted.memoryGib !== Number((memoryOf(template) / GIB).toFixed(2))) await call("VM.set_memory", vm, Math.round(wanted.memoryGib * GIB));
@@ -53,18 +53,14 @@ export async function createVm(wanted: NewVm): Promise<Ref> {
     if (disks !== undefined) {
       const sr = records.sr.peek().get(wanted.sr)?.uuid ?? "";
       const sized = disks.replace(/size="\d+"/, `size="${Math.round(wanted.diskGib * GIB)}"`).replace(/ sr="[^"]*"/g, "").replaceAll("<disk ", `<disk sr="${sr}" `);
-      await call("VM.remove_from_other_config", vm, DISKS);
-      if (!wanted.image) await call("VM.add_to_other_config", vm, DISKS, sized);
+      await configure("VM", vm, DISKS, wanted.image ? "" : sized);
     }
     await runTask("VM.provision", vm);
     if (wanted.image) await addCopy(vm, wanted);
     if (wanted.sshKey) await send(`Settings of ${wanted.name}`, "import_cloud_init", { vm }, JSON.stringify({ ssh_keys: [wanted.sshKey] }));
     if (wanted.iso) await runTask("VBD.create", drive(vm, wanted.iso));
     if (wanted.network) await addNetwork(vm, wanted.network);
-  } catch (error) {
-    await deleteVm(vm, true).catch(() => undefined); // the first error says what is wrong
-    throw error;
-  }
+  });
   return vm;
 }
 
@@ -126,12 +122,8 @@ async function setCpus(vm: Ref, wanted: number, held: number): Promise<void> {
 
 /** VMs start by themselves only if the pool has the same setting. */
 async function setAutostart(vm: Vm, isOn: boolean): Promise<void> {
-  const holders: [string, Ref][] = [["VM", vm.ref]];
-  if (isOn && pool.value && pool.value.other_config[AUTO_POWERON] !== "true") holders.push(["pool", pool.value.ref]);
-  for (const [name, ref] of holders) {
-    await call(`${name}.remove_from_other_config`, ref, AUTO_POWERON);
-    if (isOn) await call(`${name}.add_to_other_config`, ref, AUTO_POWERON, "true");
-  }
+  await configure("VM", vm.ref, AUTO_POWERON, isOn ? "true" : "");
+  if (isOn && pool.value && pool.value.other_config[AUTO_POWERON] !== "true") await configure("pool", pool.value.ref, AUTO_POWERON, "true");
 }
 
 /** Delete a VM or snapshot, and with it the disks that no other VM has. */
@@ -157,12 +149,7 @@ export const drive = (vm: Ref, iso: Ref) => ({ ...device, VM: vm, VDI: iso, type
 export async function addDisk(vm: Vm, gib: number, sr: Ref): Promise<void> {
   const disk = { SR: sr, name_label: `${vm.name_label} disk`, virtual_size: Math.round(gib * GIB), type: "user" };
   const vdi = await runTask("VDI.create", { ...disk, sharable: false, read_only: false, other_config: {} });
-  try {
-    await attachDisk(vm, vdi);
-  } catch (error) {
-    await runTask("VDI.destroy", vdi).catch(() => undefined);
-    throw error;
-  }
+  await wholeOrGone(() => runTask("VDI.destroy", vdi), () => attachDisk(vm, vdi));
 }
 
 export async function attachDisk(vm: Vm, vdi: Ref): Promise<void> {
@@ -172,12 +159,7 @@ export async function attachDisk(vm: Vm, vdi: Ref): Promise<void> {
 
 /** Let a running VM have a new device, or leave none behind: with one that its host cannot offer, it would not start again. */
 async function plug(kind: "VBD" | "VIF", device: Ref): Promise<void> {
-  try {
-    await runTask(`${kind}.plug`, device);
-  } catch (error) {
-    await runTask(`${kind}.destroy`, device).catch(() => undefined); // the first error says what is wrong
-    throw error;
-  }
+  await wholeOrGone(() => runTask(`${kind}.destroy`, device), () => runTask(`${kind}.plug`, device));
 }
 
 export async function addNetwork(vm: Ref, network: Ref, isRunning = false): Promise<void> {
