@@ -3,6 +3,8 @@
 Rules: commands raise one of these and nothing else; `app.main` alone prints them, in one line.
 """
 
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import ClassVar, Final
 
 EXIT_REFUSED: Final = 1
@@ -62,3 +64,14 @@ class Interrupted(CliError):
     """Somebody pressed Ctrl-C; the text says what goes on regardless."""
 
     exit_code = EXIT_INTERRUPTED
+
+
+@contextmanager
+def undone_by(undo: Callable[..., object], *parameters: object) -> Iterator[None]:
+    """Call `undo` with these if the block fails or is interrupted; the first error says what is wrong."""
+    try:
+        yield
+    except BaseException:
+        with suppress(CliError):
+            undo(*parameters)
+        raise

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final
 import typer
 from rich.text import Text
 
-from client.errors import Failed, Misused, Refused
+from client.errors import Failed, Misused, Refused, undone_by
 from client.interfaces import leading_out
 from client.lookup import find
 from client.options import JsonFlag, pool_of
@@ -18,8 +18,6 @@ from client.pool_client import NULL, PoolClient
 CONNECTED_S_MAX: Final = 60.0
 LOOK_PAUSE_S: Final = 0.3
 NO_TAG: Final = -1
-# Stands for the network that is being created.
-NEW: Final = object()
 
 app = typer.Typer(no_args_is_help=True, help="Networks: list, create, destroy; connect a host.")
 
@@ -94,13 +92,16 @@ def create(
     if (on and vlan == NO_TAG) or (lacp and not bond) or (bond and vlan != NO_TAG):
         raise Misused("--on needs --vlan, and --lacp needs --bond; a VLAN or a bond, not both")
     with pool_of(context) as client:
-        way: tuple[Any, ...] = ()
-        if vlan != NO_TAG:
-            way = ("pool.create_VLAN_from_PIF", _carrier(client, on), NEW, vlan)
-        elif bond:
-            mode = "lacp" if lacp else "active-backup"
-            way = ("Bond.create", NEW, _free_pifs(client, bond), "", mode, {})
-        network = _made(client, name, way)
+        carrier = _carrier(client, on) if vlan != NO_TAG else ""
+        members = _free_pifs(client, bond) if bond else []
+        record = {"name_label": name, "name_description": "", "MTU": 1500, "other_config": {}}
+        network = client.call("network.create", record)
+        with undone_by(_remove, client, network):
+            if carrier:
+                client.call("pool.create_VLAN_from_PIF", carrier, network, vlan)
+            elif members:
+                mode = "lacp" if lacp else "active-backup"
+                client.call("Bond.create", network, members, "", mode, {})
         lacking = _wait_until_connected(client, network)
         uuid = client.call("network.get_uuid", network)
     terminal.show({"ref": network, "uuid": uuid, "hosts_without": [*lacking]})
@@ -108,19 +109,6 @@ def create(
     if lacking:
         reasons = "; ".join(f"{host}: {why}" for host, why in lacking.items())
         raise Failed(f"not all hosts have connected {name}: {reasons}")
-
-
-def _made(client: PoolClient, name: str, way: tuple[Any, ...]) -> str:
-    """Create a network, and connect it by this call, if any, where NEW stands for it."""
-    record = {"name_label": name, "name_description": "", "MTU": 1500, "other_config": {}}
-    network = str(client.call("network.create", record))
-    try:
-        if way:
-            client.call(*(network if each is NEW else each for each in way))
-    except Refused:
-        _remove(client, network)
-        raise
-    return network
 
 
 @app.command()

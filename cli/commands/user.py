@@ -2,13 +2,11 @@
 
 import getpass
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Annotated, Any, Final
 
 import typer
 
-from client.errors import Misused, NotFound, Refused
+from client.errors import Misused, NotFound, Refused, undone_by
 from client.options import JsonFlag, pool_of
 from client.output.render import Terminal, is_interactive, table
 from client.pool_client import PoolClient
@@ -62,11 +60,9 @@ def add(
 ) -> None:
     """Add a user. The password is asked for, or read from standard input if that is no terminal."""
     terminal = Terminal(is_json=as_json)
-    password = "" if external else _new_password(name)
+    password = None if external else _new_password(name)
     with pool_of(context) as client:
-        with _created(client, name, role, scope or [], is_group=False) as ref:
-            if not external:
-                client.call("subject.set_password", ref, password)
+        ref = _create(client, name, role, scope or [], password=password)
         _say(client, terminal, ref, f"{name} may log in as {role}{_for(scope)}.")
 
 
@@ -82,8 +78,7 @@ def add_group(
     """Give all members of a directory's group a role."""
     terminal = Terminal(is_json=as_json)
     with pool_of(context) as client:
-        with _created(client, name, role, scope or [], is_group=True) as ref:
-            pass
+        ref = _create(client, name, role, scope or [], is_group=True)
         _say(client, terminal, ref, f"Members of {name} may log in as {role}{_for(scope)}.")
 
 
@@ -159,22 +154,26 @@ def passwd(
     Terminal().say("The password is changed; other sessions of this user have ended.")
 
 
-@contextmanager
-def _created(
-    client: PoolClient, name: str, role: Role, scope: list[str], *, is_group: bool
-) -> Iterator[str]:
-    """Yield a new subject, which gets its role after the block: without one nobody can log in, should a call fail."""
+def _create(
+    client: PoolClient,
+    name: str,
+    role: Role,
+    scope: list[str],
+    *,
+    password: str | None = None,
+    is_group: bool = False,
+) -> str:
+    """Return a new subject, which gets its role last: without one nobody can log in, should a call fail."""
     selectors, said = selectors_of(client, scope), {IS_GROUP: str(is_group).lower()}
     ref = str(client.call("subject.create", {"subject_identifier": name, "other_config": said}))
-    try:
-        yield ref
+    # Else the same command with a better password would find the name taken.
+    with undone_by(client.call, "subject.destroy", ref):
+        if password is not None:
+            client.call("subject.set_password", ref, password)
         if selectors:
             client.call("subject.set_scope", ref, selectors)
         client.call("subject.add_to_roles", ref, role_ref(role))
-    except Refused:
-        # Else the same command with a better password would find the name taken.
-        client.call("subject.destroy", ref)
-        raise
+    return ref
 
 
 def selectors_of(client: PoolClient, scope: list[str]) -> list[str]:

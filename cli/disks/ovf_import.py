@@ -4,13 +4,13 @@ Rule: if that fails, or is interrupted by Ctrl-C, nothing of it is left in the p
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack
 from typing import Any
 
 from cli.disks.contents import DiskFile, attach, import_disk, let_hold, new_disk
 from cli.disks.input_file import pieces_of
 from cli.disks.ovf_package import OvfPackage
-from client.errors import CliError, Refused
+from client.errors import Refused, undone_by
 from client.interfaces import connect
 from client.output.render import Terminal
 from client.pool_client import PoolClient
@@ -27,17 +27,11 @@ def import_package(
     sr: str,
 ) -> list[str]:
     """Create these VMs of the package, each by its record, with disks and network interfaces; return their references."""
-    made: list[tuple[str, str]] = []
-    try:
+    with ExitStack() as made:
         return [
             _new_vm(client, terminal, package, found, record, sr=sr, made=made)
             for found, record in records
         ]
-    except BaseException:
-        for destroy, ref in reversed(made):
-            with suppress(CliError):
-                client.call(destroy, ref)
-        raise
 
 
 def _new_vm(
@@ -48,16 +42,16 @@ def _new_vm(
     record: dict[str, Any],
     *,
     sr: str,
-    made: list[tuple[str, str]],
+    made: ExitStack,
 ) -> str:
-    """Create one of them; add to `made` all that exists then, with what destroys it."""
+    """Create one of them; `made` destroys all that exists then, if it ends with an error."""
     disks = []
     for number, disk in enumerate(found.disks, 1):
         name = f"{record['name_label']} disk {number}"
         disks.append(_new_disk(client, terminal, package, disk, name=name, sr=sr))
-        made.append(("VDI.destroy", disks[-1]))
+        made.enter_context(undone_by(client.call, "VDI.destroy", disks[-1]))
     vm = str(client.call("VM.create", record))
-    made.append(("VM.destroy", vm))
+    made.enter_context(undone_by(client.call, "VM.destroy", vm))
     for vdi in disks:
         attach(client, vm, vdi)
     if found.has_vtpm and not let_hold(client, vm, ""):
@@ -87,12 +81,8 @@ def _new_disk(
         except Refused:
             _read_to_end(image)  # That it is damaged may be why.
             raise
-        try:
+        with undone_by(client.call, "VDI.destroy", vdi):
             _read_to_end(image)
-        except BaseException:
-            with suppress(CliError):
-                client.call("VDI.destroy", vdi)
-            raise
     return vdi
 
 

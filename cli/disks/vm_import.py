@@ -28,7 +28,7 @@ from cli.disks.input_file import InputFile, open_input, unpacked_head
 from cli.disks.ovf_import import import_package
 from cli.disks.ovf_package import is_description, package_in
 from cli.disks.vdi import SizeOption, SrOption
-from client.errors import CliError, Misused
+from client.errors import Misused, undone_by
 from client.interfaces import NetworksOption, connect, networks_for
 from client.lookup import find
 from client.options import FirmwareOption, JsonFlag, SecureBootFlag, pool_of
@@ -214,12 +214,8 @@ def _at_address(
 
 def _vm_with(client: PoolClient, record: dict[str, Any], vdi: str) -> list[str]:
     """Return a new VM with this disk, which does not stay without it."""
-    try:
+    with undone_by(client.call, "VDI.destroy", vdi):
         vm = str(client.call("VM.create", record))
-    except CliError:
-        with suppress(CliError):
-            client.call("VDI.destroy", vdi)
-        raise
     attach(client, vm, vdi)
     return [vm]
 

@@ -20,7 +20,7 @@ from cli.xe.selection import for_each, select_vms
 from cli.xe.values import ValueFormatter, minimal, size
 from cli.xe.vms import Command, default_sr
 from cli.xe.xe_classes import XE_CLASSES
-from client.errors import CliError, Failed
+from client.errors import Failed, undone_by
 from client.output.render import Terminal, put
 from client.pool_client import NULL, PoolClient
 from pool_master.core.schema.plain import PLAIN_VBD, disk_record
@@ -112,11 +112,8 @@ def _add_disk(client: PoolClient, terminal: Terminal, arguments: Arguments) -> N
     def add(vm: str) -> None:
         record = disk_record("Created by xe", sr, size_bytes, name_description="Created by xe")
         vdi, _ = perform(client, terminal, "VDI.create", record)
-        try:
+        with undone_by(perform, client, terminal, "VDI.destroy", vdi):
             _attach(client, terminal, vm, {"VDI": vdi, "userdevice": device})
-        except CliError:
-            perform(client, terminal, "VDI.destroy", vdi)
-            raise
 
     for_each(client, VM, refs, add)
 
@@ -129,11 +126,8 @@ def _attach(client: PoolClient, terminal: Terminal, vm: str, device: dict[str, A
         if record["type"] == "CD":
             terminal.remark("the guest has the new drive when it starts next")
             return
-        try:
+        with undone_by(client.call, "VBD.destroy", vbd):
             perform(client, terminal, "VBD.plug", vbd)
-        except CliError:
-            client.call("VBD.destroy", vbd)
-            raise
 
 
 def _remove_disk(client: PoolClient, terminal: Terminal, arguments: Arguments) -> None:
