@@ -75,3 +75,12 @@ def undone_by(undo: Callable[..., object], *parameters: object) -> Iterator[None
         with suppress(CliError):
             undo(*parameters)
         raise
+
+
+@contextmanager
+def failing_as(what: str) -> Iterator[None]:
+    """Turn an OSError of the block into `Failed`, which says `what` and then the system's reason."""
+    try:
+        yield
+    except OSError as error:
+        raise Failed(f"{what}: {error.strerror or error}") from error

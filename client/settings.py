@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from client.errors import Failed, Misused
+from client.errors import Failed, Misused, failing_as
 
 CONFIG_FILE: Final = "vmpool.json"
 MACHINE_FOLDER: Final = Path("/etc/vmpool")
@@ -176,10 +176,8 @@ def _password(
         if not held and servers == (SERVER_DEFAULT,) and MACHINE_FOLDER.is_dir():
             raise Misused(_why_no_pool_is_known())
         return _asked(user)
-    try:
+    with failing_as(f"the password file {path} cannot be read"):
         return password_in(path.read_text(), user)
-    except OSError as error:
-        raise Failed(f"the password file {path} cannot be read: {error.strerror}") from error
 
 
 def password_in(text: str, user: str) -> str:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol
 from urllib.parse import urlencode, urlsplit
 
-from client.errors import CliError, Failed, Refused, Unreachable
+from client.errors import CliError, Failed, Refused, Unreachable, failing_as
 from client.pool_client import PoolClient
 from shared.protocol.transfer import UNKNOWN_BYTES, USER_AGENT
 from shared.xenapi.compression import Packer, packer_of
@@ -31,6 +31,8 @@ ENDED_S_MAX: Final = 60.0
 CAUSE_S_MAX: Final = 5.0
 _LOOK_S: Final = 0.05
 _ESTIMATE_S: Final = 1.0
+# Tells a disk that is full here from a connection that broke off.
+_NOT_WRITTEN: Final = "the file here cannot be written"
 _OWN: Final = {"User-Agent": USER_AGENT}
 
 # Receives the number of bytes so far, and of all; 0 if that is unknown.
@@ -379,7 +381,7 @@ def _receive(answer: http.client.HTTPResponse, file: Sink, on_moved: OnMoved) ->
     size, got = int(answer.headers.get("Content-Length", "0")), 0
     piece = memoryview(bytearray(PIECE_BYTES))
     while count := answer.readinto(piece):
-        with _writing():
+        with failing_as(_NOT_WRITTEN):
             for start in range(0, count, BLOCK_BYTES):
                 block = piece[start : min(start + BLOCK_BYTES, count)]
                 if _ZEROES.startswith(block):
@@ -390,17 +392,8 @@ def _receive(answer: http.client.HTTPResponse, file: Sink, on_moved: OnMoved) ->
         on_moved(got, size)
     if size and got < size:
         raise ConnectionResetError(f"only {got} of {size} bytes arrived")
-    with _writing():
+    with failing_as(_NOT_WRITTEN):
         file.truncate(got)
-
-
-@contextmanager
-def _writing() -> Iterator[None]:
-    """Tell a disk that is full here from a connection that broke off."""
-    try:
-        yield
-    except OSError as error:
-        raise Failed(f"the file here cannot be written: {error.strerror}") from error
 
 
 @contextmanager

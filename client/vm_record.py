@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-from client.errors import Failed, Misused
+from client.errors import Misused, failing_as
 from pool_master.core.schema.plain import PLAIN_VM
 
 MEMORY_DEFAULT: Final = 256 * 2**20
@@ -71,10 +71,8 @@ def record_from(path: str) -> dict[str, Any]:
         Failed: it cannot be read.
         Misused: it is none.
     """
-    try:
+    with failing_as(f"{path} cannot be read"):
         text = sys.stdin.read() if path == "-" else Path(path).read_text()
-    except OSError as error:
-        raise Failed(f"{path} cannot be read: {error.strerror}") from error
     try:
         held = json.loads(text)
     except ValueError as error:

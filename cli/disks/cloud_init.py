@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import msgspec
 import typer
 
-from client.errors import Failed
+from client.errors import Failed, failing_as
 from client.output.render import Terminal
 from client.pool_client import PoolClient
 from client.transfers import upload
@@ -61,10 +61,8 @@ def cloud_init(user_data: str, network_config: str, ssh_keys: list[str] | None) 
 def _read(name: str) -> bytes:
     if not name:
         return b""
-    try:
+    with failing_as(f"{name} cannot be read"):
         return Path(name).expanduser().read_bytes()
-    except OSError as error:
-        raise Failed(f"{name} cannot be read: {error.strerror}") from error
 
 
 def _public_key(name: str) -> str:

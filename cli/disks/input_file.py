@@ -17,7 +17,7 @@ from itertools import chain
 from pathlib import Path
 from typing import IO, BinaryIO, Final, cast
 
-from client.errors import Failed
+from client.errors import Failed, failing_as
 from client.transfers import PIECE_BYTES
 
 STANDARD_INPUT: Final = ("-", "/dev/stdin", "/dev/fd/0")
@@ -98,14 +98,12 @@ def open_input(name: str) -> Iterator[InputFile]:
     Raises:
         Failed: it cannot be read, or is empty.
     """
-    try:
+    with failing_as(f"{name} cannot be read"):
         opened = sys.stdin.buffer if name in STANDARD_INPUT else Path(name).open("rb")  # noqa: SIM115 - closed below
         size = opened.seek(0, io.SEEK_END) if opened.seekable() else None
         if size:
             opened.seek(0)
         given = read_once(name, pieces_of(opened))
-    except OSError as error:
-        raise Failed(f"{name} cannot be read: {error.strerror or error}") from error
     with opened:
         if not given.head:
             raise Failed(f"{name} is empty")

@@ -14,7 +14,7 @@ import typer
 
 from cli.log.history import newest
 from cli.log.redaction import FILE_BYTES_MAX, Redaction, is_secret_file
-from client.errors import CliError, Failed
+from client.errors import CliError, failing_as
 from client.options import JsonFlag, options_of, pool_of
 from client.output.render import Terminal
 from client.output.sizes import format_size
@@ -70,7 +70,7 @@ def support_bundle(
     if only_machine:
         del parts["pool"]
     parts = {"logs": parts["logs"]} if only_logs else parts
-    try:
+    with failing_as(f"{target} cannot be written"):
         # Before anything is in it: who may read it is for the user to say.
         target.touch(mode=0o600)
         target.chmod(0o600)
@@ -79,8 +79,6 @@ def support_bundle(
             _pack_ends(target, [*found], LOGS_BYTES_MAX)
         else:
             _pack(target, found)
-    except OSError as error:
-        raise Failed(f"{target} cannot be written: {error.strerror}") from error
     terminal = Terminal(is_json=as_json)
     terminal.show({"file": str(target), "bytes": target.stat().st_size, "missing": missing})
     terminal.say(f"{target}, {format_size(target.stat().st_size)}", "green")

@@ -10,7 +10,7 @@ import typer
 
 from cli.log.export import export
 from cli.log.restore import ConfigOption, DataOption, restore
-from client.errors import EXIT_REFUSED, Failed
+from client.errors import EXIT_REFUSED, Failed, failing_as
 from client.log_place import LogPlace, connected_to, place_of
 from client.options import JsonFlag, options_of
 from client.output.render import Terminal
@@ -166,10 +166,8 @@ async def _checkpoints(place: LogPlace, files: list[Path], bus: "NatsBus") -> "C
     found = await held_by_masters(bus, Topics(place.pool), wait_s=MASTERS_S)
     usual = [place.copy.with_name(CHECKPOINTS), place.checkpoint_file]
     for file in (*(each for each in usual if each and each.exists()), *files):
-        try:
+        with failing_as(f"{file} cannot be read"):
             found += checkpoints_in(file.read_bytes().splitlines(), place.pool)
-        except OSError as error:
-            raise Failed(f"{file} cannot be read: {error.strerror}") from error
     return found
 
 

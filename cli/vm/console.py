@@ -13,9 +13,10 @@ import termios
 import threading
 import tty
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
-from client.errors import CliError, Failed
+from client.errors import CliError, Failed, failing_as
 from client.output.render import Terminal
 from client.pool_client import PoolClient
 
@@ -56,10 +57,8 @@ def serve_screen(client: PoolClient, vm: str, name: str, port: int, terminal: Te
         CliError: there is no screen, or the port is taken.
     """
     location = _location(client, vm, name, consoles_of(client, vm), SCREEN)
-    try:
+    with failing_as(f"cannot listen on port {port}"):
         listener = socket.create_server(("127.0.0.1", port))
-    except OSError as error:
-        raise Failed(f"cannot listen on port {port}: {error.strerror}") from error
     places = threading.BoundedSemaphore(SCREENS_MAX)
     with listener:
         port = listener.getsockname()[1]
@@ -68,8 +67,8 @@ def serve_screen(client: PoolClient, vm: str, name: str, port: int, terminal: Te
         while True:
             viewer, _ = listener.accept()
             places.acquire()
-            show = _Screen(viewer, lambda: client.console(location), places.release, terminal)
-            threading.Thread(target=show.run, daemon=True).start()
+            shown = (viewer, partial(client.console, location), places.release, terminal)
+            threading.Thread(target=_show_screen, args=shown, daemon=True).start()
 
 
 def _location(client: PoolClient, vm: str, name: str, found: dict[str, str], protocol: str) -> str:
@@ -82,31 +81,21 @@ def _location(client: PoolClient, vm: str, name: str, found: dict[str, str], pro
     raise Failed(f"{name} has no {what} on its host")
 
 
-class _Screen:
-    """One viewer and its connection to the pool."""
-
-    def __init__(
-        self,
-        viewer: socket.socket,
-        connect: Callable[[], socket.socket],
-        on_end: Callable[[], None],
-        terminal: Terminal,
-    ) -> None:
-        self._viewer = viewer
-        self._connect = connect
-        self._on_end = on_end
-        self._terminal = terminal
-
-    def run(self) -> None:
-        """Carry bytes both ways until either side ends."""
-        try:
-            with self._viewer, self._connect() as connection, contextlib.suppress(OSError):
-                while _moved(self._viewer, connection):
-                    pass
-        except CliError as error:
-            self._terminal.remark(str(error))
-        finally:
-            self._on_end()
+def _show_screen(
+    viewer: socket.socket,
+    connect: Callable[[], socket.socket],
+    on_end: Callable[[], None],
+    terminal: Terminal,
+) -> None:
+    """Carry bytes both ways between one viewer and its connection to the pool, until either side ends."""
+    try:
+        with viewer, connect() as connection, contextlib.suppress(OSError):
+            while _moved(viewer, connection):
+                pass
+    except CliError as error:
+        terminal.remark(str(error))
+    finally:
+        on_end()
 
 
 def _moved(viewer: socket.socket, connection: socket.socket) -> bool:
