@@ -12,7 +12,7 @@ from typing import Any, Final
 from cli.disks.chunks import Chunks, chunked
 from cli.disks.input_file import InputFile, open_input, pieces_of, read_once, unpacked
 from cli.disks.lookup import default_sr, own_disks
-from client.errors import CliError, Failed, Interrupted, Refused
+from client.errors import CliError, Failed, Interrupted, Refused, undone_by
 from client.output.progress import bytes_meter
 from client.output.render import Terminal
 from client.output.sizes import format_size, parse_capacity
@@ -210,12 +210,8 @@ def unless_it_fails(
 ) -> Iterator[str]:
     """Yield a new disk, which is destroyed again if the block fails."""
     vdi = new_disk(client, name, size, sr=sr, other_config=other_config)
-    try:
+    with undone_by(client.call, "VDI.destroy", vdi):
         yield vdi
-    except BaseException:
-        with suppress(CliError):
-            client.call("VDI.destroy", vdi)
-        raise
 
 
 def fill_disk(client: PoolClient, terminal: Terminal, image: DiskFile, vdi: str) -> None:

@@ -15,10 +15,9 @@ from typing import BinaryIO, Final
 from cli.disks.contents import EXPORT_PATH, shown
 from cli.disks.lookup import disks_of
 from cli.disks.vmdk import VmdkWriter
-from client.errors import Failed
 from client.output.render import Terminal
 from client.pool_client import PoolClient
-from client.transfers import receive
+from client.transfers import receive, written
 from pool_master.shell.transfers.ovf import CORES_PER_SOCKET, OvfDisk, OvfVm, write_ovf
 
 _BLOCK: Final = tarfile.BLOCKSIZE
@@ -55,31 +54,22 @@ def export_ova(client: PoolClient, terminal: Terminal, vm: str, place: Path) -> 
         disk_type=record["platform"].get("disk_type", ""),
         nic_type=record["platform"].get("nic_type", ""),
     )
-    draft = place.with_name(f"{place.name}.part")
-    try:
-        with draft.open("wb") as file:
-            archive = _Archive(file)
-            # Its sizes follow; its own does not change with them.
-            archive.add(f"{name}.ovf", write_ovf(described).encode())
-            for vdi, size in sizes.items():
-                with (
-                    archive.member(files[vdi]) as write,
-                    shown(terminal, f"Exporting {files[vdi]}") as on_moved,
-                ):
-                    disk = VmdkWriter(write, size, files[vdi])
-                    receive(client, EXPORT_PATH, disk, on_moved, vdi=vdi, format="raw")
-            disks = tuple(
-                replace(disk, file_size=archive.sizes[disk.file]) for disk in described.disks
-            )
-            archive.rewrite_first(write_ovf(replace(described, disks=disks)).encode())
-            lines = [f"SHA256({file})= {digest}\n" for file, digest in archive.digests.items()]
-            archive.add(f"{name}.mf", "".join(lines).encode())
-            file.write(bytes(2 * _BLOCK))
-        draft.replace(place)
-    except OSError as error:
-        raise Failed(f"{place} cannot be written: {error.strerror}") from error
-    finally:
-        draft.unlink(missing_ok=True)
+    with written(place) as file:
+        archive = _Archive(file)
+        # Its sizes follow; its own does not change with them.
+        archive.add(f"{name}.ovf", write_ovf(described).encode())
+        for vdi, size in sizes.items():
+            with (
+                archive.member(files[vdi]) as write,
+                shown(terminal, f"Exporting {files[vdi]}") as on_moved,
+            ):
+                disk = VmdkWriter(write, size, files[vdi])
+                receive(client, EXPORT_PATH, disk, on_moved, vdi=vdi, format="raw")
+        disks = tuple(replace(disk, file_size=archive.sizes[disk.file]) for disk in described.disks)
+        archive.rewrite_first(write_ovf(replace(described, disks=disks)).encode())
+        lines = [f"SHA256({file})= {digest}\n" for file, digest in archive.digests.items()]
+        archive.add(f"{name}.mf", "".join(lines).encode())
+        file.write(bytes(2 * _BLOCK))
 
 
 class _Archive:

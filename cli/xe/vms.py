@@ -12,7 +12,7 @@ from cli.xe.messages import perform
 from cli.xe.params import object_of
 from cli.xe.selection import select_vms
 from cli.xe.xe_classes import XE_CLASSES
-from client.errors import CliError, Failed, Misused, NotFound
+from client.errors import Failed, Misused, NotFound, undone_by
 from client.lookup import find
 from client.output.render import Terminal, put
 from client.pool_client import NULL, PoolClient
@@ -43,14 +43,11 @@ def _install(client: PoolClient, terminal: Terminal, arguments: Arguments) -> No
     sr = find(client, "SR", sr_named) if sr_named else NULL
     how = ("VM.copy", template, name, sr) if sr_named else ("VM.clone", template, name)
     vm, _ = perform(client, terminal, *how)
-    try:
+    with undone_by(client.call, "VM.destroy", vm):
         description = given.get("new-name-description", "Installed via xe CLI")
         client.call("VM.set_name_description", vm, description)
         _choose_sr(client, vm, sr)
         perform(client, terminal, "VM.provision", vm)
-    except CliError:
-        client.call("VM.destroy", vm)
-        raise
     uuid = client.call("VM.get_uuid", vm)
     if terminal.is_json:
         terminal.show({"ref": vm, "uuid": uuid, "name_label": name})
