@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-GBHFRPX7.js";import"./chunk-6PZO42UR.js";import"./chunk-HF6ZUJMH.js";import"./chunk-QES24IJH.js";import"./chunk-VEGDSVYE.js";import"./chunk-ESV5QRLS.js";import"./chunk-ECNUDHBW.js";import"./chunk-ITJODTFQ.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-4KBVWDZC.js";import"./chunk-IEJCNKQR.js";import"./chunk-PD2NGAI6.js";import"./chunk-EQ3DPA4K.js";import"./chunk-6DNHC2MT.js";import"./chunk-OLOXEEUA.js";import"./chunk-6PZO42UR.js";import"./chunk-QES24IJH.js";import"./chunk-ESV5QRLS.js";import"./chunk-ECNUDHBW.js";import"./chunk-ITJODTFQ.js";export{b as Fullness,a as SrGrid};
