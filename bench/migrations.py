@@ -17,7 +17,7 @@ from bench.figures import Figure, median_pair, table
 from bench.real_hosts import TWIN, define_twin, real_hosts, run, took_s
 from deploy.lab.guest import real_guests_unavailable_reason
 from host_agent.core.domains.xml import domain_name
-from shared.process.supervision import die_with_parent
+from shared.process.programs import die_with_parent
 from tests.support.pool import meanwhile
 
 MIB: Final = 1 << 20

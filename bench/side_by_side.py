@@ -27,7 +27,7 @@ from rich.console import Console
 from rich.table import Table
 
 from bench.figures import median, percentile
-from shared.process.supervision import die_with_parent
+from shared.process.programs import die_with_parent
 from shared.process.tls import TlsSettings
 from tests.support.lab.machines import CleanMachine, clean_machines
 from tests.support.pool import until

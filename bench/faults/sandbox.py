@@ -11,7 +11,7 @@ import threading
 from collections.abc import Sequence
 from typing import Final
 
-from shared.process.supervision import die_with_parent
+from shared.process.programs import die_with_parent
 
 INSIDE: Final = "VMPOOL_FAULTS_SANDBOX"
 _NAMESPACES: Final = ("--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")

@@ -15,7 +15,7 @@ from typing import Final
 
 from client.errors import EXIT_INTERRUPTED, EXIT_UNREACHABLE, CliError
 from client.patience import is_away
-from shared.process.supervision import die_with_parent
+from shared.process.programs import die_with_parent
 
 # The exit code of one that says that it has not succeeded; 1 is that of a crash.
 NOT_DONE: Final = 4

@@ -17,7 +17,7 @@ from client.output.progress import carry_out
 from client.pool_client import PoolClient
 from client.reports import why
 from shared.xenapi.vm_keys import REPLICA_OF, SITE_WANTED
-from shared.xenapi.work import GO_ON, GO_ON_LOST, REHEARSE, FailoverWork
+from shared.xenapi.work import PLANNED_FAILOVER, TEST_FAILOVER, UNPLANNED_FAILOVER, FailoverWork
 
 FAILED: Final = "SITE_WORK_FAILED"
 STEPS: Final = 4
@@ -42,15 +42,22 @@ def do_what_is_wanted(client: PoolClient, work: FailoverWork) -> None:
         CliError: that has failed, or was broken off.
     """
     record = client.call("VM.get_record", work.vm)
-    name, is_trial = record["name_label"], work.action == REHEARSE
+    name, is_trial = record["name_label"], work.action == TEST_FAILOVER
     doing = f"Test failover of {name}" if is_trial else f"Failing over {name}"
     task = _task_of(client, doing, record["uuid"])
     terminal = TaskTerminal(client, task, STEPS)
     try:
         if is_trial:
             boot_replica(client, terminal, work.vm, Signs(), work.made)
-        elif work.action in {GO_ON, GO_ON_LOST}:
-            _go_on(client, terminal, work.vm, record, work.made, is_lost=work.action == GO_ON_LOST)
+        elif work.action in {PLANNED_FAILOVER, UNPLANNED_FAILOVER}:
+            _fail_over(
+                client,
+                terminal,
+                work.vm,
+                record,
+                work.made,
+                is_lost=work.action == UNPLANNED_FAILOVER,
+            )
         else:
             raise Failed(f"{SITE_WANTED} is {work.action}, which nobody here can do")
     except Interrupted:
@@ -72,7 +79,7 @@ def _task_of(client: PoolClient, doing: str, uuid: str) -> str:
     return str(client.call("task.create", doing, uuid))
 
 
-def _go_on(
+def _fail_over(
     client: PoolClient, terminal: TaskTerminal, vm: str, record: Record, made: str, *, is_lost: bool
 ) -> None:
     source = record["other_config"].get(REPLICA_OF)

@@ -25,7 +25,7 @@ from client.work import queue_of
 from host_agent.shell.storage.shares import DISK_OPTIONS, mount
 from machine.work.backups import share_and_folder, variables_in
 from shared.process.jobs import Jobs, periodic
-from shared.process.supervision import die_with_parent
+from shared.process.programs import die_with_parent
 from shared.protocol.sr_places import mounted_at
 from shared.xenapi.errors import SrBackendFailure, TaskCancelled
 from shared.xenapi.work import TargetWork, Work, WorkStatus

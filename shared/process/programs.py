@@ -1,9 +1,15 @@
-"""Runs a program to its end, within a time limit, and returns what it has said."""
+"""Runs a program to its end, within a time limit, and returns what it has said; lets a child end with its parent."""
 
+import ctypes
+import signal
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
+
+PR_SET_PDEATHSIG: Final = 1
+
+_libc = ctypes.CDLL(None)
 
 Argv = Sequence[str | Path]
 
@@ -31,3 +37,8 @@ def failure_of(argv: Argv, *, timeout_s: float, **options: Any) -> str:
     """Return why a program has failed, "" if it has not."""
     done = ran(argv, timeout_s=timeout_s, **options)
     return done.stderr.strip() or f"exit code {done.returncode}" if done.returncode else ""
+
+
+def die_with_parent(number: signal.Signals = signal.SIGKILL) -> None:
+    """Let the kernel send a signal to this process when its parent dies; call it in the child."""
+    _libc.prctl(PR_SET_PDEATHSIG, number)

@@ -10,7 +10,6 @@ import contextlib
 import ctypes
 import json
 import os
-import signal
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from pathlib import Path
 from typing import Final
@@ -18,10 +17,10 @@ from typing import Final
 import structlog
 
 from shared.process.precedence import take_precedence
+from shared.process.programs import die_with_parent
 
 log = structlog.get_logger(__name__)
 
-PR_SET_PDEATHSIG: Final = 1
 PR_SET_TIMERSLACK: Final = 29
 PAUSE_S_MIN: Final = 0.05
 PAUSE_S_MAX: Final = 1.0
@@ -31,11 +30,6 @@ STOP_S_MAX: Final = 20.0
 LAST_BYTES: Final = 4_096
 
 _libc = ctypes.CDLL(None)
-
-
-def die_with_parent(number: signal.Signals = signal.SIGKILL) -> None:
-    """Let the kernel send a signal to this process when its parent dies; call it in the child."""
-    _libc.prctl(PR_SET_PDEATHSIG, number)
 
 
 class ChildGaveUp(Exception):

@@ -13,9 +13,9 @@ from msgspec import Struct
 from shared.xenapi.refs import NULL_NETWORK, NULL_SR
 
 # What can be wanted of the replica of another pool's VM, and the alerts when that has failed.
-GO_ON: Final = "go-on"
-GO_ON_LOST: Final = "go-on-lost"
-REHEARSE: Final = "rehearse"
+PLANNED_FAILOVER: Final = "planned-failover"
+UNPLANNED_FAILOVER: Final = "unplanned-failover"
+TEST_FAILOVER: Final = "test-failover"
 NOT_FAILED_OVER: Final = "VM_SITE_FAILOVER_FAILED"
 TEST_FAILED: Final = "VM_TEST_FAILOVER_FAILED"
 # The action by which the pool learns which backups a target has.

@@ -37,7 +37,7 @@ def harm(thief: SitesClient, pool: Pool, uuid: str, *, account: str, seed: int) 
         ("VM.hard_shutdown", chance.choice(vms)),
         ("VM.start", copy, False, False),
         ("VM.release_replica", copy),
-        ("VM.add_to_other_config", copy, "site-replica-wanted", "go-on-lost"),
+        ("VM.add_to_other_config", copy, "site-replica-wanted", "unplanned-failover"),
         ("VM.remove_from_other_config", chance.choice(vms), KEPT_UNTIL),
         ("VM.replicate_to_pool", copy, account, 0, [1]),
         ("VM.complete_replica", copy, some_uuid(), "2001-01-01T00:00:00Z"),

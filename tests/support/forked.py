@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from shared.process.own_python import OWN_PYTHON
-from shared.process.supervision import die_with_parent
+from shared.process.programs import die_with_parent
 
 COMMAND_LINE: Final = "cli"
 # What `python -m` runs.

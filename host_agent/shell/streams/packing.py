@@ -15,7 +15,7 @@ from typing import BinaryIO, Final
 
 from host_agent.core.images.raw import RawLayout
 from host_agent.shell.streams.stream import Sending, Stream
-from shared.process.supervision import die_with_parent
+from shared.process.programs import die_with_parent
 from shared.xenapi.compression import packer_of
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.xva import END, INDEX, PIECE_BYTES, files_around, numbers_sent, tar_file

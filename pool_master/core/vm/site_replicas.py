@@ -27,7 +27,7 @@ from shared.protocol.settings import SITE_HANDOVER
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from shared.xenapi.vm_keys import SITE_WANTED
-from shared.xenapi.work import NOT_FAILED_OVER, REHEARSE, TEST_FAILED
+from shared.xenapi.work import NOT_FAILED_OVER, TEST_FAILED, TEST_FAILOVER
 
 # The last ones, and those of days, weeks and months.
 KEPT_BY: Final = 4
@@ -156,7 +156,7 @@ def failover_ended(context: Context, vm: Vm, action: str, problem: str) -> list[
     done = ev.MapKeyRemoved(object_class="VM", ref=vm.ref, field="other_config", key=SITE_WANTED)
     if not problem:
         return [done]
-    name = TEST_FAILED if action == REHEARSE else NOT_FAILED_OVER
+    name = TEST_FAILED if action == TEST_FAILOVER else NOT_FAILED_OVER
     body, about = f"{vm.config.name_label}: {problem}", MessageClass.VM
     alert = alert_raised(context.command_id, name, body, priority=3, cls=about, obj_uuid=vm.uuid)
     return [done, alert]

@@ -24,7 +24,7 @@ from pool_master.shell.log.replica import LogReplica
 from pool_master.shell.log.stream import LogUnavailable
 from shared.messaging.bus import StoredMessage
 from shared.process.own_python import OWN_PYTHON
-from shared.process.supervision import die_with_parent
+from shared.process.programs import die_with_parent
 
 SAVEPOINT_S_MAX: Final = 900.0
 LOOK_S: Final = 0.5

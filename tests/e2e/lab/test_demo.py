@@ -23,7 +23,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.codec import events_of
 from pool_master.core.log.hash_chain import unseal
 from pool_master.shell.log.replica import LogReplica
-from shared.process.supervision import die_with_parent
+from shared.process.programs import die_with_parent
 from shared.protocol.messages import DomainState
 from tests.support.http import short_folder
 from tests.support.lab.networks import own_network

@@ -11,7 +11,8 @@ from ssl import PEM_cert_to_DER_cert
 import pytest
 
 from machine.config.machine_files import MASTER_DATA
-from shared.process.supervision import Child, ChildGaveUp, die_with_parent
+from shared.process.programs import die_with_parent
+from shared.process.supervision import Child, ChildGaveUp
 from tests.support.cli import argv, environment, vmpool
 from tests.support.pool import WAIT_S_MAX, RunningPool, until
 

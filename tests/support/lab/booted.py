@@ -11,7 +11,7 @@ from typing import Final
 
 import pytest
 
-from shared.process.supervision import die_with_parent
+from shared.process.programs import die_with_parent
 from tests.support.lab.machines import COMMAND_S_MAX
 from tests.support.lab.roots import (
     INSTALLED,

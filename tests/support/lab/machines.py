@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 from deploy.lab import network as wires
 from deploy.lab.network import LabNetwork
-from shared.process.supervision import die_with_parent
+from shared.process.programs import die_with_parent
 from tests.support.lab.networks import own_network
 from tests.support.pool import kill_processes_naming
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from client.errors import CliError
-from shared.process.supervision import die_with_parent
+from shared.process.programs import die_with_parent
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, is_replicated, joins, live
 from tests.support.lab.machines import CleanMachine, clean_machines
 from tests.support.pool import until

@@ -16,7 +16,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final, Protocol
 
-from shared.process.supervision import die_with_parent
+from shared.process.programs import die_with_parent
 from tests.support.parallel import free_port
 from tests.support.pool import until
 

@@ -29,12 +29,12 @@ async function failOver(vms: Vm[], last: string, made = ""): Promise<void> {
   const choice = { label: `${source} is lost`, value: false };
   const answer = await ask({ title: `Fail over ${name} to this pool?`, detail, verb: "Fail over", choice });
   if (!answer) return;
-  for (const vm of vms) await want(vm, `${answer.choice ? "go-on-lost" : "go-on"} ${made}`.trim());
+  for (const vm of vms) await want(vm, `${answer.choice ? "unplanned-failover" : "planned-failover"} ${made}`.trim());
 }
 
 function underWay(wanted: string, source: string): string {
-  if (wanted.startsWith("rehearse")) return "A test failover is under way.";
-  if (wanted.startsWith("go-on-lost")) return "It starts here within seconds.";
+  if (wanted.startsWith("test-failover")) return "A test failover is under way.";
+  if (wanted.startsWith("unplanned-failover")) return "It starts here within seconds.";
   return `It starts here once ${source} has shut it down and sent the rest. If it does not shut down, power it off there.`;
 }
 
@@ -66,7 +66,7 @@ export function SiteReplica({ vm }: { vm: Vm }) {
           disabled={!!past.value}
           aria-label={`Test failover of ${name}`}
           title="Boots a clone of this replica in a network where nobody else is."
-          onClick={() => attempt(`Test failover of ${name}`, want(vm, `rehearse ${older}`.trim()))}
+          onClick={() => attempt(`Test failover of ${name}`, want(vm, `test-failover ${older}`.trim()))}
         >
           Test failover
         </button>

@@ -113,7 +113,7 @@ def test_a_vm_for_which_another_pool_waits_does_not_wait_for_replicas() -> None:
 
 
 def test_vms_fail_over_one_after_another_in_their_order_of_start_and_each_once() -> None:
-    wanted = {"other_config": {SITE_WANTED: "go-on"}, "start_delay": 30}
+    wanted = {"other_config": {SITE_WANTED: "planned-failover"}, "start_delay": 30}
     made = [
         vm_created(VMS[name], derive(name, "VM"), name_label=name, order=order, **wanted)
         for name, order in (("a", 2), ("b", 1), ("c", 1))

@@ -90,11 +90,11 @@ def test_what_somebody_wants_of_a_copy_outlives_the_next_one() -> None:
     example = a_copy()
     copy = held(example)
     assert queued(example, FailoverWork) == []
-    asked = ("VM.add_to_other_config", copy, "site-replica-wanted", "go-on")
+    asked = ("VM.add_to_other_config", copy, "site-replica-wanted", "planned-failover")
     example = example.when_called(*asked).then_so()
-    theirs = vm_record("db", other_config={"site-replica-wanted": "rehearse"})
+    theirs = vm_record("db", other_config={"site-replica-wanted": "test-failover"})
     example = example.when_called("VM.hold_replica", UUID, theirs, "home", False).then_so()
-    assert [work.action for work in queued(example, FailoverWork)] == ["go-on"]
+    assert [work.action for work in queued(example, FailoverWork)] == ["planned-failover"]
 
 
 def test_a_released_copy_is_a_vm_like_any_other() -> None:
