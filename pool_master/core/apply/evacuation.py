@@ -55,16 +55,17 @@ def end_part(
     operation: Operation,
     event: ev.TaskSucceeded | ev.TaskFailed,
     recorded: ev.Recorded,
-) -> None:
+) -> Touched:
     """Record the end of a guest's operation in the evacuation that it was part of, or in the return to its host."""
     task = pool.tasks.get(event.task)
     evacuation = None if task is None else pool.operations.get(task.subtask_of)
     if not isinstance(evacuation, Evacuation):
         if isinstance(event, ev.TaskFailed):
             _note_failed_return(pool, operation, recorded)
-        return
+        return []
     moves = {task: vm for task, vm in evacuation.moves.items() if task != event.task}
     setbacks = evacuation.setbacks
+    touched: Touched = []
     if isinstance(event, ev.TaskFailed):
         before = setbacks.get(operation.vm, Setback(destinations=(), error_info=()))
         setback = Setback(
@@ -75,20 +76,24 @@ def end_part(
         )
         setbacks = {**setbacks, operation.vm: setback}
     else:
-        _note_away(pool, evacuation.host, operation, moment_from_us(recorded.time_us))
+        touched = _note_away(pool, evacuation.host, operation, moment_from_us(recorded.time_us))
     pool.operations[evacuation.task] = changed(evacuation, moves=moves, setbacks=setbacks)
+    return touched
 
 
-def _note_away(pool: Pool, ref: HostRef, operation: Operation, now: datetime) -> None:
+def _note_away(pool: Pool, ref: HostRef, operation: Operation, now: datetime) -> Touched:
     """Record to which host the guest returns: to this one, unless it was only here for the time of another's maintenance."""
     vm, away = operation.vm, Away(place=operation.destination, left_at=now)
     homes = (x for x in pool.hosts.values() if vm in x.away and x.away[vm].place == ref)
     home = next(homes, pool.hosts.get(ref))
+    touched: Touched = []
     for host in list(pool.hosts.values()):
         if host is home:
-            pool.put(changed(host, away={**host.away, vm: away}))
+            touched += pool.put(changed(host, away={**host.away, vm: away}))
         elif vm in host.away:  # Somebody has started or moved it since.
-            pool.put(changed(host, away={x: place for x, place in host.away.items() if x != vm}))
+            others = {x: place for x, place in host.away.items() if x != vm}
+            touched += pool.put(changed(host, away=others))
+    return touched
 
 
 def _note_failed_return(pool: Pool, operation: Operation, recorded: ev.Recorded) -> None:

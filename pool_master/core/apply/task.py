@@ -184,10 +184,10 @@ def _end_on_vm(
     recorded: ev.Recorded,
 ) -> Touched:
     """Remove the operation from its VM, with its reservation (I8)."""
-    end_part(pool, operation, event, recorded)
+    homes = end_part(pool, operation, event, recorded)
     task, vm = operation.task, pool.vms.get(operation.vm)
     if vm is None:
-        return []
+        return homes
     others = EMPTY_MAP
     if len(vm.current_operations) > 1 or task not in vm.current_operations:
         others = {key: value for key, value in vm.current_operations.items() if key != task}
@@ -198,7 +198,7 @@ def _end_on_vm(
         scheduled_to_be_resident_on=scheduled,
         memory_promised=promised,
     )
-    return [*_held(operation), *put_vm(pool, vm)]
+    return [*_held(operation), *put_vm(pool, vm), *homes]
 
 
 @applies_shapeless

@@ -156,6 +156,22 @@ def test_its_guests_leave_first_and_come_back_after_its_boot() -> None:
     assert (look(example), example.host().away) == ([], {})
 
 
+def test_clients_see_at_once_which_guests_are_to_come_back() -> None:
+    """Their records are kept until an event names the host (I10)."""
+    example = stopping()
+
+    def returning() -> object:
+        return example.answer("host.get_record", HOST)["returning_VMs"]
+
+    assert returning() == []
+    arrived(example)
+    assert returning() == [VM]
+    example.and_given(ev.VmHalted(vm=VM, reason="test"))
+    assert returning() == [VM]
+    example.and_given(ev.VmDestroyed(vm=VM))
+    assert returning() == []
+
+
 @pytest.mark.parametrize(
     ("guests", "way", "end", "back"),
     [
