@@ -1,6 +1,6 @@
 """Moves the disks of one VM, out of the pool or into it: as many at once as the pool allows, under one progress bar.
 
-Rules: a transfer that a host has broken off is tried again. When one disk fails, the others stop at their next piece, and
+Rules: a transfer that a host has broken off, or whose host is lost, is tried again. When one disk fails, the others stop at their next piece, and
 its error is raised after they have.
 """
 
@@ -18,8 +18,8 @@ from client.pool_client import PoolClient
 from client.transfers import OnMoved
 from shared.protocol.settings import PARALLEL_DISKS
 
-# As when a machine had no time for a transfer for too long.
-BROKEN_OFF: Final = "VDI_IO_ERROR"
+# A machine had no time for a transfer for too long, or was lost: on shared storage another one does it then.
+BROKEN_OFF: Final = ("VDI_IO_ERROR", "HOST_OFFLINE")
 TRIES_MAX: Final = 3
 # After Ctrl-C, for transfers whose hosts send nothing.
 STOP_S_MAX: Final = 20.0
@@ -89,7 +89,7 @@ class _Transfers:
                 move(partial(self._watch, number))
                 break
             except Refused as refusal:
-                if not left or refusal.code != BROKEN_OFF:
+                if not left or refusal.code not in BROKEN_OFF:
                     raise
         self._shares[number] = 1.0
 

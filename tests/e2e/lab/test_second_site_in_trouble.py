@@ -66,7 +66,7 @@ def test_copies_are_as_old_as_their_pool_shows_whatever_the_clocks_do(sites: Sit
         for machine in machines:
             assert isinstance(machine, MachineWithClock)
             machine.set_clock(ahead_s)
-        gets_copies(sites.attic, 1)
+        gets_copies(sites.attic, 2)  # The first may have been begun, and dated, before.
         assert 0 <= age_of_last(sites.attic) < COPIES_S_MAX
     assert len(copies(sites.attic)) <= KEPT + 1
 
@@ -77,7 +77,7 @@ def test_a_guest_goes_on_from_an_old_copy_and_what_it_had_last_is_kept(sites: Si
     # From now on no other one takes the place of the oldest.
     seldom = ("--to", f"pool:{attic.name}", "--every", "24h", "--keep", str(KEPT), "--wait")
     sites.home.vmpool("vm", "replicate", "web", *seldom)
-    assert len(copies(attic)) == KEPT
+    until(lambda: len(copies(attic)) == KEPT, what="the other pool has deleted the oldest")
     made = copies(attic)[-1]
     last = max(guest.lives[-1].told)
     there, _ = sites.goes_on(attic, "--made", made)
