@@ -415,7 +415,8 @@ class LeaseKeeper:
                 await self._update_watchdog()
                 self.changed.notify()
             # Until all have answered once, the lease may end any moment: theirs, too.
-            await anyio.sleep(NOTES_PAUSE_S if since > -math.inf else FIRST_NOTES_PAUSE_S)
+            is_urgent = since == -math.inf and now < self.guard.fence_at
+            await anyio.sleep(FIRST_NOTES_PAUSE_S if is_urgent else NOTES_PAUSE_S)
 
     @property
     def _tries_notes(self) -> bool:
