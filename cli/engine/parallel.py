@@ -1,7 +1,7 @@
 """Moves the disks of one VM, out of the pool or into it: as many at once as the pool allows, under one progress bar.
 
-Rules: a transfer that a host has broken off, or whose host is lost, is tried again. When one disk fails, the others stop at their next piece, and
-its error is raised after they have.
+Rules: a transfer that a host has broken off, or whose host is lost, is tried again. When one disk fails, the others
+stop at their next piece, and its error is raised after they have.
 """
 
 from collections.abc import Callable, Sequence

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from shared.xenapi.refs import NULL
 from tests.e2e.conftest import MakeVm
 from tests.support.browser import needs_browser, region
 from tests.support.pool import until
@@ -31,6 +32,9 @@ def test_a_vm_gets_a_group_and_a_host_that_it_prefers(
     page.get_by_role("button", name="Edit").click()
     assert page.get_by_label("Preferred host").input_value() == hosts["host2"]
     assert page.get_by_label("In the group pair").is_checked()
+    (group,) = xenapi.VM.get_groups(vm)
+    xenapi.VM.set_groups(vm, [])
+    xenapi.VM_group.destroy(group)
 
 
 def test_a_vm_gets_a_schedule_after_a_wrong_time_was_refused(
@@ -59,6 +63,8 @@ def test_a_vm_gets_a_schedule_after_a_wrong_time_was_refused(
     form.wait_for(state="detached")
     assert xenapi.VM.get_snapshot_schedule(vm) == schedule
     assert xenapi.VM.get_other_config(vm)["start-at"] == "07:00"
+    xenapi.VM.set_snapshot_schedule(vm, NULL)
+    xenapi.VMSS.destroy(schedule)
 
 
 def test_a_vm_gets_a_tag_a_disk_and_an_interface(page: Any, xenapi: Any, make_vm: MakeVm) -> None:

@@ -137,7 +137,8 @@ class RunningPool:
             name: pid
             for name, marker in held.items()
             for pid, words in commands.items()
-            if str(marker) in words
+            # An agent's lease proxy has the same configuration.
+            if str(marker) in words and not any(word.endswith(".lease_proxy") for word in words)
         }
 
     def start(self) -> None:

@@ -16,6 +16,7 @@ from cli.log.formats import Format, as_cloudevent, as_syslog
 from client.errors import Failed, Misused
 from tests.integration.log.test_checkpoints import archive
 from tests.integration.log.test_follower import an_example, records_of
+from tests.support.pool import until
 
 RECORDS = list(enumerate(records_of(an_example()), 1))
 # RFC 5424, 6: header, structured data, text in UTF-8.
@@ -119,6 +120,8 @@ def test_a_syslog_server_and_a_receiver_of_cloudevents_get_every_event() -> None
             exporting = Export("lab", form, destination, None, follows=False)
             exporting.take(RECORDS)
             exporting.close()
+        # The kernel has taken it all; the server may not have accepted the connection yet.
+        until(lambda: heard, what="the syslog server reads")
 
     events = json.loads(posted[0])
     assert [int(event["id"]) for event in events] == list(range(1, len(events) + 1))

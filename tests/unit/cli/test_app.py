@@ -72,7 +72,7 @@ def test_an_everyday_command_imports_nothing_that_is_slow_and_of_no_use_to_it(co
         ("vmpool vm re", ["reboot", "resume", "reset", "revert", "replicate"]),
         ("vmpool host a", ["add", "adopt"]),
         ("vmpool vm list --s", ["--state", "--snapshots"]),
-        ("vmpool task ", ["list", "cancel"]),
+        ("vmpool task ", ["list", "queue", "cancel"]),
     ],
 )
 def test_shells_complete_words_without_importing_other_commands(
