@@ -8,6 +8,7 @@ import typer
 from cli.backup.jobs import interruptible
 from cli.up.root import as_root
 from client.options import options_of
+from client.output.render import Terminal
 from client.pool_client import logged_in
 from client.settings import Target, target_of
 from client.work import complete, work_with
@@ -35,6 +36,10 @@ def work(
         # It may have been done since it was handed out.
         if wanted is not None and wanted.status in {WorkStatus.RUNNING, WorkStatus.WAITING}:
             complete(own, wanted, _do)
+        else:
+            Terminal(is_json=False).remark(
+                f"{identity} is not to be done now: see `vmpool task queue`"
+            )
 
 
 def _do(target: Target, wanted: AnyWork) -> str | None:

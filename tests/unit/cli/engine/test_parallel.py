@@ -81,7 +81,9 @@ def test_a_disk_that_fails_stops_the_others_and_is_the_reason(
     assert ended == ["stopped"]
 
 
-@pytest.mark.parametrize(("code", "tries"), [("VDI_IO_ERROR", TRIES_MAX), ("HOST_OFFLINE", TRIES_MAX), ("SR_FULL", 1)])
+@pytest.mark.parametrize(
+    ("code", "tries"), [("VDI_IO_ERROR", TRIES_MAX), ("HOST_OFFLINE", TRIES_MAX), ("SR_FULL", 1)]
+)
 def test_only_what_broke_off_is_tried_again_and_not_for_ever(code: str, tries: int) -> None:
     tried = list[Watch]()
 
