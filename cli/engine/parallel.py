@@ -11,6 +11,7 @@ from typing import Final
 
 from cli.disks.contents import shown
 from cli.engine.rate_limit import RateLimit
+from cli.engine.snapshots import HOST_LOST
 from client.errors import Refused
 from client.lookup import pool_setting
 from client.output.render import Terminal
@@ -18,8 +19,8 @@ from client.pool_client import PoolClient
 from client.transfers import OnMoved
 from shared.protocol.settings import PARALLEL_DISKS
 
-# A machine had no time for a transfer for too long, or was lost: on shared storage another one does it then.
-BROKEN_OFF: Final = ("VDI_IO_ERROR", "HOST_OFFLINE")
+# A machine had no time for a transfer for too long, or was lost.
+BROKEN_OFF: Final = ("VDI_IO_ERROR", HOST_LOST)
 TRIES_MAX: Final = 3
 # After Ctrl-C, for transfers whose hosts send nothing.
 STOP_S_MAX: Final = 20.0

@@ -13,6 +13,8 @@ from client.pool_client import NULL, PoolClient
 
 SNAPSHOT_S_MAX: Final = 60.0
 BUSY: Final = "OTHER_OPERATION_IN_PROGRESS"
+# On shared storage another host does what a lost one was given.
+HOST_LOST: Final = "HOST_OFFLINE"
 LOOK_S: Final = 0.5
 
 Record = dict[str, Any]
@@ -53,16 +55,20 @@ class Snapshot:
 def take(client: PoolClient, terminal: Terminal, vm: str, label: str) -> str:
     """Return a new snapshot, once nothing else is done with the VM, such as a snapshot for another target.
 
+    If the host that was to take it is lost, it is asked for once more.
+
     Raises:
         Refused: that takes too long, or it is refused for another reason.
     """
     doing = f"Snapshotting {client.call('VM.get_name_label', vm)}"
-    deadline = time.monotonic() + SNAPSHOT_S_MAX
+    deadline, was_lost = time.monotonic() + SNAPSHOT_S_MAX, False
     while True:
         try:
             ended = carry_out(client, terminal, "VM.snapshot", vm, label, [], doing=doing)
         except Refused as refusal:
-            if refusal.code != BUSY or time.monotonic() > deadline:
+            if refusal.code == HOST_LOST and not was_lost:
+                was_lost = True
+            elif refusal.code != BUSY or time.monotonic() > deadline:
                 raise
             time.sleep(LOOK_S)
         else:

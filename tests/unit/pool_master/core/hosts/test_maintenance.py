@@ -163,8 +163,10 @@ def test_clients_see_at_once_which_guests_are_to_come_back() -> None:
     def returning() -> object:
         return example.answer("host.get_record", HOST)["returning_VMs"]
 
+    (move,) = example.pool.in_flight(Operation).values()
+    example.and_given(ev.VmMigrated(vm=VM, host=move.destination, domid=1))
     assert returning() == []
-    arrived(example)
+    example.and_given(ev.TaskSucceeded(task=move.task))
     assert returning() == [VM]
     example.and_given(ev.VmHalted(vm=VM, reason="test"))
     assert returning() == [VM]
