@@ -24,7 +24,7 @@ GOALS: Final = {"Rss": 74.0, "Pss": None}
 
 
 def agents(data: Path) -> list[Figure]:
-    """Measure simulated hosts with a guest each; then with high availability, for which a lease proxy stands by."""
+    """Measure simulated hosts with a guest each, with high availability enabled."""
     # With a path of their own the programs are not forked from one that has imported all of vmpool.
     with (
         patch.dict(os.environ, PYTHONPATH=str(data)),
@@ -33,9 +33,8 @@ def agents(data: Path) -> list[Figure]:
     ):
         for number, host in enumerate(api.host.get_all()):
             api.VM.start_on(api.VM.create(vm_record(f"vm{number}")), host, False, False)
-        found = _figures(pool, "memory of a host")
         api.pool.enable_ha([], {})
-        return found + _figures(pool, "the same with high availability")
+        return _figures(pool, "memory of a host")
 
 
 def _figures(pool: RunningPool, name: str) -> list[Figure]:

@@ -37,9 +37,9 @@ from pool_master.core.schema.datamodel import (
     WireType,
 )
 from pool_master.core.state.pool import Pool
-from pool_master.shell.election.leadership import SILENCE_S
 from pool_master.shell.measurements.prometheus import figures_registry
 from pool_master.shell.process.metrics import Metrics as MasterMetrics
+from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from shared.protocol.measurements import Measurements
 from shared.protocol.settings import SETTINGS, settings_of
 from tests import coverage_table
@@ -68,24 +68,13 @@ AGENT_EXAMPLE: Final = {
     "host_uuid": "3f8e6b1c-7d52-4a09-9c1e-5b2a8d4f6e70",
     "address": "192.0.2.21",
 }
-# Times that hold together; the first are the defaults, the second what comes of them for late hosts.
-TIMES: Final = (
-    LeaseTimes(),
-    LeaseTimes(lease_s=20.0, unheld_s=0.0),
-    LeaseTimes(heartbeat_s=1.0, lease_s=6.0, fence_s=3.0, unheld_s=0.0),
-    LeaseTimes(heartbeat_s=2.0, lease_s=10.0, fence_s=5.0, margin_s=2.0, unheld_s=0.0),
-    LeaseTimes(
-        heartbeat_s=5.0, lease_s=30.0, fence_s=10.0, margin_s=3.0, authority_s=30.0, unheld_s=0.0
-    ),
-)
+TIMEOUTS_S: Final = (TIMEOUT_S_MIN, 30, TIMEOUT_S_DEFAULT, 120, TIMEOUT_S_MAX)
 TIMES_HEADER: Final = (
-    *("heartbeat", "lease", "fence", "margin", "authority"),
-    *(
-        "guests start elsewhere after",
-        "with a fence agent",
-        "with the leader, three masters",
-        "with the leader, fewer masters",
-    ),
+    "HA timeout",
+    "the host self-fences after",
+    "it is declared dead after",
+    "with the leader, three masters",
+    "with the leader, fewer masters",
 )
 EMPTY: Final = {name: doc for name, doc, _ in EMPTY_CLASSES}
 GENERATED: Final = "<!-- Written by `poe docs` from the code: change it there. -->"
@@ -311,19 +300,15 @@ def _configuration_page() -> str:
         f"Environment: `{pool_master.config.ENVIRONMENT_PREFIX}` + key.",
         _table(("key", "default", "meaning"), _settings(MasterConfig)),
         "### Times",
-        "A host is declared lost, and its guests may start elsewhere, `short_lease_s + fence_s + margin_s` after its"
-        " last lease:"
-        f" {times.dead_after_s:g} s with the defaults ([why](../explanation/high-availability.md)). Checked at start:"
-        " `lease_s` is at least 3 `heartbeat_s`, so that two lost requests do no harm; `authority_s` is at least `lease_s`,"
-        f" so that a short outage of the log does no harm; `fence_s` is at least {FENCE_S_MIN:g} s. For hosts that are late,"
-        " or could not do without a leader, up to `lease_s` counts in place of `short_lease_s`.",
-        "`heartbeat_s` of the agents must have the same value as that of the masters. Masters may"
-        " differ while you change them: a new leader uses its predecessor's times if those are longer.",
-        "Combinations that satisfy this, in seconds. With shorter times than in the first row, a busy machine is mistaken"
-        " for a failed one. The last two columns apply if the leader fails together with the host: with three masters the"
-        f" others remember for {ALONE_S:g} s what it granted ([ADR 19](../explanation/adr/0019-witnesses.md)). A new"
-        f" leader is elected meanwhile, after {SILENCE_S:g} s.",
-        _table(TIMES_HEADER, [_times_row(choice) for choice in TIMES]),
+        "How long a pool waits for an unresponsive host is a setting of the pool, the"
+        " [HA timeout](../explanation/high-availability.md). The times above rarely need to change. `heartbeat_s` must have"
+        f" the same value on agents and masters. `authority_s` is at least one lease,"
+        f" and `fence_s` at least {FENCE_S_MIN:g} s."
+        " Masters may differ while you change them: a new leader uses its predecessor's times if those are longer.",
+        "The table shows seconds after a host's last lease, with the default configuration. Without high availability, a"
+        f" host is declared lost after {times.dead_after_s():g} s and its guests keep running. The last two columns apply if"
+        " the leader fails together with the host ([ADR 19](../explanation/adr/0019-witnesses.md)).",
+        _table(TIMES_HEADER, [_times_row(times, timeout_s) for timeout_s in TIMEOUTS_S]),
         "## vmpool-agent",
         f"Environment: `{host_agent.config.ENVIRONMENT_PREFIX}` + key.",
         _table(("key", "default", "meaning"), _settings(AgentConfig)),
@@ -368,16 +353,11 @@ def _declared_settings() -> str:
     return "[\n  " + ",\n  ".join(map(json.dumps, declared)) + "\n]\n"
 
 
-def _times_row(times: LeaseTimes) -> tuple[str, ...]:
-    assert times.problems() == []
-    chosen = (times.heartbeat_s, times.lease_s, times.fence_s, times.margin_s, times.authority_s)
-    return (
-        *(f"{seconds:g}" for seconds in chosen),
-        f"{times.dead_after_s:g}",
-        f"{times.lease_s:g} + the agent's",
-        f"{ALONE_S + times.dead_after_s:g}",
-        f"{times.authority_s + times.dead_after_s:g}",
-    )
+def _times_row(times: LeaseTimes, timeout_s: int) -> tuple[str, ...]:
+    grace_s = times.grace_s(timeout_s)
+    dead_s, fences_s = times.dead_after_s(grace_s), times.lease_s + grace_s + times.fence_s / 3
+    row = (timeout_s, fences_s, dead_s, ALONE_S + dead_s, times.authority_s + dead_s)
+    return tuple(f"{seconds:.0f}" for seconds in row)
 
 
 def _metrics_page() -> str:

@@ -31,7 +31,6 @@ import structlog
 from prometheus_client import start_http_server
 
 from host_agent.config import AgentConfig, host_name, load_config
-from host_agent.core.control.lease import HARDWARE_LEASE_S, hardware_timeout_s
 from host_agent.shell.agent import Agent
 from host_agent.shell.arrivals.firewall import MigrationPorts
 from host_agent.shell.arrivals.foreign import NO_FOREIGN, ForeignAuthorities
@@ -78,10 +77,10 @@ from shared.messaging.nats_bus import NatsBus, connect
 from shared.messaging.topics import Topics
 from shared.process import event_loop
 from shared.process.logs import log_as_json
-from shared.process.own_python import OWN_PYTHON
 from shared.process.precedence import pass_no_precedence_on
 from shared.process.settings import ConfigError
 from shared.process.tls import GUESTS_CA_FILE, TlsSettings
+from shared.protocol.ha_timeout import TIMEOUT_S_MIN
 from shared.protocol.machine import Machine
 from shared.protocol.messages import LeaseRequest
 from shared.protocol.unbound import UnboundGuests
@@ -142,9 +141,7 @@ def hardware_of(config: AgentConfig, usual: Path = WATCHDOG_DEVICE) -> Hardware 
         device = str(usual) if is_wanted else ""
     if not device:
         return None
-    lease_s = min(config.first_lease_s, HARDWARE_LEASE_S)
-    timeout_s = hardware_timeout_s(lease_s, config.first_fence_s)
-    return Hardware(device=device, timeout_s=timeout_s, lease_s=lease_s, is_required=not is_auto)
+    return Hardware(device=device, timeout_s=TIMEOUT_S_MIN, is_required=not is_auto)
 
 
 def notes_of(config: AgentConfig) -> Notes | None:
@@ -157,29 +154,23 @@ def notes_of(config: AgentConfig) -> Notes | None:
 def watchdog_of(
     config: AgentConfig,
     targets: Callable[[UnboundGuests], Targets] | None,
-    config_file: Path | None = None,
 ) -> Watchdog:
     """Return what kills the guests if the agent is frozen; NoWatchdog where nothing can."""
     folder = Path(config.data_dir)
     if targets is None or not config.watchdog_enabled:
         return NoWatchdog(folder)
-    lease_proxy = [*OWN_PYTHON, "-m", "host_agent.shell.lease.lease_proxy"]
-    if config_file is not None:
-        lease_proxy += ["--config", str(config_file)]
-    return PipeWatchdog(folder, targets, hardware=hardware_of(config), lease_proxy=lease_proxy)
+    return PipeWatchdog(folder, targets, hardware=hardware_of(config))
 
 
 @asynccontextmanager
-async def assembled(
-    config: AgentConfig, config_file: Path | None
-) -> AsyncIterator[tuple[Agent, list[Loop]]]:
+async def assembled(config: AgentConfig) -> AsyncIterator[tuple[Agent, list[Loop]]]:
     """Yield an agent with everything that it needs, and what runs beside it, and close all of it afterwards.
 
     Raises:
         OSError: something outside is not available.
     """
     folder, backends = Path(config.data_dir), choose_backends(config)
-    watchdog = watchdog_of(config, backends.targets, config_file)
+    watchdog = watchdog_of(config, backends.targets)
     metrics = Metrics()
     if config.metrics_port:
         start_http_server(config.metrics_port, addr="127.0.0.1", registry=metrics.registry)
@@ -328,10 +319,10 @@ def _tls(config: AgentConfig) -> TlsSettings:
     )
 
 
-async def run(config: AgentConfig, config_file: Path | None) -> None:
+async def run(config: AgentConfig) -> None:
     """Run one agent until a signal ends it."""
     _tls(config).warn()
-    async with assembled(config, config_file) as (agent, others):
+    async with assembled(config) as (agent, others):
         loop = asyncio.get_running_loop()
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, agent.stop)
@@ -348,7 +339,7 @@ def start(config_file: Path | None) -> int:
         config = load_config(config_file)
         with locked_folder(Path(config.data_dir)):
             remove_left_folders()
-            event_loop.run(run(with_identity(config), config_file))
+            event_loop.run(run(with_identity(config)))
     except ConfigError as error:
         return _fail(error, EXIT_CONFIG)
     except DataFolderTakenError as error:

@@ -152,8 +152,8 @@ class AgentConfig:
     watchdog_device: str = setting(
         "auto",
         "hardware watchdog that resets a machine whose guests nothing else could kill in time; empty: none; auto:"
-        " /dev/watchdog, if there is one that can be used and the hypervisor is QEMU's. It resets a machine that stands"
-        " still for 6 s, or less with shorter first_lease_s and first_fence_s",
+        " /dev/watchdog, if there is one that can be used and the hypervisor is QEMU's. It resets a machine that stalls"
+        " for longer than the HA timeout plus 9 s, or the device's own maximum",
     )
     watchdog_enabled: bool = setting(
         True,

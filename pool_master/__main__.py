@@ -339,9 +339,7 @@ def _candidacy(
         key("probe"),
         LeaderKey(master=config.name, address=address, process=own_process()),
         times=config.lease_times,
-        witnesses=Witnesses(
-            bus, topics, config.name, known=master_registry.names, listed=master_registry.others
-        ),
+        witnesses=Witnesses(bus, topics, config.name, known=master_registry.names),
         may_lead=master_registry.may_lead,
     )
     return leadership, master_registry

@@ -8,7 +8,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from pool_master.core.leases.lease import LeaseTimes
+from pool_master.core.leases.lease import HEARTBEATS_PER_LEASE, LEASE_S_MIN, LeaseTimes
 from shared.process.package_signature import ADDED_KEYS
 from shared.process.settings import ConfigError, load_settings, setting
 
@@ -18,6 +18,9 @@ RECORDS_KEPT_MIN: Final = 10_000
 POOL_NAME: Final = re.compile(r"[A-Za-z0-9-]{1,64}")
 
 _TIMES: Final = LeaseTimes()
+_REMOVED_KEYS: Final = dict.fromkeys(
+    ("lease_s", "short_lease_s"), "set the HA timeout with `vmpool pool enable-ha --timeout`"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,15 +81,9 @@ class MasterConfig:
     )
     ready_file: str = setting("", "file that is written when the API answers; empty: none")
     body_bytes_max: int = setting(1024 * 1024, "largest request (bytes)")
-    heartbeat_s: float = setting(_TIMES.heartbeat_s, "how often hosts renew their leases (seconds)")
-    lease_s: float = setting(
-        _TIMES.lease_s + _TIMES.unheld_s,
-        "how long a host may keep its guests after it was last granted a lease, at most (seconds)",
-    )
-    short_lease_s: float = setting(
-        _TIMES.lease_s,
-        "the same for a host that renews on time, while it could keep its guests without a leader: three masters or more"
-        " respond, or there is one and all hosts do; at most lease_s (seconds)",
+    heartbeat_s: float = setting(
+        _TIMES.heartbeat_s,
+        "how often hosts renew their leases; a lease lasts for 3 heartbeats, and at least 3.5 s (seconds)",
     )
     fence_s: float = setting(
         _TIMES.fence_s, "how long a host without lease may take to kill its guests (seconds)"
@@ -163,15 +160,12 @@ class MasterConfig:
     @property
     def lease_times(self) -> LeaseTimes:
         """The lease times, which are only valid in combination."""
-        # Two lost requests must not cost a lease, however short it was wished.
-        short_s = min(self.lease_s, max(self.short_lease_s, 3 * self.heartbeat_s))
         return LeaseTimes(
             heartbeat_s=self.heartbeat_s,
-            lease_s=short_s,
+            lease_s=max(LEASE_S_MIN, HEARTBEATS_PER_LEASE * self.heartbeat_s),
             fence_s=self.fence_s,
             margin_s=self.margin_s,
             authority_s=self.authority_s,
-            unheld_s=self.lease_s - short_s,
         )
 
     @property
@@ -207,7 +201,13 @@ def load_config(path: Path | None, environment: Mapping[str, str] = os.environ) 
     Raises:
         ConfigError: a key is unknown, missing or wrong.
     """
-    found = load_settings(MasterConfig, path, prefix=ENVIRONMENT_PREFIX, environment=environment)
+    found = load_settings(
+        MasterConfig,
+        path,
+        prefix=ENVIRONMENT_PREFIX,
+        environment=environment,
+        removed=_REMOVED_KEYS,
+    )
     if not found.nats_urls:
         raise ConfigError("nats_urls: at least one is needed; `vmpool pool init` writes it")
     return found

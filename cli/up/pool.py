@@ -256,8 +256,6 @@ def _end_what_outlives_agents(data: Path, hosts: list[Machine]) -> None:
             watchdog = json.loads((folder / AGENT_DATA / "watchdog.json").read_text())
             # It leads a group of its own: what it runs goes along.
             _kill(watchdog["pid"], folder, os.killpg)
-            if "lease_proxy" in watchdog:
-                _kill(watchdog["lease_proxy"], folder, os.kill)
         for pid_file in (folder / "embed/run/qemu").glob("*.pid"):
             with contextlib.suppress(OSError, ValueError):
                 _kill(int(pid_file.read_text()), folder, os.kill)

@@ -153,7 +153,6 @@ class Agent:
             stack.push_async_callback(self._hypervisor.close)
             await stack.enter_async_context(self._peers.serving(self.lease.answer_peer))
             await self.lease.prepare()
-            stack.push_async_exit(self._end_lease_after_error)
             async with anyio.create_task_group() as tasks:
                 vm_queues = self._vm_queues(tasks)
                 period_s = self._config.guest_period_s
@@ -177,13 +176,6 @@ class Agent:
                 await self._stopping.wait()
                 await self._let_guests_leave()
                 tasks.cancel_scope.cancel()
-
-    async def _end_lease_after_error(
-        self, _kind: object, error: BaseException | None, _trace: object
-    ) -> None:
-        """The next agent would end like this one, as on a full disk: the guests are better off elsewhere."""
-        if isinstance(error, Exception):
-            await self.lease.end()
 
     async def arrivals(self, vm_uuid: str) -> tuple[Arrival, ...] | None:
         """Return what `LeaseKeeper.arrivals` does; of a guest that has only just left, once nothing of it is here."""
@@ -227,7 +219,6 @@ class Agent:
                 await self._reporter.report(MachineStops())
                 with anyio.move_on_after(LEAVE_AGAIN_S):
                     await self._may_stop.wait()
-        await self.lease.end()
 
     def _disk_transfers(
         self, storage: Storage, images: Images, files: ReceivedFiles | None

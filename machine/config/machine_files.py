@@ -58,8 +58,9 @@ HOST_SEED: Final = ETC / "host.seed"
 MASTER_SEED: Final = ETC / "master.seed"
 CERTIFICATE: Final = ETC / "certificate.pem"
 KEY: Final = ETC / "key.pem"
-# For how long hosts may keep their guests after a lease at most, and a leader go on without its key.
-LEASE_S: Final = LeaseTimes().lease_s + LeaseTimes().unheld_s
+# How long an agent that has never had a lease keeps the guests that it finds.
+FIRST_LEASE_S: Final = 20.0
+# How long a leader continues without renewing its key.
 AUTHORITY_S: Final = LeaseTimes().authority_s
 # What programs learn while they run, or need only when they start.
 _LEARNT: Final = frozenset({"nats_urls", "nats_replicas", "has_history"})
@@ -391,7 +392,7 @@ def _agent(plan: Plan, machine: Machine, place: Place) -> dict[str, object]:
         "migrate_tls": True,
         **_storage(plan, place),
         "kernel_folder": f"{folder}/kernel",
-        "first_lease_s": LEASE_S,
+        "first_lease_s": FIRST_LEASE_S,
         **place.tls,
         **place.agent,
     }

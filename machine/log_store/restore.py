@@ -24,13 +24,14 @@ from client.settings import Target
 from machine.config.machine_files import AUTHORITY_S
 from machine.log_store.refill import ASIDE, Doubt, assert_room
 from machine.system.programs import MASTER, NATS, Stoppable
-from pool_master.core.leases.planned_restart import EXTRA_S
+from pool_master.core.leases.lease import LeaseTimes
 from pool_master.shell.election.leadership import LeaderKey
 from pool_master.shell.log.replica import LogReplica, LogReplicaError
 from pool_master.shell.log.restore import RestoreRefused, assert_sound
 from shared.messaging.nats_bus import NatsKeyValue
 from shared.messaging.topics import Topics
 from shared.protocol.codec import encode
+from shared.protocol.ha_timeout import PLANNED_RESTART_S
 from shared.protocol.settings import RESTARTS_UNTIL
 
 LOOK_S: Final = 0.5
@@ -149,7 +150,8 @@ class CopyRestore:
                 address="",
                 process="",
                 released=True,
-                grace_s=AUTHORITY_S + EXTRA_S,
+                grants_s=AUTHORITY_S,
+                grace_s=AUTHORITY_S + LeaseTimes().dead_after_s(PLANNED_RESTART_S),
             )
             key = NatsKeyValue(bus, topics.leader_bucket, "leader")
             held = await key.get(timeout_s=ANSWER_S_MAX)
@@ -167,7 +169,7 @@ def _let_guests_be(client: PoolClient) -> None:
     deadline = time.monotonic() + PATIENT_S_MAX
     while time.monotonic() < deadline:
         masters = client.call("pool.get_masters").values()
-        if any(each["extra_s"] not in {"", "0"} for each in masters):
+        if any(float(each["extra_s"] or 0) >= PLANNED_RESTART_S for each in masters):
             time.sleep(LEASES_S)
             return
         time.sleep(LOOK_S)

@@ -25,7 +25,7 @@ from client.patience import (
 from client.pool_client import NULL, PoolClient, logged_in
 from client.settings import Target
 from pool_master.core.hosts.machines import LEADS, Machine, machines_of
-from pool_master.core.leases.planned_restart import EXTRA_S
+from shared.protocol.ha_timeout import PLANNED_RESTART_S
 from shared.protocol.settings import MOVED, RESTARTS_UNTIL
 
 INSTALL_S_MAX: Final = 1_800.0
@@ -206,5 +206,5 @@ def assert_guests_are_kept(client: PoolClient) -> None:
         Failed: the leader does not grant that yet.
     """
     for master in client.call("pool.get_masters").values():
-        if master["state"] == LEADS and float(master["extra_s"]) < EXTRA_S:
+        if master["state"] == LEADS and float(master["extra_s"]) < PLANNED_RESTART_S:
             raise Failed("hosts would kill their guests if their agents came back late")

@@ -1,7 +1,8 @@
 """Reads a program's configuration into a frozen dataclass.
 
 Values come from a TOML file and from environment variables (a prefix and the key in upper case), which take precedence. An
-unknown or invalid key ends the program at its start with a one-line error.
+unknown or invalid key ends the program at its start with a one-line error. A key that an earlier
+version accepted is ignored with a warning.
 """
 
 import json
@@ -13,8 +14,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
+import structlog
 
 T = TypeVar("T")
+
+log = structlog.get_logger(__name__)
 
 
 class ConfigError(ValueError):
@@ -32,13 +36,19 @@ def load_settings(
     *,
     prefix: str,
     environment: Mapping[str, str] = os.environ,
+    removed: Mapping[str, str] | None = None,
 ) -> T:
     """Return the settings from the file, if any, and the environment.
+
+    `removed` maps the keys of earlier versions to advice on what replaces them.
 
     Raises:
         ConfigError: a key is unknown, missing or wrong.
     """
     values = _from_file(path) if path else {}
+    for name, advice in (removed or {}).items():
+        if values.pop(name, None) is not None or prefix + name.upper() in environment:
+            log.warning("config.removed_key_ignored", key=name, advice=advice)
     known: dict[str, Field[Any]] = {each.name: each for each in fields(settings)}  # type: ignore[arg-type]
     for name in values:
         if name not in known:

@@ -464,9 +464,9 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     `arriving` is a VM that another host wants to migrate to here: the answer says what the leader knows of that.
     `host_epoch` is that of the last grant, and `unbound_known` the version of the list of unbound guests by which the host
     acts. `returns`: this agent ends now, and the next one comes soon.
-    `keeps_s_min`: its hardware watchdog would reset the machine if its guests could not be kept for so long after each lease
-    that is granted (seconds). `late_s`: by so much its renewals have been late of late (seconds). `promised_s`: for so
-    long it starts nothing, as it has promised to others when it had no lease; so they may keep their guests (seconds).
+    `promised_s`: for so long the host starts nothing, as it has promised its peers while it had no lease (seconds).
+    `keeps_s_min`: the lease plus grace period that the host needs from a leader of version 0.1.0 (seconds); later
+    leaders ignore it and apply the HA timeout.
     `machine` is who asks. `is_copy`: its disk is from another one, so it only wants people to know.
     """
 
@@ -486,7 +486,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     machine: Machine = Machine()
     is_copy: bool = False
     promised_s: float = 0.0
-    late_s: float = 0.0
+    late_s: float = 0.0  # Sent only by version 0.1.0, and ignored.
 
 
 class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -494,9 +494,9 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
 
     `peers` are the other hosts' peer addresses by uuid. With `keeps_peers` they are omitted, because the host has them
     already. `wants_inventory` requests an inventory, because this leader has none yet. For `host_epoch` see HostCommand.
-    `arrivals` answers `arriving`: empty if no such VM may come. For `extra_s` after the lease the
-    host may keep its guests, but start none. `unbound` are the guests that need not be stopped at all, None if the host
-    knows that already.
+    `arrivals` answers `arriving`: empty if no such VM may come. `extra_s` is the grace period: for so long after
+    the lease the host may keep its guests, but start none. `unbound` are the guests that need not be stopped at all,
+    None if the host knows that already.
     """
 
     term: int
@@ -537,7 +537,10 @@ class LeaseRefused(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
 
 
 class LeaseHeld(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """Nobody leads. For `hold_s` after its request the host may keep its guests, but start none."""
+    """A lease extension: for `hold_s` after its request the host may keep its guests, but start none.
+
+    Only masters of version 0.1.0 send it, while there is no leader.
+    """
 
     hold_s: float
 

@@ -71,7 +71,7 @@ def drift_master(node: MasterHost, rate: float) -> Undo | None:
         return None
     parts, leadership = master._parts, master._parts.leadership
     times, silence_s = parts.lease_times, leadership._silence_s
-    off_s = times.dead_after_s / rate - times.dead_after_s
+    off_s = times.dead_after_s() / rate - times.dead_after_s()
     slower = replace(times, margin_s=times.margin_s + off_s)
     master._parts = replace(parts, lease_times=slower)
     leadership._authority.authority_s = times.authority_s / rate

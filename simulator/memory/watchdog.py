@@ -5,7 +5,6 @@ import contextvars
 import math
 from collections.abc import Callable
 
-from host_agent.core.control.left_lease import LeftLease
 from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
 
 
@@ -15,12 +14,10 @@ class MemoryWatchdog:
     def __init__(self, kill: Callable[[UnboundGuests], object]) -> None:
         self._kill = kill
         self.unbound = NONE_UNBOUND
-        self.left: LeftLease | None = None
         self._deadline: float | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.kills = 0
         self.is_enabled = True
-        self.keeps_s_min = 0.0
         # The context in which it fires; None: that of the last `set_deadline`.
         self.context: contextvars.Context | None = None
         self.on_kill: Callable[[], None] = lambda: None
@@ -33,16 +30,11 @@ class MemoryWatchdog:
         deadline: float,
         _last_s: float = 0.0,
         unbound: UnboundGuests = NONE_UNBOUND,
-        left: LeftLease | None = None,
+        _device_timeout_s: int = 0,
     ) -> None:
         if not self.is_enabled:
             return
-        self.unbound, self.left = unbound, left
-        self.keep_until(deadline)
-
-    def keep_until(self, deadline: float) -> None:
-        """Move the deadline, as the agent or its lease proxy says."""
-        self._deadline = deadline
+        self.unbound, self._deadline = unbound, deadline
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -62,4 +54,4 @@ class MemoryWatchdog:
         """Stop it, as the host has lost its power."""
         if self._timer is not None:
             self._timer.cancel()
-        self._deadline = self.left = None
+        self._deadline = None

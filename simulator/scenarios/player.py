@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
+from shared.protocol.ha_timeout import TIMEOUT_KEY
 from simulator.checks.answers import check_answers
 from simulator.checks.coverage import POOL
 from simulator.checks.disks import DiskChecks
@@ -178,7 +179,9 @@ class _Play:
         for vm in self.scenario.vms:
             await self._make_vm(vm)
         if spec.ha:
-            await call("pool.enable_ha", [], {})
+            await call(
+                "pool.enable_ha", [], {TIMEOUT_KEY: str(spec.timeout)} if spec.timeout else {}
+            )
         if spec.overcommit:
             await call("pool.set_ha_allow_overcommit", self.names.refs["pool"], True)
         if spec.tolerate:
@@ -319,7 +322,7 @@ class _Play:
 
 def _cluster_of(loop: SimulationLoop, scenario: Scenario) -> Cluster:
     spec = scenario.pool
-    times = INSTALLED_TIMES if spec.installed_times else FIXED_TIMES
+    times = INSTALLED_TIMES if spec.installed_times or spec.timeout else FIXED_TIMES
     cluster = Cluster(loop, spec.seed, hosts=spec.hosts, masters=spec.masters, lease_times=times)
     cluster.timings = SimulatedTimings(
         call_s=spec.call_s,

@@ -10,8 +10,8 @@ from simulator.faults.verbs import Action
 class PoolSpec:
     """The pool at the beginning; `call_s` to `migrate_s` are durations of hypervisor operations.
 
-    `records_kept` is how many of the log's last records are not archived, 0 for all. With `installed_times` leases last
-    as in installed pools; without, for 6 s at all times.
+    `records_kept` is how many of the log's last records are not archived, 0 for all. With `installed_times` or a
+    `timeout` (the HA timeout in seconds), hosts keep their guests as in installed pools; otherwise for 6 s.
     """
 
     hosts: int = 3
@@ -24,6 +24,7 @@ class PoolSpec:
     watchdogs: bool = True
     shares_storage: bool = False
     installed_times: bool = False
+    timeout: int = 0
     call_s: float = 0.005
     start_s: float = 0.5
     shutdown_s: float = 1.0

@@ -12,11 +12,22 @@ from shared.messaging.topics import Topics
 from simulator.memory.bus import MemoryKeyValue
 from simulator.world.ports import LEADER_KEY, ProcessBus
 
-# Those of installed pools, and longer ones that are the same for all hosts at all times, as an operator may set them.
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CompressedTimes(LeaseTimes):
+    """Times without a grace period, so that short simulations contain many failovers.
+
+    Hosts keep their guests for the lease alone, whatever the HA timeout is.
+    """
+
+    def grace_s(self, timeout_s: int) -> float:
+        """Return 0."""
+        del timeout_s
+        return 0.0
+
+
 INSTALLED_TIMES: Final = LeaseTimes()
-FIXED_TIMES: Final = LeaseTimes(
-    heartbeat_s=1.0, lease_s=6.0, fence_s=3.0, authority_s=12.0, unheld_s=0.0
-)
+FIXED_TIMES: Final = CompressedTimes(heartbeat_s=1.0, lease_s=6.0, fence_s=3.0, authority_s=12.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,9 +72,7 @@ def candidacy_of(
         key("probe"),
         LeaderKey(master=name, address=name, process=process),
         times=times,
-        witnesses=Witnesses(
-            bus, topics, name, known=master_registry.names, listed=master_registry.others
-        ),
+        witnesses=Witnesses(bus, topics, name, known=master_registry.names),
         may_lead=master_registry.may_lead,
     )
     return Candidacy(leadership, master_registry)

@@ -20,7 +20,6 @@ from starlette.types import ASGIApp
 from host_agent.config import AgentConfig
 from host_agent.shell.agent import Agent
 from host_agent.shell.lease.copy_of_host import tell_of_copy
-from host_agent.shell.lease.lease_proxy import keep_lease
 from host_agent.shell.ports.hypervisor import Hypervisor, HypervisorUnavailable
 from host_agent.shell.power import Power
 from host_agent.shell.questions import Questions
@@ -328,7 +327,6 @@ class Cluster:
     def start_agent(self, host: Host) -> None:
         assert host.process is None or host.process.is_dead
         process = host.process = Process(self.loop, host.name)
-        process.on_death.append(partial(self._start_lease_proxy, host))
         self._watch(process, self._agents_life(host, process, self.hypervisor_of(host)))
 
     async def _agents_life(self, host: Host, process: Process, hypervisor: Hypervisor) -> None:
@@ -379,16 +377,6 @@ class Cluster:
     def _begin_anew(self, host: Host, ended: Process) -> None:
         if host.process is ended and not self.fabric.is_dead(host.name):
             self.start_agent(host)
-
-    def _start_lease_proxy(self, host: Host) -> None:
-        """Let a host's lease be renewed until its next agent is there."""
-        left = host.watchdog.left
-        if left is None or self.loop.is_over:
-            return
-        process = host.watchdog.lease_proxy = Process(self.loop, host.name)
-        bus = HostBus(self.broker, host.name, process, topics=self.topics, uuid=host.uuid)
-        subject = self.topics.lease(host.uuid)
-        process.spawn(keep_lease(bus, subject, left, host.watchdog.keep_until))
 
     def hypervisor_of(self, host: Host) -> Hypervisor:
         """Return the host's hypervisor."""

@@ -22,7 +22,7 @@ from host_agent.shell.simulated.hypervisor import Faults, SimulatedHypervisor
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
 from shared.messaging.bus import Handler
 from shared.protocol.codec import decode, encode
-from shared.protocol.messages import DomainState, LeaseGranted, LeaseHeld
+from shared.protocol.messages import DomainState, LeaseGranted
 from shared.protocol.unbound import UnboundGuests
 from simulator.memory.broker import LinkFaults, MemoryBroker
 from simulator.memory.bus import MemoryBus, MemoryService
@@ -150,8 +150,6 @@ def _as_counted(answer: bytes, rate: float) -> bytes:
             fence_s=reply.fence_s / rate,
             extra_s=reply.extra_s / rate,
         )
-    elif isinstance(reply, LeaseHeld):
-        reply = LeaseHeld(hold_s=reply.hold_s / rate)
     return encode(reply)
 
 
@@ -363,20 +361,6 @@ class WorldWatchdog(MemoryWatchdog):
         super().__init__(kill)
         self.context = WORLD
         self._is_stopped = self._is_due = False
-        # Renews the lease while there is no agent.
-        self.lease_proxy: Process | None = None
-
-    async def start(self) -> float | None:
-        self._end_lease_proxy()
-        return await super().start()
-
-    def unplug(self) -> None:
-        self._end_lease_proxy()
-        super().unplug()
-
-    def _end_lease_proxy(self) -> None:
-        if self.lease_proxy is not None:
-            self.lease_proxy.kill()
 
     def stop(self) -> None:
         """Pause it with its host."""

@@ -25,8 +25,8 @@ from machine.work.pool_update import update
 from machine.work.rolling_update import RollingUpdate
 from pool_master.core.hosts.machines import Machine as Updated
 from pool_master.core.hosts.machines import machines_of
-from pool_master.core.leases.planned_restart import EXTRA_S
 from pool_master.shell.transfers.updates import PACKAGES
+from shared.protocol.ha_timeout import PLANNED_RESTART_S
 from shared.protocol.settings import MOVED, RESTARTS_UNTIL
 from shared.xenapi.product import PRODUCT
 from shared.xenapi.work import UpdateWork
@@ -128,7 +128,7 @@ def test_hosts_keep_their_guests_for_longer_while_an_update_restarts_their_agent
 
     with pytest.raises(Failed, match="seen"):
         RollingUpdate(target_of(pool), "99.0", look, Terminal(), in_place=True).run()
-    assert seen == [f"{EXTRA_S:g}"]
+    assert seen == [f"{PLANNED_RESTART_S:g}"]
     (record,) = xenapi.pool.get_all_records().values()
     assert RESTARTS_UNTIL.key not in record["other_config"]
 

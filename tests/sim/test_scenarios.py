@@ -103,10 +103,12 @@ def believes_an_operator_at_once(patch: Patch) -> None:
 
 def tells_no_successor_who_may_keep_guests(patch: Patch) -> None:
     def next_beat(self: Leadership, witnesses: tuple[str, ...]) -> LeaderKey:
-        return structs.replace(self._me, beat=self._me.beat + 1, witnesses=witnesses)
+        return structs.replace(
+            self._me, beat=self._me.beat + 1, witnesses=witnesses, dead_after_s=1.0
+        )
 
     patch.setattr(Leadership, "_next_beat", next_beat)
-    patch.setattr(Leadership, "grant_extra", lambda _self, wanted_s: wanted_s)
+    patch.setattr(Leadership, "grant_grace", lambda _self, wanted_s: wanted_s)
 
 
 def fences_when_nobody_has_a_lease(patch: Patch) -> None:

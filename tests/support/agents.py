@@ -27,6 +27,7 @@ from shared.messaging.bus import BusUnavailable
 from shared.messaging.nats_bus import NatsBus
 from shared.messaging.topics import Topics
 from shared.protocol.codec import decode, encode
+from shared.protocol.ha_timeout import PLANNED_RESTART_S
 from shared.protocol.messages import (
     CommandBatch,
     CommandFailed,
@@ -141,7 +142,7 @@ class Leader:
             peers=dict(self.peers),
             host_epoch=self.host_epoch,
             # As much as is asked for by an agent that is restarted.
-            extra_s=self.extra_s or (LEASE_S if request.returns else 0.0),
+            extra_s=self.extra_s or (PLANNED_RESTART_S if request.returns else 0.0),
             unbound=self.unbound,
             arrivals=self.arrivals if request.arriving else (),
         )

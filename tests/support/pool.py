@@ -38,8 +38,7 @@ LOG_LINES: Final = 40
 # No test loses a host of such a pool, and one that a busy machine keeps from renewing its lease, or from starting again,
 # must not pass for dead. Hosts are lost in a `RunningCluster`, which has the times of a real pool.
 PATIENT: Final = {
-    "VMPOOL_MASTER_LEASE_S": "60",
-    "VMPOOL_MASTER_SHORT_LEASE_S": "60",
+    "VMPOOL_MASTER_HEARTBEAT_S": "20",
     "VMPOOL_MASTER_AUTHORITY_S": "60",
     "VMPOOL_AGENT_FIRST_LEASE_S": "60",
 }
@@ -137,8 +136,7 @@ class RunningPool:
             name: pid
             for name, marker in held.items()
             for pid, words in commands.items()
-            # An agent's lease proxy has the same configuration.
-            if str(marker) in words and not any(word.endswith(".lease_proxy") for word in words)
+            if str(marker) in words
         }
 
     def start(self) -> None:

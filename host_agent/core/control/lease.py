@@ -1,35 +1,30 @@
-"""The lease of a host: whether it may run guests, and when it must kill them.
+"""The agent's view of its lease: whether the host may start guests, and when it must self-fence.
 
-This is the agent's half of why no guest runs twice (I1, I12): a pure state machine over monotonic seconds, on whose
-result `LeaseKeeper` acts.
+Problem: the leader restarts protected guests elsewhere when it no longer hears from their host. The
+host must have stopped them by then, without being told (I1, I12).
 
-Time alone leads from each state to the next:
-- `Valid`, and `Expiring` in its last third: guests run, and may be started unless a peer was promised otherwise.
-- `Failsafe`, until `kept_until`: guests run on, and none is started.
+Mechanism: `LeaseGuard` is a pure state machine over monotonic seconds, on which `LeaseKeeper` acts.
+Time alone leads from each state to the next, and a grant leads back to the first:
+
+- `Valid`, and `Expiring` in the last third of the lease: guests run and may be started.
+- `Failsafe`, until `kept_until`: guests run, but none is started. This is the grace period, which
+  covers the pool's HA timeout. Promises of peers can extend it.
 - `Lapsed`, until `fence_at`: the same, for a last attempt to get a lease or promises.
-- `MustFence`: guests are killed.
-A grant leads from any of them to `Valid`; what peers or masters promise leads to `Failsafe`, but not from `MustFence`.
+- `MustFence`: the agent kills the guests. If it has not done so by `watchdog_at`, the watchdog does.
 
-Rules:
+Safety:
 - A lease begins when its request was sent, so it always ends here before it ends at the leader.
-- Guests may run until `kept_until`: the end of the lease, or of what leader or peers promised. The fence time
-  after it has three parts: in the first the host keeps asking, in the second the agent kills its guests,
-  in the third the watchdog does.
-- Failsafe: a peer that answers "no lease" promises to start nothing for `promise_s`, even if it gets a
-  lease meanwhile. If *all* peers answer so, no guest of this host can run elsewhere, which lets it keep them
-  for `promised_s` from the moment of the question. One missing answer, or one "I have a lease", extends nothing.
-- A peer whose lease is no longer renewed answers "no lease" before it ends: hosts ask their leader at
-  different moments, and the first to lose its lease could not wait for the last.
-- Guests that are not bound to the lease (`unbound`) are not killed when it ends: nobody starts them elsewhere by
-  himself. All others are, also those of which no leader has said anything. If a peer with a lease does not know this
-  host, its pool has removed it, or was restored from an older backup: it may start any of the guests, so all are bound.
-- While nobody leads, masters can let it keep its guests in a leader's place (`held`): the next leader knows of that.
-- The only host of a pool needs no answers. One that does not know its peers (it never had a grant, and
-  remembers none) is not alone: its guests are killed after the first lease time.
-- A host that the pool has forgotten kills its guests, alone or not: the pool forgets a host only when its
-  guests are dead, by proof or as an operator confirmed, and may have started them elsewhere.
-- `losses` counts how often the lease was gone so long that the leader may have given up this host:
-  a command that waited meanwhile must not run.
+- Near the end of the grace period the host asks its peers. A peer without a renewed lease promises
+  to start nothing for `promise_s`, even if it gets a lease meanwhile. If *all* peers promise that, no
+  guest of this host can run elsewhere, and the host keeps its guests for another lease and grace
+  period from the time of the question. One missing answer, or one peer with a lease, extends nothing.
+- Guests that are not bound to the lease (`unbound`) are never killed, because the pool does not
+  restart them automatically. If a peer with a lease does not know this host, the pool has removed
+  the host or was restored from an older backup. It may then start any guest, so all are bound.
+- The only host of a pool needs no promises. A host that does not know its peers is not alone.
+- A host that the pool has forgotten kills its guests, alone or not.
+- `losses` counts how often the leader may have declared this host dead. A command that was waiting
+  at that time must not run.
 """
 
 import math
@@ -39,15 +34,20 @@ from typing import Final
 
 from msgspec import Struct, structs
 
+from shared.protocol.ha_timeout import CLOCK_DRIFT, RECONNECT_S, TIMEOUT_S_DEFAULT, TIMEOUT_S_MIN
 from shared.protocol.messages import LeaseGranted
 from shared.protocol.peers import PROMISED_S_MIN
-from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests, common
+from shared.protocol.unbound import EVERY, NONE_UNBOUND, UnboundGuests, common
 
 # Allowance for clock drift and scheduling delays between two hosts, on top of lease and fence.
 PROMISE_MARGIN_S: Final = 1.0
-PROMISE_S_MAX: Final = 60.0
-# For leases as short as this a hardware watchdog is set, whatever their length is now: its timeout cannot follow them.
-HARDWARE_LEASE_S: Final = 6.0
+# The longest promise that this host gives. It exceeds what the longest HA timeout needs.
+PROMISE_S_MAX: Final = 900.0
+# The limit of version 0.1.0, whose answers do not state one.
+UNSTATED_PROMISE_S_MAX: Final = 60.0
+# A host asks for promises only this long before its grace period ends. Promises block starts, so
+# a short outage or a leader election must not cause any.
+PROMISE_LEAD_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class Expiring:
 
 @dataclass(frozen=True, slots=True)
 class Failsafe:
-    """No lease, but no other host has one either."""
+    """The host has no lease, but keeps its guests: by the grace period, or by its peers' promises."""
 
     until: float
 
@@ -89,22 +89,13 @@ class MustFence:
     """Kill every guest that is bound to the lease now, and again as long as this is the result."""
 
 
-def hardware_timeout_s(lease_s: float, fence_s: float) -> int:
-    """Return the longest timeout of a hardware watchdog that still resets the machine in time.
-
-    It is fed only while it would fire before the guests must be dead. A lease that is renewed in time, at the latest after
-    a third of it, must leave room for that, and for a second in which the watchdog process is not scheduled.
-    """
-    return max(1, math.floor(lease_s * 2 / 3 + fence_s - 1.0))
-
-
 LeaseStatus = Valid | Expiring | Failsafe | Lapsed | MustFence
 
 
 class PeerQuestion(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A host asks another whether it has a lease; with `is_release` it releases the other's promise instead.
 
-    `promise_s` is 0 if no promise can help any more.
+    `promise_s` is 0 if no promise is needed yet, or none can help any more.
     """
 
     asker: str
@@ -115,12 +106,14 @@ class PeerQuestion(Struct, frozen=True, kw_only=True, omit_defaults=True):
 class PeerAnswer(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The answer: `has_lease`, or a promise to start nothing for the time that was asked for.
 
-    Not `knows_asker`: by its last lease, the other is not in this host's pool.
+    Not `knows_asker`: by its last lease, the other is not in this host's pool. A promise lasts for
+    `promise_s_max` at most.
     """
 
     host: str
     has_lease: bool
     knows_asker: bool = True
+    promise_s_max: float = UNSTATED_PROMISE_S_MAX
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,6 +122,7 @@ class LeaseGuard:
     `host_epoch` is the newest grant's, -1 before the first of a host's life.
     `others` are the addresses of the pool's other hosts by uuid, None while they are unknown.
     `counted_until` is what of `kept_until` leaders know of: all but the promises of peers.
+    `grace_s` is the grace period of the newest grant. From `asks_from` on, the host asks for promises.
     `promises` are until when this host has promised each peer to start nothing.
     `unbound` are the guests that outlive the lease.
     """
@@ -137,6 +131,8 @@ class LeaseGuard:
     lease_s: float
     fence_s: float
     kept_until: float
+    grace_s: float = 0.0
+    asks_from: float = -math.inf
     valid_until: float = -math.inf
     counted_until: float = -math.inf
     term: int = 0
@@ -162,15 +158,36 @@ class LeaseGuard:
         return math.inf if self.is_alone else self.kept_until + self.fence_s * 2 / 3
 
     @property
-    def promised_s(self) -> float:
-        """For how long guests are kept once all peers have promised to start nothing."""
-        return max(self.lease_s, PROMISED_S_MIN)
+    def hardware_timeout_s(self) -> int:
+        """The timeout for a hardware watchdog, which is the longest stall that the machine survives.
 
-    def question(self, now: float, *, is_release: bool = False) -> PeerQuestion:
+        The device is fed only while it would still reset the machine before the guests must have
+        stopped. The timeout leaves room for a renewal that takes a third of the lease, and for one
+        second in which the watchdog process is not scheduled. A host that never has to self-fence
+        uses the default HA timeout.
+        """
+        if self.is_alone or EVERY in self.unbound.vms:
+            return TIMEOUT_S_DEFAULT + RECONNECT_S
+        timeout_s = math.floor(self.lease_s * 2 / 3 + self.grace_s + self.fence_s - 1.0)
+        return max(TIMEOUT_S_MIN, timeout_s)
+
+    @property
+    def _promise_margin_s(self) -> float:
+        return self.fence_s + PROMISE_MARGIN_S + CLOCK_DRIFT * self.grace_s
+
+    @property
+    def promise_s(self) -> float:
+        """The length of the promises that this host asks for: another lease and grace period, and a margin."""
+        return max(self.lease_s + self.grace_s, PROMISED_S_MIN) + self._promise_margin_s
+
+    def needs_peers(self, now: float) -> bool:
+        """Return whether the host has to ask its peers: it has no fresh lease, and little time left."""
+        return now >= self.asks_from and not isinstance(self.result(now), Valid)
+
+    def question(self, now: float) -> PeerQuestion:
         """Return what to ask the peers now: to start nothing for longer than the guests here can live."""
-        is_over = isinstance(self.result(now), MustFence)
-        promise_s = 0.0 if is_over else self.promised_s + self.fence_s + PROMISE_MARGIN_S
-        return PeerQuestion(asker=self.host, promise_s=promise_s, is_release=is_release)
+        is_useful = now >= self.asks_from and not isinstance(self.result(now), MustFence)
+        return PeerQuestion(asker=self.host, promise_s=self.promise_s if is_useful else 0.0)
 
     def result(self, now: float) -> LeaseStatus:
         """Return what holds at `now`."""
@@ -191,6 +208,7 @@ class LeaseGuard:
         moments = (
             self.valid_until - self.lease_s / 3,
             self.valid_until,
+            self.asks_from,
             self.kept_until,
             self.fence_at,
             self.promised_until,
@@ -245,6 +263,7 @@ class LeaseGuard:
             self,
             valid_until=-math.inf,
             counted_until=-math.inf,
+            asks_from=-math.inf,
             kept_until=now - self.fence_s,
             host_epoch=-1,
             others=None,
@@ -271,17 +290,22 @@ class LeaseGuard:
         others = named
         if not grant.keeps_peers:
             others = {uuid: address for uuid, address in grant.peers.items() if uuid != self.host}
+        counted_until = max(self.counted_until, valid_until + grant.extra_s)
+        # An operator can declare the host dead before its grace period is over.
+        is_lost = sent_at >= self.loss_at or self.was_given_up(grant)
         return replace(
             self,
             lease_s=grant.lease_s,
             fence_s=grant.fence_s,
+            grace_s=grant.extra_s,
+            asks_from=counted_until - PROMISE_LEAD_S,
             valid_until=valid_until,
-            counted_until=max(self.counted_until, valid_until + grant.extra_s),
-            kept_until=max(kept_until, valid_until + grant.extra_s),
+            counted_until=counted_until,
+            kept_until=max(kept_until, counted_until),
             term=max(self.term, grant.term),
             host_epoch=max(self.host_epoch, grant.host_epoch),
             others=others,
-            losses=self.losses_at(sent_at),
+            losses=self.losses + is_lost,
             unbound=self._unbound_after(grant),
         )
 
@@ -290,14 +314,19 @@ class LeaseGuard:
         """From when on so many renewals are missing that this host may be cut off: a third of its lease is over."""
         return self.valid_until - self.lease_s * 2 / 3
 
-    def with_promises(self, *, asked_at: float) -> "LeaseGuard":
-        """Return the state once all peers have promised to start nothing, when asked at `asked_at` or later."""
+    def with_promises(self, promise_s: float, *, asked_at: float) -> "LeaseGuard":
+        """Return the state once all peers have promised, at `asked_at` or later, to start nothing for `promise_s`."""
         if not self.others or asked_at >= self.fence_at:
             return self
-        return replace(self, kept_until=max(self.kept_until, asked_at + self.promised_s))
+        kept_until = asked_at + promise_s - self._promise_margin_s
+        return replace(self, kept_until=max(self.kept_until, kept_until))
+
+    def without_promises(self) -> "LeaseGuard":
+        """Return the state that relies on the lease alone, so that the peers' promises can be released."""
+        return replace(self, kept_until=self.counted_until)
 
     def held(self, hold_s: float, *, sent_at: float) -> "LeaseGuard":
-        """Return the state after masters have answered a request of `sent_at` in the place of a leader, as there is none."""
+        """Return the state after masters of version 0.1.0 have extended the lease, for a request of `sent_at`."""
         if sent_at >= self.fence_at:
             return self
         return replace(
@@ -308,22 +337,28 @@ class LeaseGuard:
         )
 
     def with_peer_answers(
-        self, answers: Mapping[str, PeerAnswer | None], *, asked_at: float
+        self, answers: Mapping[str, PeerAnswer | None], promise_s: float, *, asked_at: float
     ) -> "LeaseGuard":
-        """Return the state after a round of questions to all peers that began at `asked_at`; None is no answer."""
+        """Return the state after asking all peers at `asked_at` for a promise of `promise_s`; None is no answer."""
         if any(x is not None and x.has_lease and not x.knows_asker for x in answers.values()):
             return replace(self, unbound=structs.replace(self.unbound, vms=()))
         for uuid in self.others or ():
             answer = answers.get(uuid)
             if answer is None or answer.host != uuid or answer.has_lease:
                 return self
-        return self.with_promises(asked_at=asked_at)
+            promise_s = min(promise_s, answer.promise_s_max)
+        return self.with_promises(promise_s, asked_at=asked_at)
 
     def answer_peer(self, question: PeerQuestion, now: float) -> tuple[PeerAnswer, "LeaseGuard"]:
         """Return the answer to a peer and the state after it: "no lease" is a promise."""
         has_lease = isinstance(self.result(now), Valid)
         knows_asker = self.others is None or question.asker in self.others
-        answer = PeerAnswer(host=self.host, has_lease=has_lease, knows_asker=knows_asker)
+        answer = PeerAnswer(
+            host=self.host,
+            has_lease=has_lease,
+            knows_asker=knows_asker,
+            promise_s_max=PROMISE_S_MAX,
+        )
         if question.is_release:
             kept = {asker: x for asker, x in self.promises.items() if asker != question.asker}
             return answer, replace(self, promises=kept)

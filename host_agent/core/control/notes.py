@@ -8,22 +8,42 @@ mean over the network (lease.py): an answer is a promise to start nothing for th
 Rules: an answer names its question, and counts from when that was asked, however late it was written or is read. So storage
 that is slow, or shows what was there before, only makes guests end that could have gone on. A question is answered only if
 another has been seen before it, as the last one of a dead host stays. With a lease a host forgets its questions: the
-promises that they were given are released. What it has seen it forgets, too, unless it goes on reading the notes.
+promises that they were given are released. It also forgets which questions it has seen.
 """
 
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
+from host_agent.core.control.lease import PROMISE_S_MAX, UNSTATED_PROMISE_S_MAX
+
+# Older questions are dropped, so that an outage of any length needs bounded memory.
+QUESTIONS_MAX: Final = 5_000
+
 
 class HostNote(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a host writes: its `question`, to start nothing for `promise_s`, and whose questions it has answered."""
+    """What a host writes: its `question`, to start nothing for `promise_s`, and whose questions it has answered.
+
+    Each answer is a promise that lasts for `promise_s_max` at most.
+    """
 
     question: str
     promise_s: float = 0.0
     answers: dict[str, str] = {}
+    promise_s_max: float = UNSTATED_PROMISE_S_MAX
+
+
+class Promise(NamedTuple):
+    """A promise to start nothing for `promise_s` seconds, counted from `asked_at`."""
+
+    asked_at: float
+    promise_s: float
+
+
+NO_PROMISE: Final = Promise(-math.inf, 0.0)
 
 
 @dataclass(slots=True)
@@ -32,7 +52,7 @@ class NoteExchange:
 
     life: str
     count: int = 0
-    asked_at: dict[str, float] = field(default_factory=dict)
+    asked: dict[str, Promise] = field(default_factory=dict)
     seen: dict[str, str] = field(default_factory=dict)
     answers: dict[str, str] = field(default_factory=dict)
 
@@ -40,8 +60,14 @@ class NoteExchange:
         """Return the note to write now, with a new question."""
         self.count += 1
         question = f"{self.life}/{self.count}"
-        self.asked_at[question] = now
-        return HostNote(question=question, promise_s=promise_s, answers=dict(self.answers))
+        self.asked[question] = Promise(now, promise_s)
+        self.asked.pop(f"{self.life}/{self.count - QUESTIONS_MAX}", None)
+        return HostNote(
+            question=question,
+            promise_s=promise_s,
+            answers=dict(self.answers),
+            promise_s_max=PROMISE_S_MAX,
+        )
 
     def to_answer(self, notes: Mapping[str, HostNote]) -> dict[str, HostNote]:
         """Return those of the others' notes, by host, that have a question which must be answered."""
@@ -53,20 +79,19 @@ class NoteExchange:
         self.seen.update({host: note.question for host, note in notes.items()})
         return {host: note for host, note in changed.items() if note.promise_s > 0}
 
-    def promised_since(
+    def shortest_promise(
         self, notes: Mapping[str, HostNote], others: Iterable[str], me: str
-    ) -> float:
-        """Return when the oldest question was asked that all others have answered; -infinity if one has answered none."""
-        asked = (
-            self.asked_at.get(notes[host].answers.get(me, ""), -math.inf)
-            if host in notes
-            else -math.inf
-            for host in others
-        )
-        return min(asked, default=-math.inf)
+    ) -> Promise:
+        """Return the peer's promise that ends first; `NO_PROMISE` if a peer has answered no question."""
 
-    def forget(self, *, keeps_reading: bool = False) -> None:
-        """Count on no answer any more."""
-        self.asked_at.clear()
-        if not keeps_reading:
-            self.seen.clear()
+        def promise_of(note: HostNote) -> Promise:
+            asked_at, promise_s = self.asked.get(note.answers.get(me, ""), NO_PROMISE)
+            return Promise(asked_at, min(promise_s, note.promise_s_max))
+
+        promises = (promise_of(notes[host]) if host in notes else NO_PROMISE for host in others)
+        return min(promises, key=lambda each: each.asked_at + each.promise_s, default=NO_PROMISE)
+
+    def forget(self) -> None:
+        """Stop relying on earlier answers, and treat the peers' current questions as unseen."""
+        self.asked.clear()
+        self.seen.clear()

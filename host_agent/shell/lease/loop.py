@@ -19,9 +19,9 @@ import structlog
 from msgspec import structs
 
 from host_agent.core.control.journal_state import NoteKept, TermSeen
-from host_agent.core.control.lateness import Lateness
 from host_agent.core.control.lease import (
-    PROMISE_S_MAX,
+    PROMISE_LEAD_S,
+    UNSTATED_PROMISE_S_MAX,
     Expiring,
     LeaseGuard,
     MustFence,
@@ -29,7 +29,7 @@ from host_agent.core.control.lease import (
     PeerQuestion,
     Valid,
 )
-from host_agent.core.control.left_lease import LeftLease
+from host_agent.core.control.notes import NO_PROMISE
 from host_agent.shell.lease.notes import HOSTS_MAX, NoteQuestions, Notes
 from host_agent.shell.lease.peers import Peers
 from host_agent.shell.ports.journal import Journal
@@ -38,6 +38,7 @@ from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.watchdog import Watchdog
 from shared.messaging.bus import Bus, BusUnavailable
 from shared.protocol.codec import DecodeError, decode, encode
+from shared.protocol.ha_timeout import PLANNED_RESTART_S, RECONNECT_S, TIMEOUT_S_MIN
 from shared.protocol.machine import Machine
 from shared.protocol.messages import (
     Arrival,
@@ -53,17 +54,16 @@ from shared.protocol.unbound import EVERY, NONE_UNBOUND, UnboundGuests
 
 LEASE_NOTE: Final = "lease"
 PROMISES_NOTE: Final = "promises"
+# The key in that note under which the longest remaining time is stored; all other keys are peers.
+LONGEST_PROMISE: Final = ""
 # A leader that fails has a successor by then. How often it was asked says nothing: without one, the answer may come at once.
 ARRIVAL_S_MAX: Final = 25.0
 # A leader may be late by so much before its answers count as lost.
 ANSWER_S_MIN: Final = 2.0
 # The leader says so in its key first.
 TIME_S_MAX: Final = 4.0
-# How often notes are written and read, and for how long after masters have answered none is needed.
+# How often the storage heartbeat is written and read while the host has no lease.
 NOTES_PAUSE_S: Final = 0.2
-FIRST_NOTES_PAUSE_S: Final = 0.05
-HELD_S: Final = 3.0
-TRY_NOTES_S: Final = 5.0
 # A peer connects by TLS, and writes its promise to disk.
 PEER_S_MIN: Final = 0.5
 LEASE_REPLY: Final = cast("type[LeaseReply]", LeaseReply)
@@ -83,7 +83,14 @@ def read_reply(data: bytes) -> LeaseReply:
 
 def _persisted(guard: LeaseGuard) -> tuple[object, ...]:
     """Return what an agent needs of the last grant after a restart."""
-    return guard.others, guard.lease_s, guard.fence_s, guard.host_epoch, guard.unbound.vms
+    return (
+        guard.others,
+        guard.lease_s,
+        guard.fence_s,
+        guard.grace_s,
+        guard.host_epoch,
+        guard.unbound.vms,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,17 +141,16 @@ class LeaseKeeper:
         self._metrics = metrics
         self._clock = clock
         self._heartbeat_s = heartbeat_s
-        self._first_fence_s = first_fence_s
-        self._lateness = Lateness()
         self._kill_guests = kill_guests
         self._on_reply = on_reply
         self.guard = LeaseGuard(
             host=host, lease_s=first_lease_s, fence_s=first_fence_s, kept_until=-math.inf
         )
-        self._was_in_failsafe = self._is_ending = False
+        # Until when peers may be bound by promises to this host, and the peers released since.
+        self._promised_by_peers_until = -math.inf
+        self._released: set[str] = set()
         life = f"{journal.state.journal}/{journal.state.epoch}"
         self._by_storage = None if notes is None else NoteQuestions(notes, host, life)
-        self._held_at = -math.inf
         self._answers_received = 0
         self._reply_lock = asyncio.Lock()
         self._known_peers = _KnownPeers()
@@ -161,6 +167,7 @@ class LeaseKeeper:
                 self.guard,
                 lease_s=grant.lease_s,
                 fence_s=grant.fence_s,
+                grace_s=grant.extra_s,
                 others=others,
                 host_epoch=grant.host_epoch,
                 unbound=grant.unbound or NONE_UNBOUND,
@@ -168,15 +175,20 @@ class LeaseKeeper:
             self._unbound_known = self.guard.unbound.version
         if note := self._journal.state.notes.get(PROMISES_NOTE):
             promises = decode(bytes.fromhex(note), dict[str, float])
-            # A reboot resets the clock: no promise can be longer than this.
-            capped = {asker: min(until, now + PROMISE_S_MAX) for asker, until in promises.items()}
+            # A reboot resets the clock, but no promise can have more time left than when it was stored.
+            longest_s = promises.pop(LONGEST_PROMISE, UNSTATED_PROMISE_S_MAX)
+            capped = {asker: min(until, now + longest_s) for asker, until in promises.items()}
             self.guard = replace(self.guard, promises=capped)
         deadline = await self._watchdog.start()
         if deadline is None or math.isinf(deadline):
             kept_until = now + self.guard.lease_s
         else:
             kept_until = deadline - self.guard.fence_s * 2 / 3
-        self.guard = replace(self.guard, kept_until=kept_until)
+            # The previous agent may have obtained promises, and had no time to release them.
+            self._expect_promises(now)
+        self.guard = replace(
+            self.guard, kept_until=kept_until, asks_from=kept_until - PROMISE_LEAD_S
+        )
         await self._update_watchdog()
 
     async def run(self) -> None:
@@ -215,7 +227,8 @@ class LeaseKeeper:
         is_new = guard.promises != self.guard.promises
         self.guard = guard
         if is_new:
-            kept = encode(dict(guard.promises))
+            longest_s = max(0.0, guard.promised_until - self._clock())
+            kept = encode({**guard.promises, LONGEST_PROMISE: longest_s})
             await self._journal.write(NoteKept(name=PROMISES_NOTE, value=kept.hex()))
             self.changed.notify()
 
@@ -229,12 +242,6 @@ class LeaseKeeper:
                 asking.create_task(self._ask_leader_once(sent_at))
                 while (left_s := sent_at + self._pause_s - self._clock()) > 0.0:
                     await self.changed.wait(timeout_s=left_s)
-                self._note_delay(-left_s)
-
-    def _note_delay(self, delay_s: float) -> None:
-        now = self._clock()
-        self._lateness = self._lateness.after(delay_s, now)
-        self._metrics.lease_late.set(self._lateness.seconds(now))
 
     @property
     def _pause_s(self) -> float:
@@ -255,20 +262,15 @@ class LeaseKeeper:
         return None
 
     async def ask_for_time(self) -> None:
-        """Ask the leader to let the guests live until the next agent is there, which may take longer than a lease."""
+        """Ask the leader to let the guests live until the next agent is there, which may take longer than the HA timeout."""
         if self.guard.is_alone or EVERY in self.guard.unbound.vms:
             return
         with anyio.move_on_after(TIME_S_MAX):
             while True:
                 reply = await self._ask_leader_once(self._clock(), returns=True)
-                if isinstance(reply, LeaseGranted) and reply.extra_s:
+                if isinstance(reply, LeaseGranted) and reply.extra_s >= PLANNED_RESTART_S:
                     return
                 await anyio.sleep(self._heartbeat_s / 4)
-
-    async def end(self) -> None:
-        """Let nobody renew the lease after this agent: its machine shuts down, or the next agent would fail like it."""
-        self._is_ending = True
-        await self._update_watchdog()
 
     async def _ask_leader_once(
         self, sent_at: float, arriving: str = "", *, returns: bool = False
@@ -281,7 +283,6 @@ class LeaseKeeper:
             answers_heard=self._answers_received,
             arriving=arriving,
             returns=returns,
-            late_s=self._lateness.seconds(sent_at),
         )
         try:
             data = await self._bus.request(
@@ -296,14 +297,9 @@ class LeaseKeeper:
             return None
         async with self._reply_lock:
             await self._handle_reply(reply, sent_at, known)
-        if isinstance(reply, LeaseGranted):
-            self._note_delay(self._clock() - sent_at)
         return reply
 
     def _request(self) -> LeaseRequest:
-        if keeps_s_min := self._watchdog.keeps_s_min:
-            # The timeout of the hardware is from before the first grant: what the fence time lacks now must be made up for.
-            keeps_s_min += self._first_fence_s - self.guard.fence_s
         return LeaseRequest(
             host=self._host,
             journal=self._journal.state.journal,
@@ -314,14 +310,14 @@ class LeaseKeeper:
             has_watchdog=self._watchdog.is_enabled,
             host_epoch=self.guard.host_epoch,
             unbound_known=self._unbound_known,
-            keeps_s_min=keeps_s_min,
+            keeps_s_min=float(TIMEOUT_S_MIN + RECONNECT_S),
             machine=self._machine,
             promised_s=max(0.0, self.guard.promised_until - self._clock()),
         )
 
     async def _handle_reply(self, reply: LeaseReply, sent_at: float, known: _KnownPeers) -> None:
         if isinstance(reply, LeaseHeld):
-            self.guard, self._held_at = self.guard.held(reply.hold_s, sent_at=sent_at), sent_at
+            self.guard = self.guard.held(reply.hold_s, sent_at=sent_at)
             await self._update_watchdog()
             self.changed.notify()
             return
@@ -345,7 +341,7 @@ class LeaseKeeper:
             # In failsafe they may have lived longer than the leader assumes.
             await self._kill_guests(self.guard.kept_by(grant))
         if self._by_storage is not None:
-            self._by_storage.forget(keeps_reading=self._tries_notes)
+            self._by_storage.forget()
         before = self.guard
         was_valid = isinstance(before.result(self._clock()), Valid)
         self.guard = before.granted(grant, sent_at=sent_at, named=known.others)
@@ -367,74 +363,96 @@ class LeaseKeeper:
         # Nobody waits for an extension: waiters look again when the lease would have ended.
         if is_other or not was_valid:
             self.changed.notify()
-        if self._was_in_failsafe:
-            self._was_in_failsafe = False
-            await self._release_peers()
 
     async def _update_watchdog(self) -> None:
         guard = self.guard
-        left = None if self._is_ending else LeftLease.of(guard, self._request())
-        await self._watchdog.set_deadline(guard.watchdog_at, guard.fence_s / 3, guard.unbound, left)
+        await self._watchdog.set_deadline(
+            guard.watchdog_at, guard.fence_s / 3, guard.unbound, guard.hardware_timeout_s
+        )
 
     # --- the peers ------------------------------------------------------------------------------
 
     async def _ask_peers(self) -> None:
+        """Obtain promises near the end of the grace period, and release them when a lease is back.
+
+        One task does both, so that no answer counts after its promise was released.
+        """
         while True:
-            asked_at = self._clock()
-            result = self.guard.result(asked_at)
-            # Also once all guests that must end have ended: the others may have to, if the pool does not know this host.
-            if not isinstance(result, Valid) and self.guard.others:
-                answers = await self._ask_all(self.guard.others, is_release=False)
-                self.guard = self.guard.with_peer_answers(answers, asked_at=asked_at)
-                self._was_in_failsafe = True
-                await self._update_watchdog()
-                self.changed.notify()
-                await anyio.sleep(max(0.0, asked_at + self._heartbeat_s / 2 - self._clock()))
+            now = self._clock()
+            if self.guard.promises and now >= self.guard.promised_until:
+                # An expired promise left in the journal would block starts after the next reboot.
+                await self._keep_promises(replace(self.guard, promises={}))
+            # Also after self-fencing: the other guests must stop, too, if the pool does not know this host.
+            elif self.guard.needs_peers(now) and self.guard.others:
+                await self._request_promises(self.guard.others, now)
+                await anyio.sleep(max(0.0, now + self._heartbeat_s / 2 - self._clock()))
+            elif now < self.guard.late_at and (bound := self._bound_peers(now)):
+                await self._release_peers(bound)
+                await anyio.sleep(self._heartbeat_s / 2)
             else:
-                is_valid = isinstance(result, Valid)
+                is_valid = isinstance(self.guard.result(now), Valid)
                 await self.wait_changed(timeout_s=math.inf if is_valid else self._heartbeat_s)
 
+    async def _request_promises(self, others: Mapping[str, str], now: float) -> None:
+        question = self._question(now)
+        answers = await self._ask_all(others, question)
+        self.guard = self.guard.with_peer_answers(answers, question.promise_s, asked_at=now)
+        await self._update_watchdog()
+        self.changed.notify()
+
+    def _question(self, now: float) -> PeerQuestion:
+        question = self.guard.question(now)
+        if question.promise_s:
+            self._expect_promises(now)
+        return question
+
+    def _expect_promises(self, now: float) -> None:
+        """Record that any peer may now give a promise, which has to be released later."""
+        self._promised_by_peers_until = now + self.guard.promise_s
+        self._released.clear()
+
+    def _bound_peers(self, now: float) -> dict[str, str]:
+        """Return the addresses, by uuid, of the peers that may still be bound by a promise to this host."""
+        if now >= self._promised_by_peers_until:
+            return {}
+        others = self.guard.others or {}
+        return {uuid: to for uuid, to in others.items() if uuid not in self._released}
+
+    async def _release_peers(self, peers: Mapping[str, str]) -> None:
+        """Release the peers from their promises, after this host has stopped relying on them.
+
+        A peer without a lease may still read an old question from the storage heartbeat and promise
+        again, so it counts as released only when it has a lease.
+        """
+        self.guard = self.guard.without_promises()
+        await self._update_watchdog()
+        release = PeerQuestion(asker=self._host, promise_s=0.0, is_release=True)
+        answers = await self._ask_all(peers, release)
+        self._released |= {uuid for uuid, answer in answers.items() if answer and answer.has_lease}
+
     async def _ask_by_storage(self, questions: NoteQuestions) -> None:
-        """Ask the peers by notes, too, while neither a leader nor masters answer: the network may be gone for all."""
-        tried_at = -math.inf
+        """Ask and answer the peers through shared storage while renewals are missing: the whole network may be down."""
         while True:
             now, others = self._clock(), tuple(self.guard.others or ())
-            late_at = max(self.guard.late_at, self._held_at + HELD_S)
-            if now < late_at or not 0 < len(others) < HOSTS_MAX:
-                questions.forget(keeps_reading=self._tries_notes)
-                if self._tries_notes and now >= tried_at + TRY_NOTES_S:
-                    tried_at = now
-                    await questions.read(others, now=now)
-                    self._note_delay(self._clock() - now)
-                    continue
-                await anyio.sleep(max(NOTES_PAUSE_S, min(late_at - now, self._heartbeat_s)))
+            if now < self.guard.late_at or not 0 < len(others) < HOSTS_MAX:
+                questions.forget()
+                left_s = self.guard.late_at - now
+                await anyio.sleep(max(NOTES_PAUSE_S, min(left_s, self._heartbeat_s)))
                 continue
-            since = await questions.ask(others, self.guard.question(now), self._promise, now=now)
-            if since > -math.inf:
-                self.guard, self._was_in_failsafe = self.guard.with_promises(asked_at=since), True
+            promise = await questions.ask(others, self._question(now), self._promise, now=now)
+            if promise != NO_PROMISE:
+                self.guard = self.guard.with_promises(promise.promise_s, asked_at=promise.asked_at)
                 await self._update_watchdog()
                 self.changed.notify()
-            # Until all have answered once, the lease may end any moment: theirs, too.
-            is_urgent = since == -math.inf and now < self.guard.fence_at
-            await anyio.sleep(FIRST_NOTES_PAUSE_S if is_urgent else NOTES_PAUSE_S)
-
-    @property
-    def _tries_notes(self) -> bool:
-        """Whether notes are written and read now and then with a lease, too, as guests may come to depend on them.
-
-        So new questions are known at first sight, and where storage is slow the lease lasts for as long as asking takes.
-        """
-        guard = self.guard
-        return 0 < len(guard.others or ()) < HOSTS_MAX and EVERY not in guard.unbound.vms
+            await anyio.sleep(NOTES_PAUSE_S)
 
     async def _promise(self, asker: str, promise_s: float) -> None:
         await self._keep_promises(self.guard.promising(asker, promise_s, self._clock()))
 
     async def _ask_all(
-        self, others: Mapping[str, str], *, is_release: bool
+        self, others: Mapping[str, str], question: PeerQuestion
     ) -> dict[str, PeerAnswer | None]:
         answers: dict[str, PeerAnswer | None] = {}
-        question = self.guard.question(self._clock(), is_release=is_release)
 
         async def ask(uuid: str, address: str) -> None:
             answers[uuid] = await self._peers.ask(
@@ -445,10 +463,6 @@ class LeaseKeeper:
             for uuid, address in others.items():
                 tasks.start_soon(ask, uuid, address)
         return answers
-
-    async def _release_peers(self) -> None:
-        if self.guard.others:
-            await self._ask_all(self.guard.others, is_release=True)
 
     # --- the guests -----------------------------------------------------------------------------
 

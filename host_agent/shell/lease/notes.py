@@ -15,7 +15,7 @@ import anyio
 import anyio.to_thread
 
 from host_agent.core.control.lease import PeerQuestion
-from host_agent.core.control.notes import HostNote, NoteExchange
+from host_agent.core.control.notes import HostNote, NoteExchange, Promise
 from shared.protocol.codec import DecodeError, decode, encode
 
 # More hosts would keep the storage busy, and one of them is always away.
@@ -47,8 +47,8 @@ class NoteQuestions:
         promise: Callable[[str, float], Awaitable[None]],
         *,
         now: float,
-    ) -> float:
-        """Ask once; return since when all others have promised to start nothing, -infinity if one has not.
+    ) -> Promise:
+        """Ask once; return the peer's promise that ends first, which is `NO_PROMISE` if a peer has given none.
 
         Their own questions are answered by `promise(host, promise_s)`.
         """
@@ -56,11 +56,7 @@ class NoteQuestions:
         for asker, note in self._exchange.to_answer(found).items():
             await promise(asker, note.promise_s)
             self._exchange.answers[asker] = note.question
-        return self._exchange.promised_since(found, others, self._host)
-
-    async def read(self, others: Collection[str], *, now: float) -> None:
-        """See what the others have written, without asking for a promise or giving one."""
-        self._exchange.to_answer(await self._exchanged(self._exchange.ask(0.0, now), others))
+        return self._exchange.shortest_promise(found, others, self._host)
 
     async def _exchanged(self, mine: HostNote, others: Collection[str]) -> dict[str, HostNote]:
         found = {}

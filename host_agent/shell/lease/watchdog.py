@@ -3,15 +3,13 @@
 Rules: only the standard library, and nothing that waits for the agent. Orders are lines of JSON on the standard input, each
 answered with a line: `deadline` (CLOCK_MONOTONIC, null for none), `last_s` (the guests must be dead so long after it),
 `pid_files` (patterns), `spared` (those of their files whose guests run on), `pids`, `process_name` (prefix of the processes'
-names), `command` (kills by other means), `left` (for the lease proxy). It outlives its agent: the deadline stays in force
+names), `command` (kills by other means), `device_timeout_s` (see below). It outlives its agent: the deadline stays in force
 until it has passed or another watchdog, which reads it from the state file, takes over. After a pause of this process, those
 that wait are read before the deadline is checked; time in which the machine was suspended counts.
 
-It starts the agent's lease proxy (lease_proxy.py): beforehand, if there may be guests to kill. Once the agent is gone, this
-gets what it has left, renews the lease, and answers with lines, each a new deadline.
-
 A hardware watchdog, if there is one, resets the machine when it has not been fed for its timeout. It is fed only while the
-reset would still come before the guests must be dead, or while there are no guests.
+reset would still come before the guests must be dead, or while there are no guests. Its timeout follows the
+order's `device_timeout_s`, and so the pool's HA timeout.
 """
 
 import contextlib
@@ -42,17 +40,13 @@ STOPPED_S = 1.0
 SAVED_S_MAX = 0.2
 STACK_BYTES = 1 << 18
 LINGER_S = 5.0
-# In the environment: the lease proxy's argv in JSON. Whoever looks for the agent by its arguments must not find it.
-LEASE_PROXY = "VMPOOL_LEASE_PROXY"
-# Until it is needed, a small shell waits in its place: to start a process later could block this one.
-AFTER_A_LINE = ("/bin/sh", "-c", 'read -r _ && exec "$@"', "lease-proxy")
-# A new host's first leases bind all guests to them, until the log says otherwise.
-NEW_HOST_S = 5.0
 LOCK_CURRENT_AND_FUTURE_MEMORY = 3
 # linux/watchdog.h: _IOWR('W', 6, int)
 WDIOC_SETTIMEOUT = 0xC0045706
 # A previous watchdog that was killed may hold the device for so long.
 BUSY_S_MAX = 1.0
+# A shortened timeout of the device leaves this much time to feed it again.
+DEVICE_SLACK_S = 1.0
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -121,21 +115,21 @@ class KernelDevice:
 class Watchdog:
     """What to kill, and when."""
 
-    def __init__(self, folder: Path, lease_proxy: subprocess.Popen[bytes] | None = None) -> None:
-        self.lease_proxy, self.is_proxy_woken = lease_proxy, False
-        self.leased_at = math.inf
+    def __init__(self, folder: Path) -> None:
         self.state_file = folder / "watchdog.json"
         self.order: dict[str, Any] = {"deadline": None}
         self.remembered: dict[str, Any] | None = None
         self.was_taken_over, self.suspended = False, suspended_s()
-        self.is_agent_there, self.is_replaced, self.unread = True, False, b""
+        self.is_agent_there, self.unread = True, b""
         self.ends_at = math.inf
         with contextlib.suppress(OSError, ValueError):
             self.take_over(json.loads(self.state_file.read_text()))
         self.remember()
         self.saving: threading.Thread | None = None
         self.device: Device | None = None
-        self.timeout_s = 0
+        # The device's actual timeout, the first one that it accepted, and the last one requested.
+        self.timeout_s = self.first_timeout_s = self.requested_timeout_s = 0
+        self.resets_at = math.inf
 
     def arm(self, device: Device, timeout_s: int) -> str:
         """Use a device with this timeout at most; return why it cannot be used, "" if it is."""
@@ -146,7 +140,7 @@ class Watchdog:
         else:
             refusal = f"it waits {actual_s} s, and may wait {timeout_s} s at most"
         if 0 < actual_s <= timeout_s:
-            self.device, self.timeout_s = device, actual_s
+            self.device, self.timeout_s, self.first_timeout_s = device, actual_s, actual_s
             return ""
         with contextlib.suppress(OSError):
             device.release()
@@ -154,10 +148,53 @@ class Watchdog:
 
     def feed_device(self) -> None:
         """Feed the device, if it would still reset the machine before the guests must be dead."""
-        if self.device is not None:
-            left_s = self.left_s() + float(self.order.get("last_s", 0.0))
-            if left_s >= self.timeout_s or not self.targets():
-                self.device.feed()
+        if self.device is None:
+            return
+        # Setting a timeout feeds the device, too, so each new timeout must fit the time left.
+        left_s = self.left_s() + float(self.order.get("last_s", 0.0))
+        wanted_s = max(int(self.order.get("device_timeout_s", 0)), self.first_timeout_s)
+        if left_s < max(wanted_s, self.timeout_s) and not self.targets():
+            left_s = math.inf
+        if wanted_s <= left_s and wanted_s != self.requested_timeout_s:
+            self.change_timeout(self.device, wanted_s)
+        elif self.is_reset_premature(left_s):
+            self.change_timeout(self.device, math.floor(left_s - DEVICE_SLACK_S))
+        if self.timeout_s <= left_s:
+            self.device.feed()
+            self.resets_at = time.monotonic() + self.timeout_s
+
+    def is_reset_premature(self, left_s: float) -> bool:
+        """Return whether the deadline has moved past the pending reset, but by less than the timeout.
+
+        This happens when peers give short or late promises. Only a shorter timeout can then be fed.
+        """
+        has_moved = time.monotonic() + left_s > self.resets_at + 2 * DEVICE_SLACK_S
+        return has_moved and self.first_timeout_s + DEVICE_SLACK_S <= left_s < self.timeout_s
+
+    def change_timeout(self, device: Device, timeout_s: int) -> None:
+        """Set the longest timeout that the device supports, up to `timeout_s`.
+
+        Drivers reject timeouts above their limit, and may round others up, so this is a binary search.
+        """
+
+        def is_accepted(requested_s: int) -> bool:
+            with contextlib.suppress(OSError):
+                self.timeout_s = device.set_timeout(requested_s)
+                return self.timeout_s <= timeout_s
+            return False
+
+        self.requested_timeout_s = timeout_s
+        if is_accepted(timeout_s):
+            return
+        accepted_s, rejected_s = self.first_timeout_s, timeout_s
+        while rejected_s - accepted_s > 1:
+            middle_s = (accepted_s + rejected_s) // 2
+            if is_accepted(middle_s):
+                accepted_s = middle_s
+            else:
+                rejected_s = middle_s
+        is_accepted(accepted_s)
+        log(f"the device does not support a timeout of {timeout_s} s; using {self.timeout_s} s")
 
     def take_over(self, state: dict[str, Any]) -> None:
         """Adopt a previous watchdog's order and kill it; an order from before a reboot is void."""
@@ -173,8 +210,6 @@ class Watchdog:
         """Save the state for the next watchdog; it need not survive a power cut, as guests do not."""
         order = self.order  # The next one may come while the disk is slow.
         state = {"pid": os.getpid(), "boot": BOOT_ID.read_text(), "order": order}
-        if self.lease_proxy is not None:
-            state["lease_proxy"] = self.lease_proxy.pid
         draft = self.state_file.with_suffix(".new")
         draft.write_text(json.dumps(state))
         draft.rename(self.state_file)
@@ -243,38 +278,6 @@ class Watchdog:
                 with contextlib.suppress(OSError):
                     os.write(1, b"ok\n")
 
-    def wake(self, lease_proxy: subprocess.Popen[bytes]) -> None:
-        """Let the lease proxy start, if there may be guests that depend on it, or if the agent is gone."""
-        assert lease_proxy.stdin is not None
-        self.leased_at = min(self.leased_at, time.monotonic())
-        is_new = not self.was_taken_over and time.monotonic() < self.leased_at + NEW_HOST_S
-        may_kill = not is_new and any(map(self.order.get, ("pid_files", "pids", "command")))
-        if not self.is_proxy_woken and (may_kill or not self.is_agent_there):
-            self.is_proxy_woken = True
-            with contextlib.suppress(OSError):
-                os.write(lease_proxy.stdin.fileno(), b"\n")
-
-    def follow(self, lease_proxy: subprocess.Popen[bytes]) -> None:
-        """Let the lease proxy renew the lease, and take over its deadlines."""
-        assert lease_proxy.stdin is not None
-        assert lease_proxy.stdout is not None
-        with contextlib.suppress(OSError):
-            if not self.is_replaced:
-                self.is_replaced, self.unread = True, b""
-                os.set_blocking(lease_proxy.stdout.fileno(), False)
-                os.write(lease_proxy.stdin.fileno(), self.order["left"].encode() + b"\n")
-            data = self.unread + os.read(lease_proxy.stdout.fileno(), 4_096)
-            *lines, self.unread = data.split(b"\n")
-            for line in lines:
-                self.keep_until(line)
-
-    def keep_until(self, line: bytes) -> None:
-        """Move the deadline as the lease proxy says; what is none moves nothing."""
-        with contextlib.suppress(ValueError):
-            if math.isfinite(deadline := float(line)):
-                self.order, self.suspended = self.order | {"deadline": deadline}, suspended_s()
-                self.remember_soon()
-
     def run(self) -> None:
         """Run until the agent is dead and the deadline has passed. While a guest outlives it, the device is not fed."""
         while time.monotonic() < self.ends_at:
@@ -284,10 +287,6 @@ class Watchdog:
             self.listen(pause_s)
             if time.monotonic() - slept_at > pause_s + STOPPED_S:
                 log(f"was stopped for {time.monotonic() - slept_at:.1f} s")
-            if self.lease_proxy is not None and self.order.get("left") and self.left_s() > 0:
-                self.wake(self.lease_proxy)
-                if not self.is_agent_there:
-                    self.follow(self.lease_proxy)
             if self.left_s() <= 0:
                 self.kill()
             # The same if there is no deadline: the state file keeps that for the next agent.
@@ -314,15 +313,11 @@ def main() -> None:
         signal.signal(signum, signal.SIG_IGN)
     # With a handler, even an empty one, SIGCONT interrupts the wait, and the clock is read again at once.
     signal.signal(signal.SIGCONT, lambda *_: None)
-    lease_proxy = None
-    if argv := json.loads(os.environ.get(LEASE_PROXY, "[]")):
-        argv = [*AFTER_A_LINE, *argv]
-        lease_proxy = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE)  # noqa: S603 - the agent's own
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).mlockall(LOCK_CURRENT_AND_FUTURE_MEMORY)
         os.nice(-20)
     threading.stack_size(STACK_BYTES)
-    watchdog = Watchdog(Path(sys.argv[1]), lease_proxy)
+    watchdog = Watchdog(Path(sys.argv[1]))
     signal.signal(signal.SIGUSR1, lambda *_: watchdog.stand_down())
     refusal = armed(watchdog, sys.argv[2], int(sys.argv[3])) if len(sys.argv) > 3 else ""
     deadline = watchdog.order["deadline"] if watchdog.was_taken_over else "none"

@@ -12,7 +12,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
@@ -20,9 +20,7 @@ from typing import Final
 import anyio.to_thread
 import structlog
 
-from host_agent.core.control.left_lease import LeftLease
 from host_agent.shell.lease import watchdog as watchdog_program
-from shared.protocol.codec import encode
 from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
 
 ANSWER_WAIT_S_MAX: Final = 3.0
@@ -50,14 +48,13 @@ class Targets:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hardware:
-    """A hardware watchdog to use, with this timeout at most, which fits leases of `lease_s` or longer.
+    """A hardware watchdog to use, with a timeout of at most `timeout_s` until the agent orders a longer one.
 
     Unless `is_required`, it may be missing or unsuitable.
     """
 
     device: str
     timeout_s: int
-    lease_s: float = 0.0
     is_required: bool = True
 
 
@@ -66,7 +63,7 @@ class WatchdogError(OSError):
 
 
 class PipeWatchdog:
-    """A watchdog in its own process, which outlives the agent, as does the `lease_proxy` that it starts."""
+    """A watchdog in its own process, which outlives the agent."""
 
     is_enabled = True
 
@@ -76,13 +73,10 @@ class PipeWatchdog:
         targets: Callable[[UnboundGuests], Targets],
         *,
         hardware: Hardware | None = None,
-        lease_proxy: Sequence[str] = (),
     ) -> None:
         self._folder = folder
-        self._lease_proxy = tuple(lease_proxy)
         self._targets = targets
         self._hardware = hardware
-        self.keeps_s_min = hardware.lease_s if hardware else 0.0
         self._pid = 0
         self._orders = -1
         self._answers = -1
@@ -117,10 +111,10 @@ class PipeWatchdog:
         deadline: float,
         last_s: float = 0.0,
         unbound: UnboundGuests = NONE_UNBOUND,
-        left: LeftLease | None = None,
+        device_timeout_s: int = 0,
     ) -> None:
         """Send a deadline; infinity is none."""
-        order = self._order(deadline, last_s, unbound, left)
+        order = self._order(deadline, last_s, unbound, device_timeout_s)
         if not self._is_responsive() or not self._send(order):
             log.error("watchdog.replaced", pid=self._pid)
             self._drop()
@@ -145,7 +139,7 @@ class PipeWatchdog:
             self._pid = os.posix_spawn(
                 sys.executable,
                 [*argv, *self._device_arguments()],
-                os.environ | {watchdog_program.LEASE_PROXY: json.dumps(self._lease_proxy)},
+                os.environ,
                 file_actions=actions,
                 setsid=True,
             )
@@ -186,12 +180,12 @@ class PipeWatchdog:
         return now - self._asked_at < ANSWER_WAIT_S_MAX
 
     def _order(
-        self, deadline: float, last_s: float, unbound: UnboundGuests, left: LeftLease | None
+        self, deadline: float, last_s: float, unbound: UnboundGuests, device_timeout_s: int
     ) -> bytes:
         order = {
             "deadline": None if math.isinf(deadline) else deadline,
             "last_s": last_s,
-            "left": encode(left).hex() if left and self._lease_proxy else "",
+            "device_timeout_s": device_timeout_s,
             **asdict(self._targets(unbound)),
         }
         return json.dumps(order).encode() + b"\n"
@@ -222,7 +216,6 @@ class NoWatchdog:
     """No watchdog: guests of a frozen agent keep running, so the pool needs other proof that the host is dead."""
 
     is_enabled = False
-    keeps_s_min = 0.0
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -235,7 +228,7 @@ class NoWatchdog:
         return None
 
     async def set_deadline(
-        self, deadline: float, last_s: float, unbound: UnboundGuests, left: LeftLease | None
+        self, deadline: float, last_s: float, unbound: UnboundGuests, device_timeout_s: int
     ) -> None:
         """Do nothing."""
 

@@ -36,11 +36,6 @@ class Metrics:
             "Times that the agent killed its guests because its lease had expired",
             registry=registry,
         )
-        self.lease_late = Gauge(
-            "vmpool_agent_lease_late_seconds",
-            "How late renewals of the lease have been; a late host keeps its guests for longer, and is given up later",
-            registry=registry,
-        )
         self.lease_valid = Gauge(
             "vmpool_agent_lease_valid",
             "1 while the host has a valid lease, otherwise 0",

@@ -56,8 +56,9 @@ class GetMasters:
 
     state is leads, follows or unreachable; system is for which packages it is, as debian12_amd64; log_copy is whether its
     nats-server has all of the log: complete, behind, none (it should have no copy) or unknown. The leader has extra_s:
-    for how many seconds after its lease a host may keep its guests, which is more than 0 only while the pool's programs are
-    restarted on purpose. trouble says what is wrong, if something is. transfers says which imports and exports pass through
+    the grace period in seconds for which a host keeps its guests after its lease. It covers the HA timeout, and
+    planned restarts of the pool's services. trouble says what is wrong, if something is.
+    transfers says which imports and exports pass through
     the leader, which a planned change of it waits for.
     """
 

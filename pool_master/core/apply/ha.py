@@ -6,14 +6,15 @@ from typing import Final
 from pool_master.core.apply.applies import applies, applies_shapeless
 from pool_master.core.apply.host import left_to, note_confirmed
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HaPaused, HostsAwaited
-from pool_master.core.schema.datamodel import EMPTY_MAP
+from pool_master.core.log.ha_events import HaPaused, HaTimeoutSet, HostsAwaited
+from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap
 from pool_master.core.state.changed import changed
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool, StaleDomain, Touched, stale_key
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.restart import Restart
 from shared.protocol.codec import EPOCH, moment_from_us
+from shared.protocol.ha_timeout import TIMEOUT_KEY, timeout_of
 from shared.protocol.unbound import EVERY
 from shared.xenapi.refs import PoolRef
 
@@ -24,9 +25,19 @@ INCARNATIONS_SKIPPED: Final = 1_000_000
 
 
 @applies_shapeless
-def _(pool: Pool, event: ev.HaEnabled, _recorded: ev.Recorded) -> Touched:
-    configuration = event.configuration or EMPTY_MAP
-    return _put(pool, event.pool, ha_enabled=True, ha_configuration=configuration)
+def _(pool: Pool, event: ev.HaEnabled, _recorded: ev.Recorded, record: PoolRecord) -> Touched:
+    return pool.put(changed(_configure(record, event.configuration or EMPTY_MAP), ha_enabled=True))
+
+
+@applies_shapeless
+def _(pool: Pool, event: HaTimeoutSet, _recorded: ev.Recorded, record: PoolRecord) -> Touched:
+    configuration = record.ha_configuration | {TIMEOUT_KEY: str(event.timeout_s)}
+    return pool.put(_configure(record, configuration))
+
+
+def _configure(record: PoolRecord, configuration: StringMap) -> PoolRecord:
+    longest_s = max(record.ha_longest_timeout_s, timeout_of(configuration))
+    return changed(record, ha_configuration=configuration, ha_longest_timeout_s=longest_s)
 
 
 @applies_shapeless

@@ -15,8 +15,8 @@ from pool_master.core.ha.planner import BEST_EFFORT, RESTART
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import GuestsUnbound
 from pool_master.core.state.host import Host
-from pool_master.core.state.pool import Pool
-from pool_master.core.state.task import Operation
+from pool_master.core.state.pool import HostsOperation, Pool
+from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
 from shared.protocol.unbound import EVERY, common
 from shared.xenapi.refs import HostRef, VmRef
@@ -70,11 +70,39 @@ def is_heard(pool: Pool) -> bool:
 
 def _is_unbound(host: Host, vm: Vm) -> bool:
     """Whether the host may run this VM on when its lease ends."""
-    return not vm.is_control_domain and (EVERY in host.unbound or vm.uuid in host.unbound)
+    return EVERY in host.unbound or vm.uuid in host.unbound
 
 
 def survivors_on(pool: Pool, host: HostRef) -> tuple[VmRef, ...]:
     """Return the VMs that may still run on this host after its lease has certainly ended."""
+    return tuple(vm.ref for vm in _guests_on(pool, host) if _is_unbound(pool.hosts[host], vm))
+
+
+def has_bound_guests(pool: Pool, host: Host) -> bool:
+    """Return whether the host may be running a guest that it has to stop when it self-fences."""
+    return any(not _is_unbound(host, vm) for vm in _guests_on(pool, host.ref))
+
+
+def is_drained(pool: Pool, host: Host) -> bool:
+    """Return whether the host is disabled, and has no guests and no work other than shutting down.
+
+    This is the state of a host after an orderly shutdown, and of a host that leaves the pool. Such a
+    host has nothing that the HA timeout would protect.
+    """
+    if host.enabled or _guests_on(pool, host.ref):
+        return False
+    if any(stale.host == host.ref for stale in pool.stale_domains.values()):
+        return False
+    work = (x for x in pool.operations.values() if isinstance(x, HostsOperation))
+    return all(
+        isinstance(operation, DeviceOperation) and operation.device == host.ref
+        for operation in work
+        if operation.host == host.ref
+    )
+
+
+def _guests_on(pool: Pool, host: HostRef) -> list[Vm]:
+    """Return the VMs that the host may be running, except for its control domain."""
     # A host that carries out an operation may run a domain that the log does not know yet.
     operated = (
         operation.vm
@@ -82,4 +110,4 @@ def survivors_on(pool: Pool, host: HostRef) -> tuple[VmRef, ...]:
         if host in {operation.host, operation.destination}
     )
     found = (pool.vms.get(ref) for ref in dict.fromkeys((*pool.residents_of(host), *operated)))
-    return tuple(vm.ref for vm in found if vm is not None and _is_unbound(pool.hosts[host], vm))
+    return [vm for vm in found if vm is not None and not vm.is_control_domain]

@@ -8,12 +8,20 @@ from pool_master.core.ha.overcommit import planned, preserving_plan
 from pool_master.core.ha.planner import ALIVE, PRIORITIES, RESTART, layout_of, plan_exists
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.log.ha_events import HaTimeoutSet
 from pool_master.core.rules.calls import call
 from pool_master.core.schema.datamodel import EMPTY_MAP, command
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import moment_to_us
+from shared.protocol.ha_timeout import (
+    TIMEOUT_KEY,
+    TIMEOUT_S_MAX,
+    TIMEOUT_S_MIN,
+    parse_timeout,
+    timeout_of,
+)
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     HaIsEnabled,
@@ -39,10 +47,13 @@ def enable_ha(
     """Turn on high availability mode: protected VMs of hosts that are lost are restarted elsewhere.
 
     Hosts are monitored by their leases, not by a state file: heartbeat_srs is accepted, but not used.
+    The key "timeout" in configuration is the HA timeout: 10 to 600 seconds, by default 60.
     XenAPI reference 6.4; ha_always_run is set for the protected VMs that run now.
     """
     if pool.record.ha_enabled:
         raise HaIsEnabled()
+    if timeout := configuration.get(TIMEOUT_KEY):
+        _validate_timeout(timeout)
     for host in pool.hosts:
         if not pool.is_reachable(host):
             raise HostOffline(host)
@@ -53,6 +64,26 @@ def enable_ha(
     ]
     enabled = ev.HaEnabled(pool=pool.record.ref, configuration=configuration)
     return _with_plan(pool, [*desired, enabled], context)
+
+
+@call(command, role=Role.POOL_OPERATOR, reaches_hosts=True)
+def set_ha_timeout(self: PoolRecord, value: int) -> list[ev.Event]:
+    """vmpool's own: set the HA timeout, the longest outage that protected guests survive (seconds).
+
+    The range is 10 to 600. A longer timeout takes effect with each host's next lease. A shorter one
+    takes effect when the leases granted under the previous value have expired.
+    """
+    if not self.ha_enabled:
+        raise HaNotEnabled()
+    _validate_timeout(str(value))
+    if value == timeout_of(self.ha_configuration):
+        return []
+    return [HaTimeoutSet(pool=self.ref, timeout_s=value)]
+
+
+def _validate_timeout(text: str) -> None:
+    if parse_timeout(text) is None:
+        raise InvalidValue(f"{TIMEOUT_KEY} ({TIMEOUT_S_MIN} to {TIMEOUT_S_MAX} seconds)", text)
 
 
 def _with_plan(pool: Pool, events: list[ev.Event], context: Context) -> list[ev.Event]:

@@ -20,8 +20,6 @@ from typing import Final
 
 from msgspec import Struct
 
-from pool_master.core.leases.holds import QUIET_S, HeldHosts, Holds
-
 # For how long one renewal or promise allows a leader to grant (seconds). A new leader waits for it, on top of the leases.
 ALONE_S: Final = 1.2
 # For how long a leader grants after it has last renewed its key or heard another machine: for longer than it takes to do so
@@ -31,20 +29,21 @@ LONE_S: Final = 1.5
 WITNESSED_LONE_S: Final = 0.9
 # With a single witness, the store's leader and the witness could fail at once, and the leader could no longer grant.
 WITNESSES_MIN: Final = 2
+# A witness regards the leader as silent when it has received no question for this long.
+QUIET_S: Final = 1.2
 
 
 class WitnessQuestion(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A leader asks a master to remember it for `ALONE_S`; a new leader (`is_successor`) asks what was promised to others.
 
-    Once a master has answered a new leader, it promises nothing to older terms. `authority_s` is that of the sender. With
-    `held_host` no leader asks, but a master whether it may let that host keep its guests (holds.py). `beat` is the number of
-    the last renewal that the leader's `process` has sent.
+    Once a master has answered a new leader, it promises nothing to older terms. `authority_s` is that of the sender.
+    `beat` is the number of the last renewal that the leader's `process` has sent. Masters of version
+    0.1.0 use term 0 to request a lease extension for a host, which is always refused.
     """
 
     term: int
     authority_s: float
     is_successor: bool = False
-    held_host: str = ""
     process: str = ""
     beat: int = 0
 
@@ -52,12 +51,11 @@ class WitnessQuestion(Struct, frozen=True, kw_only=True, omit_defaults=True):
 class WitnessAnswer(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """`is_promised` answers a leader. `left_s` answers a new leader: seconds for which others may still grant (< 0: none).
 
-    None means that the question was refused. Leaders also hear which hosts were `held`.
+    None means that the question was refused.
     """
 
     is_promised: bool = False
     left_s: float | None = None
-    held: HeldHosts | None = None
 
 
 @dataclass(slots=True)
@@ -74,30 +72,26 @@ class Witness:
     # The newest renewal of which it has heard, and when it did first.
     renewal: tuple[str, int] = ("", 0)
     renewal_heard_at: float = math.inf
-    holds: Holds = field(init=False)
-
-    def __post_init__(self) -> None:
-        """Begin without any holds."""
-        self.holds = Holds(self.began)
+    # Until when a leader counts as active; infinity before the first question.
+    leader_active_until: float = math.inf
 
     def answer(self, question: WitnessQuestion, now: float) -> WitnessAnswer:
         """Make the promise, or report those made to others."""
-        if question.held_host:
-            return WitnessAnswer(is_promised=self.holds.agree(question.held_host, now))
+        if not question.term:
+            return WitnessAnswer()
         if question.beat and (question.process, question.beat) != self.renewal:
             self.renewal, self.renewal_heard_at = (question.process, question.beat), now
         if question.term < self.term:
             return WitnessAnswer()
-        self.holds.quiet_until = now + QUIET_S
-        held = self.holds.told(now)
+        self.leader_active_until = now + QUIET_S
         if question.is_successor:
             self.term = question.term
-            return WitnessAnswer(left_s=self.left_s(now), held=held)
+            return WitnessAnswer(left_s=self.left_s(now))
         if now - self.began < question.authority_s:
-            return WitnessAnswer(held=held)
+            return WitnessAnswer()
         self.term = question.term
         self.promised_until = now + ALONE_S
-        return WitnessAnswer(is_promised=True, held=held)
+        return WitnessAnswer(is_promised=True)
 
     def sent_before(self, process: str, beat: int) -> float:
         """Return a time before which a leader has sent this renewal; infinity if that is not known."""
@@ -113,13 +107,13 @@ class Witness:
 class Renewal:
     """One write of the leadership key; `sent` is when it was sent.
 
-    `extra_s` is for how long after a lease hosts may keep their guests, as a new leader that finds this key counts.
+    `grace_s` is the grace period that a new leader assumes for all hosts if it finds this key.
     """
 
     beat: int
     sent: float
     witnesses: tuple[str, ...] = ()
-    extra_s: float = 0.0
+    grace_s: float = 0.0
 
 
 @dataclass(slots=True)
@@ -172,9 +166,9 @@ class Authority:
         return now < min(self.grants_until, max(self.renewed_at, heard_at) + lone_s)
 
     @property
-    def extra_s(self) -> float:
-        """For how long after a lease that is granted now a host may keep its guests, whichever key a new leader finds."""
-        return min((renewal.extra_s for renewal in self.possible), default=0.0)
+    def grace_s(self) -> float:
+        """The longest grace period that can be granted now, whichever key a new leader finds."""
+        return min((renewal.grace_s for renewal in self.possible), default=0.0)
 
     def _counted_until(self, renewal: Renewal) -> float:
         if not renewal.witnesses:
@@ -200,27 +194,47 @@ class Authority:
 
 @dataclass(slots=True)
 class Predecessor:
-    """When earlier leaders have certainly stopped granting, as known now; later answers may show that it is earlier."""
+    """When the grants of earlier leaders end. Answers of witnesses may move the times earlier.
+
+    Attributes:
+        stopped_at: when earlier leaders have certainly stopped granting leases.
+        dead_at: when a host that holds only their leases has certainly stopped its guests.
+        last_seen_at: when the previous leader last renewed its key; only used in reports.
+    """
 
     stopped_at: float
+    dead_at: float = -math.inf
+    last_seen_at: float = math.inf
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Inheritance:
-    """What the leadership key, when taken over, says about how long earlier leaders may grant.
+    """What the leader key says about the grants of earlier leaders, at the time of a takeover.
 
-    `surely_until` is until when they may grant in any case, `at_most_until` the end of their full authority;
-    `longer_s` is by how much their leases were longer than ours (seconds).
+    Attributes:
+        witnesses: the previous leader's witnesses.
+        surely_until: until when earlier leaders may grant even without a witness.
+        at_most_until: the end of their full authority.
+        dead_after_s: how long after a grant of the previous leader the guests have stopped.
+        earlier_dead_at: when the guests have stopped that rely on leaders before the previous one.
+            It is kept apart from `dead_after_s` so that successive takeovers do not add up timeouts.
+        last_seen_at: when the previous leader last renewed the key.
     """
 
     witnesses: tuple[str, ...] = ()
     surely_until: float
     at_most_until: float
-    longer_s: float = 0.0
+    dead_after_s: float = 0.0
+    earlier_dead_at: float = -math.inf
+    last_seen_at: float = math.inf
 
     def stopped_at(self, until: Mapping[str, float]) -> float:
         """Return when earlier leaders have certainly stopped; `until` holds when each witness's promises end."""
         if not self.witnesses or any(name not in until for name in self.witnesses):
-            return self.at_most_until + self.longer_s
+            return self.at_most_until
         promised = (until[name] for name in self.witnesses)
-        return min(self.at_most_until, max(self.surely_until, *promised)) + self.longer_s
+        return min(self.at_most_until, max(self.surely_until, *promised))
+
+    def dead_at(self, until: Mapping[str, float]) -> float:
+        """Return when a host with no newer lease has certainly stopped its guests."""
+        return max(self.stopped_at(until) + self.dead_after_s, self.earlier_dead_at)

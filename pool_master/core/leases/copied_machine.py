@@ -1,17 +1,21 @@
 """Decides whether a machine may speak for a host, whose disk may have been copied (I12).
 
-Rules: within a boot it is the same machine. After another boot it may, once the earlier one is heard no more. Another
-machine may only once somebody has said that it takes the host's place, and the guests of the first are certainly dead.
+Requests with the known boot ID come from the same machine. A new boot ID on the same hardware is
+usually a reboot, but a clone of a virtual machine looks the same. It is therefore accepted only when
+the previous boot has stopped sending heartbeats and cannot be running protected guests any more.
+Different hardware is accepted only after an operator has confirmed the replacement, and the guests
+of the previous machine have certainly stopped.
 """
 
 from shared.protocol.machine import Machine
 from shared.protocol.messages import OTHER_BOOT, OTHER_MACHINE, LeaseRequest
 
 
-def why_not(known: Machine, request: LeaseRequest, *, is_heard: bool, is_dead: bool) -> str:
+def why_not(known: Machine, request: LeaseRequest, *, is_active: bool, is_dead: bool) -> str:
     """Return why a machine may not speak for the host of the `known` one, as in LeaseRefused; "" if it may.
 
-    `is_heard`: the known one still asks for leases. `is_dead`: its guests are certainly dead.
+    `is_active`: the known machine still sends heartbeats, or may be running protected guests.
+    `is_dead`: its guests have certainly stopped.
     """
     asking = request.machine
     if request.is_copy:
@@ -19,7 +23,7 @@ def why_not(known: Machine, request: LeaseRequest, *, is_heard: bool, is_dead: b
     if known.is_same_boot(asking.boot_id):
         return ""
     if known.hardware.is_same(asking.hardware):
-        return OTHER_BOOT if is_heard else ""
+        return OTHER_BOOT if is_active else ""
     if asking.confirmed_s <= known.confirmed_s:
         return OTHER_MACHINE
     return "" if is_dead else OTHER_BOOT

@@ -20,6 +20,13 @@ class HaDisabled(Event, frozen=True, kw_only=True):
     pool: PoolRef
 
 
+class HaTimeoutSet(Event, frozen=True, kw_only=True):
+    """The HA timeout was changed to `timeout_s` seconds while high availability was enabled."""
+
+    pool: PoolRef
+    timeout_s: int
+
+
 class HaRestartsHeld(Event, frozen=True, kw_only=True):
     """No restart begins before `until_us` (UTC, microseconds)."""
 

@@ -21,7 +21,7 @@ from shared.protocol.codec import DecodeError
 
 # The version that a master must support to read the log, including the events' types, versions and fields. Increase it with
 # the first release that writes what the one before cannot read. Every record holds it, and masters exchange it.
-LOG_FORMAT: Final = 3
+LOG_FORMAT: Final = 4
 # That of 0.1.0, the first release: all later versions read it.
 FIRST_FORMAT: Final = 3
 HASH_BYTES: Final = 32

@@ -42,6 +42,8 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     ref: PoolRef
     ha_restarts_held_until: datetime = EPOCH
     is_pause_ending: bool = False
+    # The longest HA timeout that the pool has ever had; 0 if HA was never enabled.
+    ha_longest_timeout_s: int = 0
     forgotten_hosts: dict[str, int] = field(default_factory=dict)
     alerts_sent: dict[str, int] = field(default_factory=dict)
     alerts_due: dict[str, int] = field(default_factory=dict)

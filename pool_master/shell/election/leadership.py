@@ -33,13 +33,13 @@ from msgspec import Struct, structs
 
 from pool_master.core.leases.authority import (
     ALONE_S,
+    QUIET_S,
     Authority,
     Inheritance,
     Predecessor,
     Renewal,
     WitnessQuestion,
 )
-from pool_master.core.leases.holds import QUIET_S
 from pool_master.core.leases.lease import LeaseTimes
 from pool_master.shell.election.witnesses import Witnesses
 from shared.messaging.bus import BusUnavailable, KeyValue, WrongLastSequence
@@ -63,6 +63,8 @@ CLOCKS_DIFFER: Final = 0.1
 ANYBODY_ELSE: Final = "*"
 # Witnesses' promises last for two renewals of the key, so one question may be lost.
 ASK_WITNESSES_S: Final = 0.5
+# How long the key announces a longer grace period that a host has requested but not yet been granted.
+GRACE_REQUEST_S: Final = 5.0
 
 
 class LeaderKey(Struct, frozen=True, kw_only=True):
@@ -70,10 +72,13 @@ class LeaderKey(Struct, frozen=True, kw_only=True):
 
     `beat` counts renewals. `released` says that the leader has stopped, and `transfer_target` who should succeed it ("": any
     master, "*": any other master). `process` identifies the leader's process to masters on the same machine. `authority_s`
-    is the leader's configured time. `dead_after_s`: after so long without a lease from this leader a host's guests are
-    certainly dead. Both may differ from its successor's. `grace_s` is how much longer, from this renewal, earlier leaders
-    may grant leases. A leader with `witnesses` grants leases for `alone_s` after a renewal, and longer only while a witness
-    promises to remember it.
+    is the leader's configured time. A leader with `witnesses` grants leases for `alone_s` after a renewal,
+    and longer only while a witness promises to remember it.
+
+    `dead_after_s` is how long after a grant of this leader the host's guests have certainly stopped,
+    including the grace period. Two more durations count from this renewal and describe earlier
+    leaders: they may grant leases for `grants_s`, and their leases may keep guests running for
+    `grace_s`. Version 0.1.0 writes no `grants_s`, and uses `grace_s` in its place.
     """
 
     master: str
@@ -87,6 +92,7 @@ class LeaderKey(Struct, frozen=True, kw_only=True):
     grace_s: float = 0.0
     witnesses: tuple[str, ...] = ()
     alone_s: float = 0.0
+    grants_s: float | None = None
 
 
 def own_process() -> str:
@@ -124,14 +130,12 @@ def _realm() -> str:
 class Election:
     """A won election. `predecessor` says when earlier leaders have certainly stopped granting leases.
 
-    `is_takeover`: the last one was another process and has not released the key. `heard_since` is since when this master has
-    answered hosts in a leader's place; infinity if it has not.
+    `is_takeover`: the last one was another process and has not released the key.
     """
 
     term: int
     predecessor: Predecessor
     is_takeover: bool = False
-    heard_since: float = math.inf
 
 
 class Leadership:
@@ -149,15 +153,14 @@ class Leadership:
     ) -> None:
         self.leader: LeaderKey | None = None
         self.witnesses = witnesses
-        # How long hosts should be able to keep their guests after their leases (core/leases/planned_restart.py).
-        self.wanted_extra_s: Callable[[], float] = lambda: 0.0
+        # The grace periods that follow from the pool's state (core/leases/grace_period.py).
+        self.configured_grace_s: Callable[[], float] = lambda: 0.0
+        self.longest_grace_s: Callable[[], float] = lambda: 0.0
         # When a host on another machine has last asked for a lease.
         self.host_heard_at: Callable[[], float] = lambda: -math.inf
         self._key = key
         self._probe = probe
-        self._me = structs.replace(
-            me, authority_s=times.authority_s, dead_after_s=times.dead_after_s, alone_s=ALONE_S
-        )
+        self._me = structs.replace(me, authority_s=times.authority_s, alone_s=ALONE_S)
         self._authority = Authority(times.authority_s)
         self._is_renewing = asyncio.Event()
         self._predecessor = Predecessor(0.0)
@@ -166,11 +169,12 @@ class Leadership:
         self._may_lead = may_lead
         self._revision = 0
         self._term = 0
-        self._dead_after_s = times.dead_after_s
-        # Until when a host that was granted extra time may rely on it, not counting its lease.
-        self._extra_until = 0.0
-        # The extra time that the predecessor's hosts needed counts until this leader has heard what they need.
-        self._inherited_s, self._inherited_until, self._inherited_s_max = 0.0, 0.0, times.unheld_s
+        self._times = times
+        # The grace period in the key as last sent.
+        self._announced_grace_s = 0.0
+        # When the grace periods granted so far end, not counting the lease before them.
+        self._grace_ends_at = 0.0
+        self._requested_grace_s, self._requested_until = 0.0, 0.0
 
     def has_authority(self) -> bool:
         """Return whether this master may continue as the leader while it tries to renew the key."""
@@ -178,23 +182,29 @@ class Leadership:
 
     def may_grant(self) -> bool:
         """Return whether this master may grant leases to hosts; a successor assumes that it does for at least as long."""
-        heard_at = max(self.witnesses.heard_at(), self.host_heard_at())
+        heard_at = max(self.witnesses.heard_at, self.host_heard_at())
         return self._authority.may_grant(asyncio.get_running_loop().time(), heard_at)
 
-    def extra_s(self) -> float:
-        """Return for how long hosts can be allowed to keep their guests after a lease that is granted now.
+    def grace_s(self) -> float:
+        """Return the grace period that a host gets with a lease now (seconds)."""
+        return min(self.configured_grace_s(), self._authority.grace_s)
 
-        Not before the key says so: a successor counts these hosts' guests dead only after the time that it finds there.
+    def grant_grace(self, wanted_s: float) -> float:
+        """Record the grace period of a lease that is being granted, and return its length.
+
+        The result is at most `wanted_s`, and at most what the stored key announces: a successor
+        waits only for the time that it finds there. If that is too short, the next renewal of the key
+        announces `wanted_s`, so that the host gets it with a later lease.
         """
-        return min(self.wanted_extra_s(), self._authority.extra_s)
+        now = asyncio.get_running_loop().time()
+        grace_s = min(wanted_s, self._authority.grace_s)
+        if grace_s < wanted_s and wanted_s >= self._pending_grace_s(now):
+            self._requested_grace_s, self._requested_until = wanted_s, now + GRACE_REQUEST_S
+        self._grace_ends_at = max(self._grace_ends_at, now + grace_s)
+        return grace_s
 
-    def grant_extra(self, wanted_s: float) -> float:
-        """Let a host that is granted a lease now keep its guests for longer; return for how long, at most `wanted_s`."""
-        extra_s = min(wanted_s, self._authority.extra_s)
-        if extra_s:
-            now = asyncio.get_running_loop().time()
-            self._extra_until = max(self._extra_until, now + extra_s)
-        return extra_s
+    def _pending_grace_s(self, now: float) -> float:
+        return self._requested_grace_s if now < self._requested_until else 0.0
 
     def is_unchallenged(self) -> bool:
         """Return whether certainly no other master leads yet.
@@ -249,7 +259,8 @@ class Leadership:
         """Return until when earlier leaders may grant leases, None if the key may not be taken yet."""
         leader, now = self.leader, asyncio.get_running_loop().time()
         if leader is None:
-            return Inheritance(surely_until=now, at_most_until=now)
+            dead_after_s = self._times.dead_after_s(self.longest_grace_s())
+            return Inheritance(surely_until=now, at_most_until=now, dead_after_s=dead_after_s)
         if leader.released:
             # If the designated successor does not take the key, any master may after the usual silence.
             may_take = self._is_transfer_target(leader) or silent_s >= self._silence_s
@@ -266,13 +277,21 @@ class Leadership:
         return replace(owed, witnesses=leader.witnesses, surely_until=surely_until)
 
     def _owed(self, leader: LeaderKey, seen_at: float, *, stopped_at: float) -> Inheritance:
-        """Return until when `leader` and those before it may grant leases, and how much longer than ours these last."""
-        until = max(stopped_at, seen_at + leader.grace_s)
-        longer_s = max(0.0, leader.dead_after_s - self._dead_after_s)
-        return Inheritance(surely_until=until, at_most_until=until, longer_s=longer_s)
-
-    def _owed_s(self) -> float:
-        return max(0.0, self._predecessor.stopped_at - asyncio.get_running_loop().time())
+        """Return what the key says about earlier grants, if `leader` grants until `stopped_at`."""
+        grants_s, earlier_dead_at = leader.grants_s, seen_at + leader.grace_s
+        if grants_s is None:
+            # Masters of version 0.1.0 may have extended leases until now, by at most this time.
+            grants_s = leader.grace_s
+            earlier_dead_at = asyncio.get_running_loop().time() + self._times.promised_dead_after_s
+        until = max(stopped_at, seen_at + grants_s)
+        return Inheritance(
+            surely_until=until,
+            at_most_until=until,
+            # The key that a store repair writes in place of a lost one has no value here.
+            dead_after_s=leader.dead_after_s or self._times.dead_after_s(self.longest_grace_s()),
+            earlier_dead_at=earlier_dead_at,
+            last_seen_at=seen_at,
+        )
 
     def _is_transfer_target(self, leader: LeaderKey) -> bool:
         if leader.transfer_target == ANYBODY_ELSE:
@@ -288,9 +307,9 @@ class Leadership:
     async def _take(self, revision: int, heritage: Inheritance) -> Election:
         sent = asyncio.get_running_loop().time()
         self._heritage = heritage
-        self._predecessor = Predecessor(heritage.stopped_at({}))
-        self._inherited_s = min(heritage.longer_s, self._inherited_s_max)
-        self._inherited_until = math.inf
+        self._predecessor = Predecessor(
+            heritage.stopped_at({}), heritage.dead_at({}), heritage.last_seen_at
+        )
         last = self.leader
         is_takeover = last is not None and not last.released and last.process != self._me.process
         # No witness has been asked yet in this term.
@@ -301,35 +320,32 @@ class Leadership:
         self._authority.end()
         self._authority.sent(self._renewal(sent))
         self.leader = self._me
-        log.info("leadership.won", term=self._revision, grace_s=self._owed_s())
-        return Election(
-            self._term, self._predecessor, is_takeover, heard_since=self.witnesses.hosts_heard_since
-        )
+        log.info("leadership.won", term=self._revision, grace_s=self._me.grace_s)
+        return Election(self._term, self._predecessor, is_takeover)
 
     def _next_beat(self, witnesses: tuple[str, ...]) -> LeaderKey:
         now = asyncio.get_running_loop().time()
-        inherited_s = self._inherited_s if now < self._inherited_until else 0.0
-        relied_on_s = max(self._extra_until - now, inherited_s)
+        # After the timeout was shortened, the key still covers the longer grace periods granted before.
+        self._announced_grace_s = max(
+            self.configured_grace_s(), self._pending_grace_s(now), self._grace_ends_at - now
+        )
         return structs.replace(
             self._me,
             beat=self._me.beat + 1,
-            dead_after_s=self._dead_after_s + max(self.wanted_extra_s(), relied_on_s),
-            grace_s=self._owed_s(),
+            dead_after_s=self._times.dead_after_s(self._announced_grace_s),
+            grants_s=max(0.0, self._predecessor.stopped_at - now),
+            grace_s=max(0.0, self._predecessor.dead_at - now),
             witnesses=witnesses,
         )
 
     def _renewal(self, sent: float) -> Renewal:
-        me = self._me
-        extra_s = me.dead_after_s - self._dead_after_s
-        return Renewal(beat=me.beat, sent=sent, witnesses=me.witnesses, extra_s=extra_s)
+        me, grace_s = self._me, self._announced_grace_s
+        return Renewal(beat=me.beat, sent=sent, witnesses=me.witnesses, grace_s=grace_s)
 
-    async def keep(self, is_serving: asyncio.Event | None = None) -> None:
-        """Renew the key until it is lost or authority ends, then return: this master does not lead any more.
-
-        Until it `is_serving` hosts, for which it needs the log, it asks no witnesses, so that they answer in its place.
-        """
+    async def keep(self) -> None:
+        """Renew the key until it is lost or authority ends, then return: this master does not lead any more."""
         async with asyncio.TaskGroup() as group:
-            asking = group.create_task(self._ask_witnesses(is_serving))
+            asking = group.create_task(self._ask_witnesses())
             await self._renew_until_lost()
             asking.cancel()
         log.warning("leadership.lost")
@@ -380,19 +396,17 @@ class Leadership:
         self._revision = held[0]
         return key
 
-    async def _ask_witnesses(self, is_serving: asyncio.Event | None) -> None:
+    async def _ask_witnesses(self) -> None:
         """Ask other masters to witness this leader, and first until when they have promised that to earlier leaders."""
         witnesses = self.witnesses
         witnesses.begin(self._term)
         promises = dict(witnesses.own_promise())
-        if is_serving is not None:
-            await is_serving.wait()
-        self._inherited_until = asyncio.get_running_loop().time() + RENEW_S
         while True:
             missing = [name for name in self._heritage.witnesses if name not in promises]
             if missing:
                 promises |= await witnesses.promised_before(missing, self._question())
                 self._predecessor.stopped_at = self._heritage.stopped_at(promises)
+                self._predecessor.dead_at = self._heritage.dead_at(promises)
             # Those of the registry are none while the store is unavailable.
             self._is_renewing.clear()
             promising = self._authority.promising(asyncio.get_running_loop().time())

@@ -29,6 +29,8 @@ ALONE_S: Final = 2.0
 ENTERING_S: Final = 3.0
 ANSWER_S_MAX: Final = 2.0
 TRIES_MAX: Final = 5
+# Masters that read at most this log format (version 0.1.0) extend leases while they see no leader.
+EXTENDING_FORMAT_MAX: Final = 3
 
 
 class MasterEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -88,6 +90,15 @@ class MasterRegistry:
     def may_lead(self) -> bool:
         """Return whether every living master can read the log format that this one writes."""
         return self._is_announced and all(line.reads >= self.me.reads for line in self.living())
+
+    def may_extend_leases(self) -> bool:
+        """Return whether the other masters could extend a host's lease without this master knowing.
+
+        Version 0.1.0 does that with a quorum of all masters but one, and at least two. Later versions
+        never take part, so the quorum exists only while all other masters are of that version.
+        """
+        formats = [self.lines[name].reads for name in self.others()]
+        return len(formats) > 1 and max(formats) <= EXTENDING_FORMAT_MAX
 
     def is_alone(self) -> bool:
         """Return whether certainly no other master reads the log.

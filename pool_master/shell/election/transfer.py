@@ -49,7 +49,7 @@ class LeadershipTransfer:
         *,
         bus: Bus,
         topics: Topics,
-        extra_s: Callable[[], float],
+        grace_s: Callable[[], float],
         transfers: Callable[[], list[str]],
     ) -> None:
         self._master_registry = master_registry
@@ -57,7 +57,7 @@ class LeadershipTransfer:
         self._step_down = step_down
         self._bus = bus
         self._topics = topics
-        self._extra_s = extra_s
+        self._grace_s = grace_s
         self._transfers = transfers
 
     async def answer(self, method: str, request: Any, pool: Pool) -> Any:
@@ -101,7 +101,7 @@ class LeadershipTransfer:
                 "system": line.system,
                 "log_format": str(line.reads or ""),
                 "log_copy": log_copy,
-                "extra_s": f"{self._extra_s():g}" if is_me else "",
+                "extra_s": f"{self._grace_s():g}" if is_me else "",
                 "trouble": _trouble(state, log_copy),
                 "transfers": ", ".join(self._transfers()) if is_me else "",
             }

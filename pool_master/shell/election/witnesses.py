@@ -3,43 +3,29 @@
 With their promises a leader can go on while it cannot renew its key, and a successor knows how long to wait.
 core/leases/authority.py decides; this module sends questions and answers. It uses core NATS, not JetStream, because promises
 are needed exactly when the store cannot be written. No answer in time counts as a refusal.
-
-While nobody leads, they also answer hosts in a leader's place: all but one together let them keep their guests (holds.py).
 """
 
 import asyncio
-import contextlib
 import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
-import anyio
 import structlog
 
-from pool_master.core.leases.authority import Witness, WitnessAnswer, WitnessQuestion
-from pool_master.core.leases.holds import (
-    HOLD_S,
-    MASTERS_MIN,
-    QUIET_S,
-    KnownHolds,
-    Told,
-    is_held,
-)
+from pool_master.core.leases.authority import QUIET_S, Witness, WitnessAnswer, WitnessQuestion
 from shared.messaging.bus import Bus, BusUnavailable, serve_until_cancelled
-from shared.messaging.topics import Topics, host_of
+from shared.messaging.topics import Topics
 from shared.protocol.codec import DecodeError, decode, encode
-from shared.protocol.messages import LeaseHeld, LeaseRequest
 
 log = structlog.get_logger(__name__)
 
 ANSWER_S_MAX: Final = 0.4
-LOOK_S: Final = 0.5
 
 
 class Witnesses:
     """This master as a witness, and its questions to others.
 
-    `known` returns the names of the other living masters, `listed` those of all others.
+    `known` returns the names of the other living masters.
     """
 
     def __init__(
@@ -49,17 +35,14 @@ class Witnesses:
         name: str,
         *,
         known: Callable[[], Iterable[str]],
-        listed: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         self.known = known
-        self._listed = listed
         self._bus = bus
         self._topics = topics
         self._name = name
-        # Since when this master has answered hosts in a leader's place; infinity while it does not.
-        self.hosts_heard_since = math.inf
+        # When another master last answered this one.
+        self.heard_at = -math.inf
         self._witness = Witness(asyncio.get_running_loop().time())
-        self._holds = KnownHolds(self._witness.holds)
 
     async def serve(self) -> None:
         """Answer leaders' questions until cancelled."""
@@ -84,67 +67,7 @@ class Witnesses:
 
     def hears_leader(self) -> bool:
         """Return whether a leader has just asked this master; also before the first one has."""
-        return asyncio.get_running_loop().time() < self._witness.holds.quiet_until
-
-    async def hold_hosts(self) -> None:
-        """Answer hosts that ask for leases while no leader does, until cancelled."""
-        clock, holds = asyncio.get_running_loop().time, self._witness.holds
-        while True:
-            # Not later than that: a short lease ends soon after.
-            left_s = holds.quiet_until - clock()
-            await asyncio.sleep(left_s if 0 < left_s < LOOK_S else LOOK_S)
-            if clock() < holds.quiet_until:
-                continue
-            try:
-                served = await self._bus.serve(self._topics.every_lease, self._hold)
-            except BusUnavailable as error:
-                log.info("witness.hosts_not_answered", why=str(error))
-                continue
-            try:
-                if len([*self._listed()]) + 1 >= MASTERS_MIN:
-                    self.hosts_heard_since = clock()
-                while clock() >= holds.quiet_until:  # noqa: ASYNC110 - a question to this master ends it
-                    await asyncio.sleep(LOOK_S)
-            finally:
-                self.hosts_heard_since = math.inf
-                await served.close()
-
-    async def _hold(self, topic: str, request: bytes) -> bytes | None:
-        """Let a host keep its guests if all masters but one agree."""
-        with contextlib.suppress(DecodeError):
-            if decode(request, LeaseRequest).is_copy:
-                return None
-        host, others, now = (
-            host_of(topic),
-            list(self._listed()),
-            asyncio.get_running_loop().time(),
-        )
-        if len(others) + 1 < MASTERS_MIN or not self._witness.holds.agree(host, now):
-            return None
-        agreed = [self._name]
-        question = WitnessQuestion(term=0, authority_s=0.0, held_host=host)
-
-        def note(name: str, _asked_at: float) -> None:
-            agreed.append(name)
-            if is_held(len(agreed), len(others) + 1):
-                asking.cancel()  # The host cannot wait for the master that is lost.
-
-        with anyio.CancelScope() as asking:
-            await self.ask(others, question, note)
-        is_agreed = is_held(len(agreed), len(others) + 1)
-        return encode(LeaseHeld(hold_s=HOLD_S)) if is_agreed else None
-
-    def kept_until(self, host_uuid: str, now: float) -> float:
-        """Return until when a host may keep its guests by the masters' word; infinity while this leader does not know."""
-        return self._holds.kept_until(host_uuid, now, self._listed())
-
-    def can_hold_hosts(self) -> bool:
-        """Return whether the masters could let hosts keep their guests if this one, or any other, were lost now."""
-        return self._holds.can_outlast(asyncio.get_running_loop().time(), self._listed())
-
-    def heard_at(self) -> float:
-        """Return when another master has last answered this leader."""
-        return self._holds.heard_at
+        return asyncio.get_running_loop().time() < self._witness.leader_active_until
 
     def begin(self, term: int) -> None:
         """Witness no leader of a term before `term` any more."""
@@ -183,9 +106,7 @@ class Witnesses:
             if answer.is_promised:
                 promised(name, asked_at)
 
-        if question.term:
-            self._witness.holds.quiet_until = asyncio.get_running_loop().time() + QUIET_S
-
+        self._witness.leader_active_until = asyncio.get_running_loop().time() + QUIET_S
         await self._ask_all(names, question, note)
 
     async def _ask_all(
@@ -201,9 +122,7 @@ class Witnesses:
                     self._topics.witness(name), encode(question), timeout_s=ANSWER_S_MAX
                 )
                 answer = decode(data, WitnessAnswer)
-                if answer.held is not None:
-                    heard_at = asyncio.get_running_loop().time()
-                    self._holds.told[name] = Told(asked_at, heard_at, answer.held)
+                self.heard_at = asyncio.get_running_loop().time()
                 note(name, answer, asked_at)
             except (BusUnavailable, DecodeError) as error:
                 log.debug("witness.unreachable", master=name, why=str(error))

@@ -15,7 +15,6 @@ Only proof leads to HostLost, because then the host's guests may start elsewhere
 
 import asyncio
 import contextlib
-import math
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
@@ -23,8 +22,8 @@ from typing import Final
 import structlog
 
 from pool_master.core.apply.transaction import Draft
-from pool_master.core.ha.bindings import is_bound
-from pool_master.core.ha.restart_throttle import is_storm
+from pool_master.core.ha.bindings import is_bound, is_drained
+from pool_master.core.ha.restart_throttle import TOGETHER_S, is_storm
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind, Event
@@ -129,7 +128,10 @@ class FailureDetector:
     def is_proven_dead(self, host: Host) -> bool:
         """Return whether the expired lease proves that the host's guests have stopped; the log may not say so yet."""
         now = asyncio.get_running_loop().time()
-        return not self._why_unproven(host, now) and self._leases.is_surely_dead(host.uuid, now)
+        has_grace = not is_drained(self._writer.pool, host)
+        return not self._why_unproven(host, now) and self._leases.is_surely_dead(
+            host.uuid, now, has_grace=has_grace
+        )
 
     def _is_lost(self, pool: Pool, host: Host) -> bool:
         """Return whether a host that is live in the log has certainly failed, as far as this master can tell."""
@@ -139,7 +141,9 @@ class FailureDetector:
     def _is_unreachable(self, pool: Pool, host: Host) -> bool:
         """Return whether the host has been unreachable for the time after which it would be lost, but that is no proof."""
         now = asyncio.get_running_loop().time()
-        is_due = now - self._leases.silent_since(host.uuid) >= self._leases.times.dead_after_s
+        leases, has_grace = self._leases, not is_drained(pool, host)
+        expires_at = leases.expires_at(host.uuid, has_grace=has_grace)
+        is_due = now >= max(expires_at, leases.since + leases.times.dead_after_s())
         return (
             is_due
             and bool(self._why_unproven(pool.hosts.get(host.ref, host), now))
@@ -155,10 +159,8 @@ class FailureDetector:
             return "it has no watchdog, so its guests may still run if its agent is frozen"
         if self._leases.is_nobody_heard(now):
             return "no other host has a lease either, so it may still run its guests"
-        # One answer that is late is no reason yet.
-        waited_s = now - self._leases.silent_since(host.uuid) - 2 * self._leases.times.dead_after_s
-        if waited_s > 0 and self._leases.kept_until(host.uuid, now) == math.inf:
-            return "too few masters answer to say whether they let it keep its guests"
+        if self._leases.may_be_extended():
+            return "the other masters have not been updated, and may have extended its lease"
         return ""
 
     async def _give_up(self, suspects: list[Host], me: Actor) -> None:
@@ -188,7 +190,12 @@ class FailureDetector:
     def _is_storm_coming(self, pool: Pool, suspects: list[Host]) -> bool:
         """Return whether too many hosts are unreachable at once, and some may still return before their deadline."""
         now = asyncio.get_running_loop().time()
-        silent = [host for host in suspects if not pool.is_lost(host.ref)]
+        silent = [
+            host
+            for host in suspects
+            if not pool.is_lost(host.ref)
+            and self._leases.surely_dead_at(host.uuid) <= now + TOGETHER_S
+        ]
         return is_storm(pool, len(silent)) and any(
             not self._is_lost(pool, host) and not self._why_unproven(pool.hosts[host.ref], now)
             for host in silent
@@ -204,7 +211,7 @@ class FailureDetector:
                 return []
             known = pool.hosts.get(host.ref, host)
             why = self._why_unproven(known, asyncio.get_running_loop().time())
-            return decide_host_silent(pool, host.ref, f"{self._silence(host)}, and {why}")
+            return decide_host_silent(pool, host.ref, f"{self._evidence(host)}, and {why}")
 
         await self._write(Proposal(decide, me, self._identity("silent", host), "no lease"))
 
@@ -218,12 +225,7 @@ class FailureDetector:
             log.warning("failure_detector.write_failed", what=proposal.command_id, why=str(error))
 
     def _evidence(self, host: Host) -> str:
-        granted = self._leases.surely_dead_at(host.uuid) - self._leases.times.dead_after_s
-        return f"no lease since {asyncio.get_running_loop().time() - granted:.1f} s"
-
-    def _silence(self, host: Host) -> str:
-        since = self._leases.silent_since(host.uuid)
-        return f"no lease since {asyncio.get_running_loop().time() - since:.1f} s"
+        return f"no lease since {self._leases.silence_s(host.uuid, loop_time()):.1f} s"
 
     # --- declared lost after its power was cut
 
@@ -253,7 +255,7 @@ class FailureDetector:
     def _is_leaseless(self, host: Host) -> bool:
         """Return whether the host certainly has no lease, as far as this master can tell."""
         now = asyncio.get_running_loop().time()
-        return not self._leases.may_hold(host.uuid, now) and self._may_grant()
+        return not self._leases.keeps_guests(host.uuid, now) and self._may_grant()
 
     async def _fence(self, host: Host, me: Actor) -> None:
         def decide(pool: Pool) -> list[Event]:

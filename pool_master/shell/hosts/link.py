@@ -11,12 +11,12 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
+from pool_master.core.ha.bindings import has_bound_guests
 from pool_master.core.hosts.copied import alert_of_copy
 from pool_master.core.hosts.ejection import has_void_keys
 from pool_master.core.leases.copied_machine import why_not
 from pool_master.core.leases.first_lease import may_have_first_lease
 from pool_master.core.leases.lease import LeaseTable
-from pool_master.core.leases.planned_restart import EXTRA_S
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
 from pool_master.core.reconciler.inventory import decide_watchdog_seen
@@ -39,6 +39,7 @@ from shared.process.background import shielded
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.fields import made_of
+from shared.protocol.ha_timeout import PLANNED_RESTART_S
 from shared.protocol.machine import Machine
 from shared.protocol.messages import (
     OLD_JOURNAL,
@@ -78,8 +79,8 @@ class HostLink:
         leases: LeaseTable,
         *,
         may_grant: Callable[[], bool],
-        grant_extra: Callable[[float], float] = lambda _wanted_s: 0.0,
-        usual_extra_s: Callable[[], float] = lambda: 0.0,
+        grant_grace: Callable[[float], float] = lambda _wanted_s: 0.0,
+        configured_grace_s: Callable[[], float] = lambda: 0.0,
         metrics: Metrics,
         fencing: Fencing = NO_FENCING,
     ) -> None:
@@ -89,10 +90,10 @@ class HostLink:
         self._defects = writer.defects
         self._leases = leases
         self._may_grant = may_grant
-        self._grant_extra = grant_extra
-        self._usual_extra_s = usual_extra_s
-        # For how long after their leases these hosts should be able to keep their guests, and until when that counts.
-        self._extra: dict[str, tuple[float, float]] = {}
+        self._grant_grace = grant_grace
+        self._configured_grace_s = configured_grace_s
+        # The grace period of each host's last lease.
+        self._granted_grace_s: dict[str, float] = {}
         self._inventories: set[str] = set()
         self.failure_detector = FailureDetector(
             writer,
@@ -242,12 +243,14 @@ class HostLink:
     def _is_early(self, pool: Pool, report: HostReport) -> bool:
         """Return whether a restored pool must not rely on this host's report yet.
 
-        Hosts that joined after the backup are unknown. When this one has held leases for long enough, they have stopped
-        their guests, as they get no lease and no promise.
+        Hosts that joined after the backup are unknown. They have stopped their guests when their last
+        grace period is over, and this host has held leases for so long that its promises have expired.
         """
         host = pool.host_of_uuid(report.host)
-        is_unconfirmed = host is not None and host.ref in pool.unconfirmed_hosts
-        return is_unconfirmed and not self._leases.is_steady(report.host, loop_time())
+        if host is None or host.ref not in pool.unconfirmed_hosts:
+            return False
+        leases, now = self._leases, loop_time()
+        return now < leases.predecessor.dead_at or not leases.is_steady(report.host, now)
 
     async def _decided(self, host: str, waiting: list[asyncio.Future[list[ev.Recorded]]]) -> None:
         for future in waiting:
@@ -261,22 +264,14 @@ class HostLink:
 
     # --- leases
 
-    def wanted_extra_s(self) -> float:
-        """Return how long hosts should be able to keep their guests after their leases: what the neediest needs."""
-        now = asyncio.get_running_loop().time()
-        needed = (extra_s for extra_s, until in self._extra.values() if until > now)
-        return max(self._usual_extra_s(), *needed, 0.0)
-
-    def _extra_s(self, request: LeaseRequest, now: float) -> float:
-        """Return for how long after the lease that it is granted now a host may keep its guests."""
-        times = self._leases.times
-        if request.returns:
-            own_s, until = EXTRA_S, now + EXTRA_S
-        else:
-            hardware_s = min(EXTRA_S, request.keeps_s_min - times.lease_s)
-            own_s, until = max(hardware_s, times.extra_s(request.late_s)), now + times.lease_s
-        self._extra[request.host] = own_s, until
-        return self._grant_extra(max(own_s, self._usual_extra_s()))
+    def are_hosts_informed(self) -> bool:
+        """Return whether all hosts with a lease have the current HA timeout and guest list."""
+        now, wanted_s = loop_time(), self._configured_grace_s()
+        return self.unbound.are_known() and all(
+            grace_s >= wanted_s
+            for host_uuid, grace_s in self._granted_grace_s.items()
+            if self._leases.holds(host_uuid, now)
+        )
 
     def _answer_lease(self, topic: str, data: bytes) -> bytes | None:
         try:
@@ -308,14 +303,18 @@ class HostLink:
         if reason := reason or self._objection(host, request, now):
             return LeaseRefused(term=term, reason=reason)
         self._machines[request.host] = request.machine
-        extra_s = self._extra_s(request, now)
+        wanted_s = self._configured_grace_s()
+        grace_s = self._grant_grace(max(wanted_s, PLANNED_RESTART_S if request.returns else 0.0))
+        self._granted_grace_s[request.host] = grace_s
         is_new = not self._leases.holds(request.host, now)
-        self._leases.grant(request.host, now, extra_s, request.promised_s)
+        self._leases.grant(request.host, now, grace_s, request.promised_s)
         unbound: UnboundGuests | None = None
         arriving: tuple[Arrival, ...] = ()
         # It gets its lease whatever fails here: without one its guests would have to end.
         with self._defects.within(f"what {host.name_label} is told with its lease"):
-            unbound = self.unbound.answer(host, request)
+            # Guests become subject to self-fencing only together with the full HA timeout.
+            if grace_s >= wanted_s:
+                unbound = self.unbound.answer(host, request)
             if request.arriving:
                 arriving = arrivals(self._pool, host.ref, request.arriving)
             if is_new:
@@ -332,19 +331,19 @@ class HostLink:
             keeps_peers=keeps_peers,
             wants_inventory=is_returning or request.host not in self._inventories,
             host_epoch=host.lost_count,
-            extra_s=extra_s,
+            extra_s=grace_s,
             arrivals=arriving,
             unbound=unbound,
         )
 
     def _objection_to_machine(self, host: Host, request: LeaseRequest, now: float) -> str:
         """Return why this machine may not speak for the host, or not yet; "" if it may. People are told of a copy."""
-        leases, uuid = self._leases, request.host
+        leases, uuid, machine = self._leases, request.host, self._machine_of(request.host)
         reason = why_not(
-            self._machine_of(uuid),
+            machine,
             request,
-            # One that was told to stop has done so.
-            is_heard=host.stops_for is None and leases.is_heard(uuid, now),
+            is_active=not machine.is_same_boot(request.machine.boot_id)
+            and self._is_active(host, now),
             is_dead=leases.is_surely_dead(uuid, now),
         )
         told = self._copies.setdefault(uuid, set())
@@ -354,6 +353,16 @@ class HostLink:
             self._write(lambda pool: alert_of_copy(pool, host.ref, request), host, "copy")
         is_outdated = request.journal == host.journal and request.epoch < host.epoch
         return reason or (OLD_JOURNAL if is_outdated else "")
+
+    def _is_active(self, host: Host, now: float) -> bool:
+        """Return whether the host's known boot still sends heartbeats or may run protected guests."""
+        pool = self._pool
+        # The only host of a pool never self-fences, so waiting for its timeout would prove nothing.
+        may_self_fence = len(pool.hosts) > 1 and not pool.is_lost(host.ref)
+        is_in_grace = may_self_fence and now < self._leases.expires_at(host.uuid)
+        if is_in_grace and has_bound_guests(pool, host):
+            return True
+        return host.stops_for is None and self._leases.is_heard(host.uuid, now)
 
     def _objection(self, host: Host, request: LeaseRequest, now: float) -> str:
         """Return the reason to refuse a lease (see LeaseRefused), "" if the host gets one."""

@@ -15,8 +15,8 @@ from typing import Final
 import structlog
 
 from pool_master.core.ha.bindings import is_heard
+from pool_master.core.leases.grace_period import configured_grace_s, longest_grace_s
 from pool_master.core.leases.lease import LeaseTable, LeaseTimes
-from pool_master.core.leases.planned_restart import wanted_extra_s
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
 from pool_master.core.state.pool import Pool
@@ -69,6 +69,8 @@ log = structlog.get_logger(__name__)
 FOLLOW_S_MIN: Final = 0.2
 FOLLOW_S_MAX: Final = 1.0
 AGAIN_S: Final = 1.0
+# A master that has won the election but cannot read the log within this time steps down.
+CATCH_UP_TIMEOUT_S: Final = 20.0
 
 
 async def _at_once() -> bool:
@@ -126,6 +128,12 @@ class Master:
         parts.api.leader.address = self._leader_address
         parts.api.master_addresses = parts.alerts.masters = parts.master_registry.addresses
         parts.api.leader.followed = lambda: self._follower.pool
+        parts.leadership.configured_grace_s = lambda: configured_grace_s(
+            self._follower.pool, parts.lease_times, now_us=parts.wall_clock_us()
+        )
+        parts.leadership.longest_grace_s = lambda: longest_grace_s(
+            self._follower.pool, parts.lease_times
+        )
 
     def _leader_address(self) -> str:
         leader = self._parts.leadership.leader
@@ -152,7 +160,6 @@ class Master:
         async with in_background(
             parts.master_registry.keep,
             parts.leadership.witnesses.serve,
-            parts.leadership.witnesses.hold_hosts,
             self._unconfirmed.resolve,
             partial(serve_old_records, parts.bus, parts.topics, parts.replica),
             self.jobs.of(announce_archive, parts.replica, parts.master_registry),
@@ -209,7 +216,11 @@ class Master:
             return
         assert self._election is not None
         try:
-            await self._lead(self._election)
+            # The key is renewed from now on: reading the rest of the log may take several seconds.
+            async with _running(self._parts.leadership.keep()) as (renewing,):
+                await self._catch_up()
+                await self._lead(self._election, renewing)
+            await self._follower.end_term()
         finally:
             self._parts.metrics.is_leader.set(0)
             self._parts.api.depose()
@@ -252,21 +263,36 @@ class Master:
                 log.warning("master.log_unavailable", why=str(error))
             await asyncio.sleep(pause_s)
 
-    async def _lead(self, election: Election) -> None:
-        parts, follower = self._parts, self._follower
-        await follower.catch_up()
-        if parts.replica.is_flushed:
+    async def _catch_up(self) -> None:
+        """Read the log to its end after winning the election.
+
+        Raises:
+            LogUnavailable: the log does not answer, or reading takes too long.
+        """
+        try:
+            async with asyncio.timeout(CATCH_UP_TIMEOUT_S):
+                await self._follower.catch_up()
+        except TimeoutError as error:
+            raise LogUnavailable(f"the log was not read in {CATCH_UP_TIMEOUT_S:g} s") from error
+        if self._parts.replica.is_flushed:
             # Before anything follows from them: a leader that was alone may not have had time.
-            await follower.copy_all()
+            await self._follower.copy_all()
+
+    async def _lead(self, election: Election, renewing: asyncio.Task[object]) -> None:
+        """Lead until this master is stopped, fails, or `renewing` ends because the key is lost."""
+        parts, follower = self._parts, self._follower
+        if renewing.done():
+            renewing.result()
+            raise Deposed("the leader key was lost while the log was being read")
         # If the key's bucket was lost and created again, its revisions restart at 1, but terms must never decrease.
         election = replace(election, term=max(election.term, follower.tail.term + 1))
         writer = self._writer(election)
-        changes, is_serving = Changes(), asyncio.Event()
+        changes = Changes()
         writer.listeners.append(changes.on_commit)
         async with _running(
             writer.run(),
             follower.keep_copy(),
-            parts.leadership.keep(is_serving),
+            renewing,
             self._until_stopped(),
         ) as first:
             await self._begin_term(writer, election, first)
@@ -280,7 +306,6 @@ class Master:
                 *parts.while_leading,
                 defects=writer.defects,
             ):
-                is_serving.set()
                 parts.api.start_leading(self._leader_services(writer, changes, link, notifier))
                 parts.metrics.is_leader.set(1)
                 parts.on_leading()
@@ -291,7 +316,6 @@ class Master:
                 for task in first:
                     if task in done:
                         task.result()
-        await follower.end_term()
 
     def _writer(self, election: Election) -> Writer:
         parts, follower = self._parts, self._follower
@@ -312,32 +336,18 @@ class Master:
         )
 
     def _host_link(self, writer: Writer, election: Election) -> HostLink:
-        parts = self._parts
-
-        def usual_extra_s() -> float:
-            planned_s = wanted_extra_s(writer.pool.record.other_config, writer.now_us())
-            return max(planned_s, 0.0 if can_do_without_leader() else parts.lease_times.unheld_s)
-
-        def can_do_without_leader() -> bool:
-            """Return whether hosts would keep their guests: by the masters' word, or by each other's where there is one."""
-            if parts.master_registry.others():
-                return parts.leadership.witnesses.can_hold_hosts()
-            hosts = (host.uuid for host in writer.pool.hosts.values() if host.has_lived)
-            return leases.are_all_heard(hosts, asyncio.get_running_loop().time())
-
-        leases = self._leases(election)
+        parts, leases = self._parts, self._leases(election)
         link = HostLink(
             parts.bus,
             parts.topics,
             writer,
             leases,
             may_grant=parts.leadership.may_grant,
-            grant_extra=parts.leadership.grant_extra,
-            usual_extra_s=usual_extra_s,
+            grant_grace=parts.leadership.grant_grace,
+            configured_grace_s=parts.leadership.configured_grace_s,
             metrics=parts.metrics,
             fencing=parts.fencing,
         )
-        parts.leadership.wanted_extra_s = link.wanted_extra_s
         # Of two hosts, one is on another machine than this master.
         parts.leadership.host_heard_at = lambda: leases.other_asked_at
         return link
@@ -374,8 +384,7 @@ class Master:
             self._parts.lease_times,
             since=now,
             predecessor=election.predecessor,
-            kept_until=self._parts.leadership.witnesses.kept_until,
-            heard_since=election.heard_since,
+            may_be_extended=self._parts.master_registry.may_extend_leases,
         )
 
     async def _until_stopped(self) -> None:
@@ -396,7 +405,7 @@ class Master:
             notifier,
             self._parts.secrets.backups,
             self._parts.secrets.sites,
-            lambda: is_heard(writer.pool) and link.unbound.are_known(),
+            lambda: is_heard(writer.pool) and link.are_hosts_informed(),
             is_current,
         )
 
@@ -408,7 +417,7 @@ class Master:
             self.step_down,
             bus=parts.bus,
             topics=parts.topics,
-            extra_s=parts.leadership.extra_s,
+            grace_s=parts.leadership.grace_s,
             transfers=lambda: [*parts.api.transfers.values()],
         )
 

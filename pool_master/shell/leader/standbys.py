@@ -12,7 +12,6 @@ from typing import Final
 
 import structlog
 
-from pool_master.core.leases.holds import HOLD_S
 from pool_master.core.rules.masters import FAILS, WORKS, failed_masters
 from pool_master.core.state.ejection import Ejection
 from pool_master.shell.election.registry import MasterRegistry
@@ -24,8 +23,9 @@ from shared.process.jobs import periodic
 PATIENCE_S: Final = 30.0
 # A machine that was told to reboot is back by then.
 REBOOT_S: Final = 900.0
-# No nats-server lets in a machine 5 s after its keys were revoked. Then the last hold ends to which it may have agreed.
-LEFT_S: Final = 5.0 + HOLD_S + 1.0
+# No nats-server accepts a machine 5 s after its keys were revoked. If its master was of version 0.1.0, a
+# lease extension that it agreed to lasts for another 6 s.
+LEFT_S: Final = 12.0
 
 log = structlog.get_logger(__name__)
 
@@ -64,7 +64,7 @@ async def forget_removed(
 ) -> None:
     """Take masters off the list whose machines are in the pool no more.
 
-    As long as one is listed, hosts need the word of all others to keep their guests, and leases last longer (holds.py).
+    As long as one is listed, it is shown as an unreachable master.
     `since` holds from one time to the next when this master has first seen each of them gone.
     """
     machines = {machine["name"] for machine in writer.pool.record.machines.values()}

@@ -4,7 +4,10 @@ from dataclasses import replace
 
 import anyio
 
+from host_agent.core.control.journal_state import NoteKept
+from host_agent.shell.lease.loop import LONGEST_PROMISE, PROMISES_NOTE
 from host_agent.shell.simulated.machine import SimulatedTimings
+from shared.protocol.codec import encode
 from shared.protocol.messages import (
     CommandFailed,
     CommandSucceeded,
@@ -14,7 +17,7 @@ from shared.protocol.messages import (
 )
 from shared.protocol.migration import Arrival
 from shared.protocol.unbound import EVERY, UnboundGuests
-from simulator.memory.watchdog import MemoryWatchdog
+from simulator.memory.journal import MemoryJournalDisk, open_memory_journal
 from simulator.world.virtual_time import virtual
 from tests.support.agents import (
     FENCE_S,
@@ -383,13 +386,60 @@ async def test_a_guest_on_its_way_waits_for_the_successor_of_a_leader_that_fails
         assert await agent.lease.arrivals(VM) == (arrival,)
 
 
+GRACE_S = 64.0
+
+
+async def starts_within(pool: Stage, seconds: float) -> bool:
+    """Return whether the first host starts another guest within this time."""
+    other = "22222222-2222-2222-2222-222222222222"
+    await pool.leader.send(HOST, command("other", StartDomain(config=domain(other)), vm_uuid=other))
+    await anyio.sleep(seconds)
+    return other in pool.running()
+
+
 @virtual
-async def test_a_host_with_a_hardware_watchdog_asks_for_what_a_shorter_fence_time_lacks() -> None:
+async def test_a_release_that_is_lost_is_repeated() -> None:
+    async with pool_of(3) as pool:
+        pool.leader.extra_s = GRACE_S
+        await anyio.sleep(2.0)
+        pool.leader.is_silent = True
+        await anyio.sleep(100.0)
+        answerers = dict(pool.network.answerers)
+        pool.network.answerers.clear()
+        pool.leader.is_silent = False
+        await anyio.sleep(5.0)
+        assert not await starts_within(pool, 1.0), "the promises are still in force"
+        pool.network.answerers.update(answerers)
+        await anyio.sleep(3.0)
+        assert len(pool.running()) == 2
+
+
+@virtual
+async def test_an_outage_within_the_grace_period_causes_no_promise() -> None:
+    """A peer that dies at the end of the outage could not release it, and starts would wait."""
+    async with pool_of(3) as pool:
+        pool.leader.extra_s = GRACE_S
+        await anyio.sleep(2.0)
+        pool.leader.is_silent = True
+        await anyio.sleep(55.0)
+        pool.cut(2)
+        pool.leader.is_silent = False
+        assert await starts_within(pool, 3.0)
+
+
+@virtual
+async def test_a_promise_from_before_a_reboot_blocks_starts_only_for_its_own_length() -> None:
+    """The clock restarts at a reboot, so the stored end of the promise is far in the future."""
     async with stage() as pool:
-        pool.config = replace(pool.config, first_fence_s=FENCE_S + 2.0)
-        watchdog = pool.watchdogs[1] = MemoryWatchdog(lambda _unbound: None)
-        watchdog.keeps_s_min = 6.0
-        async with pool.agent():
-            await anyio.sleep(3.0)
-        first, *_, last = pool.leader.requests
-        assert (first.keeps_s_min, last.keeps_s_min) == (6.0, 8.0)
+        disk = pool.disks[1] = MemoryJournalDisk("journal1")
+        stored = encode({host_uuid(2): anyio.current_time() + 1e6, LONGEST_PROMISE: 8.0})
+        journal = await open_memory_journal(disk)
+        await journal.write(NoteKept(name=PROMISES_NOTE, value=stored.hex()))
+        async with pool.agent() as agent:
+            await anyio.sleep(7.0)
+            assert not agent.lease.may_start()
+            await anyio.sleep(2.0)
+            assert agent.lease.may_start()
+        async with pool.agent() as agent:
+            await anyio.sleep(2.0)
+            assert agent.lease.may_start(), "the expired promise was removed from the journal"

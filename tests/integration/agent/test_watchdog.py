@@ -10,14 +10,12 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import anyio
 import pytest
 
-from host_agent.core.control.left_lease import LeftLease
 from host_agent.shell.lease import watchdog_pipe
 from host_agent.shell.lease.watchdog_pipe import (
     Hardware,
@@ -26,8 +24,6 @@ from host_agent.shell.lease.watchdog_pipe import (
     Targets,
     WatchdogError,
 )
-from shared.protocol.codec import decode
-from shared.protocol.messages import LeaseRequest
 from tests.support.nats import frozen
 
 SLEEPER = "sleep"
@@ -417,62 +413,3 @@ async def test_a_folder_that_cannot_be_written_is_said_at_the_start(tmp_path: Pa
         with pytest.raises(OSError, match="does not start"):
             await guard.start()
         await guard.close()
-
-
-LEFT = LeftLease(
-    request=LeaseRequest(host="h", journal="j", epoch=1), lease_s=6.0, fence_s=3.0, kept_until=0.0
-)
-
-
-@pytest.mark.parametrize("is_bound", [False, True])
-async def test_the_lease_proxy_starts_beforehand_only_where_guests_may_depend_on_it(
-    tmp_path: Path, is_bound: bool
-) -> None:
-    started = tmp_path / "started"
-    targets = Targets(pid_files=(f"{tmp_path}/*.pid",)) if is_bound else Targets()
-    argv = ("sh", "-c", ': >"$0"; exec cat', str(started))
-
-    def has_order(last_s: float) -> bool:
-        return bool(state(tmp_path)["order"].get("last_s") == last_s)
-
-    async with watchdog(tmp_path) as former:
-        await former.start()  # The host is not new.
-        guard = PipeWatchdog(tmp_path, lambda _unbound: targets, lease_proxy=argv)
-        await guard.start()
-        for last_s in (1.0, 2.0):  # When it has the second order, it has acted on the first.
-            await guard.set_deadline(time.monotonic() + 600.0, last_s, left=LEFT)
-            await eventually(partial(has_order, last_s))
-        if not is_bound:
-            command_line = anyio.Path(f"/proc/{state(tmp_path)['lease_proxy']}/cmdline")
-            assert b"read -r" in await command_line.read_bytes()
-            await guard.close()
-        await eventually(started.exists)
-        await guard.close()
-
-
-async def test_the_lease_proxy_of_a_dead_agent_moves_the_deadline_as_far_as_it_says(
-    tmp_path: Path,
-) -> None:
-    """It has what the agent left for it, and ends with the watchdog."""
-    told, program = tmp_path / "told", tmp_path / "lease_proxy.py"
-    program.write_text(
-        "import pathlib, sys, time\n"
-        f"pathlib.Path({str(told)!r}).write_text(sys.stdin.readline())\n"
-        "print(time.monotonic() + 600.0, 'nonsense', 'nan', '', sep='\\n', flush=True)\n"
-        "sys.stdin.read()\n"
-        f"pathlib.Path({str(told)!r}).unlink()\n"
-    )
-    with sleeper() as guest:
-        targets = Targets(pids=(guest.pid,), process_name=SLEEPER)
-        argv = (sys.executable, str(program))
-        guard = PipeWatchdog(tmp_path, lambda _unbound: targets, lease_proxy=argv)
-        await guard.start()
-        deadline = time.monotonic() + WAIT_S
-        await guard.set_deadline(deadline, left=LEFT)
-        assert not told.exists()
-        await guard.close()
-        await eventually(lambda: (state(tmp_path)["order"]["deadline"] or 0.0) > deadline)
-        assert decode(bytes.fromhex(told.read_text()), LeftLease) == LEFT
-        assert is_alive(guest)
-        os.kill(watchdog_pid(tmp_path), signal.SIGKILL)
-        await eventually(lambda: not told.exists())

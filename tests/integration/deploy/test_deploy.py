@@ -13,6 +13,7 @@ import pool_master.config
 from machine.config.plan import DeployError
 from pool_master.shell.process.nats_server import find_binary
 from shared.messaging.nkeys import Nkey
+from shared.protocol.ha_timeout import TIMEOUT_S_MIN
 from tests.support.plans import write_files
 
 THREE = {"n1": "10.0.0.1", "n2": "10.0.0.2", "n3": "10.0.0.3"}
@@ -74,12 +75,10 @@ def test_leases_outlast_the_election_after_the_loss_of_a_whole_machine(tmp_path:
     write_files(tmp_path, THREE)
     etc = tmp_path / "n1/etc/vmpool"
     times = pool_master.config.load_config(etc / "master.toml", environment={}).lease_times
-    agent = host_agent.config.load_config(etc / "agent.toml", environment={})
-    longest_s = times.lease_s + times.unheld_s
-    assert longest_s == agent.first_lease_s
-    assert longest_s - times.heartbeat_s > 11.0
-    # Unless masters can let hosts keep their guests meanwhile.
-    assert times.dead_after_s == 6.0
+    longest_election_s = 16.0
+    assert times.authority_s > longest_election_s
+    assert times.lease_s + times.grace_s(TIMEOUT_S_MIN) - times.heartbeat_s > longest_election_s
+    assert times.dead_after_s() == 6.0
 
 
 def test_a_pool_that_began_alone_keeps_its_one_log(tmp_path: Path) -> None:

@@ -123,7 +123,7 @@ async def test_a_host_whose_power_is_cut_is_lost_as_soon_as_its_lease_is_over() 
         await asyncio.sleep(1.0)
         ((lost_at, evidence),) = pool.lost
         assert evidence == fencing.evidence
-        assert lost_at - began < TIMES.lease_s + 1.0 + 2 * WATCH_S < TIMES.dead_after_s
+        assert lost_at - began < TIMES.lease_s + 1.0 + 2 * WATCH_S < TIMES.dead_after_s()
         assert not pool.detector.refuses(host_uuid(1))
         await asyncio.sleep(60.0)
         assert len(fencing.shots) == len(pool.lost) == 1
@@ -152,9 +152,9 @@ async def test_a_fence_agent_that_fails_changes_nothing_of_the_lease() -> None:
     fencing = FakeFencing("")
     async with stage(fencing) as pool:
         began = asyncio.get_running_loop().time()
-        await asyncio.sleep(TIMES.dead_after_s + 2 * WATCH_S)
+        await asyncio.sleep(TIMES.dead_after_s() + 2 * WATCH_S)
         ((lost_at, evidence),) = pool.lost
-        assert lost_at - began >= TIMES.dead_after_s
+        assert lost_at - began >= TIMES.dead_after_s()
         assert "no lease since" in evidence
         assert len(fencing.shots) == 1
 
@@ -169,7 +169,7 @@ async def test_hosts_that_are_waited_for_are_given_up_together_and_shot_until_th
         state = pool.writer.pool
         await asyncio.sleep(1.0)
         pool.leases.grant(host_uuid(3), asyncio.get_running_loop().time())
-        await asyncio.sleep(TIMES.dead_after_s + 2 * WATCH_S)
+        await asyncio.sleep(TIMES.dead_after_s() + 2 * WATCH_S)
         assert len(pool.lost) == 2
         assert len({at for at, _ in pool.lost}) == 1
         await pool.writer.submit(Proposal(awaited, MASTER, "storm", "ha"))
@@ -209,7 +209,7 @@ async def test_hosts_are_silent_and_not_lost_while_no_host_holds_a_lease() -> No
         with pytest.raises(HostIsLive):
             power_state_reset(state, OPERATOR, state.vms[VM])
         pool.is_second_alive = True
-        await asyncio.sleep(TIMES.dead_after_s)
+        await asyncio.sleep(TIMES.dead_after_s())
         assert pool.lost == []
         await asyncio.sleep(1.0 + 2 * WATCH_S)
         assert len(pool.lost) == 1

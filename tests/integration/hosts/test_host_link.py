@@ -66,7 +66,7 @@ from tests.support.facts import (
 )
 from tests.support.storage import a_disk, storage_seen
 
-TIMES = dataclasses.replace(FIXED_TIMES, authority_s=20.0, unheld_s=14.0)
+TIMES = dataclasses.replace(FIXED_TIMES, authority_s=20.0)
 NOW_US = 1_713_614_400 * 1_000_000
 
 
@@ -84,8 +84,8 @@ class Stage:
     hosts_hear: bool = True
     log_is: CallOutcome = NO_FAULT
     # What a successor would know of, and what all hosts should have.
-    extra_s_max: float = 0.0
-    usual_extra_s: float = 0.0
+    grace_s_max: float = 0.0
+    configured_grace_s: float = 0.0
 
     async def happens(self, *events: ev.Event) -> None:
         await self.writer.submit(Proposal(lambda _: list(events), MASTER, "facts", "facts"))
@@ -117,7 +117,6 @@ class Stage:
         addresses: str = "",
         has_watchdog: bool = True,
         arriving: str = "",
-        keeps_s_min: float = 0.0,
     ) -> LeaseReply:
         known = peers_digest(map(host_uuid, knows))
         self.heard += 1
@@ -131,7 +130,6 @@ class Stage:
             answers_heard=self.heard,
             has_watchdog=has_watchdog,
             arriving=arriving,
-            keeps_s_min=keeps_s_min,
         )
         subject = self.topics.lease(host_uuid(number))
         reply = await self.bus.request(subject, encode(request), timeout_s=1.0)
@@ -186,8 +184,8 @@ async def stage(*facts: ev.Event) -> AsyncIterator[Stage]:
         writer,
         LeaseTable(TIMES, since=loop.time(), predecessor=Predecessor(loop.time())),
         may_grant=lambda: True,
-        grant_extra=lambda wanted_s: max(0.0, min(wanted_s, leading.extra_s_max)),
-        usual_extra_s=lambda: leading.usual_extra_s,
+        grant_grace=lambda wanted_s: max(0.0, min(wanted_s, leading.grace_s_max)),
+        configured_grace_s=lambda: leading.configured_grace_s,
         metrics=Metrics(),
     )
     leading = Stage(bus, topics, writer, link)
@@ -530,15 +528,14 @@ async def test_an_error_of_ours_about_one_vm_costs_neither_a_lease_nor_the_other
 
 
 @virtual
-async def test_a_host_keeps_its_guests_for_as_long_as_its_hardware_watchdog_needs() -> None:
-    """The next key of the leader must cover whoever needs most."""
-    async with stage(*a_pool()) as pool:
-        pool.extra_s_max = 30.0
-        for needed_s, extra_s in ((0.0, 0.0), (TIMES.lease_s, 0.0), (9.0, 3.0)):
-            granted = await pool.asks(1, keeps_s_min=needed_s)
-            assert isinstance(granted, LeaseGranted)
-            assert granted.extra_s == extra_s == pool.link.wanted_extra_s()
-        await asyncio.sleep(TIMES.lease_s)
-        assert pool.link.wanted_extra_s() == 0.0
-        pool.usual_extra_s = TIMES.unheld_s
-        assert (await pool.asks_for_a_lease(1)).extra_s == TIMES.unheld_s
+async def test_guests_become_bound_only_together_with_the_full_grace_period() -> None:
+    """The leader's key has to announce the grace period first, which takes a renewal."""
+    async with stage(*a_pool(1)) as pool:
+        pool.configured_grace_s = 67.0
+        granted = await pool.asks_for_a_lease(1)
+        assert (granted.extra_s, granted.unbound) == (0.0, None)
+        assert not pool.link.are_hosts_informed()
+        pool.grace_s_max = 67.0
+        granted = await pool.asks_for_a_lease(1)
+        assert granted.extra_s == 67.0
+        assert granted.unbound is not None

@@ -3,11 +3,8 @@
 import subprocess
 import sys
 
-import pytest
 
-
-@pytest.mark.parametrize("program", ["host_agent.__main__", "host_agent.shell.lease.lease_proxy"])
-def test_a_program_imports_nothing_for_terminals_and_leaves_that_possible(program: str) -> None:
-    script = f"import sys, {program}; print(*sys.modules); import rich"
+def test_the_agent_imports_nothing_for_terminals_and_leaves_that_possible() -> None:
+    script = "import sys, host_agent.__main__; print(*sys.modules); import rich"
     found = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
     assert not {b"rich", b"pygments", b"greenlet"} & set(found.stdout.split())

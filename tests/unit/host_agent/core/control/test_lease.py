@@ -7,6 +7,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from host_agent.core.control.lease import (
+    PROMISE_LEAD_S,
+    UNSTATED_PROMISE_S_MAX,
     Expiring,
     Failsafe,
     Lapsed,
@@ -16,10 +18,12 @@ from host_agent.core.control.lease import (
     PeerQuestion,
     Valid,
 )
+from shared.protocol.ha_timeout import RECONNECT_S, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from shared.protocol.messages import LeaseGranted
 
 LEASE_S = 6.0
 FENCE_S = 3.0
+PROMISE_S = 10.0
 OTHERS = {"b": "b:1", "c": "c:1"}
 FRESH = LeaseGuard(host="a", lease_s=LEASE_S, fence_s=FENCE_S, kept_until=LEASE_S)
 GRANT = LeaseGranted(term=1, lease_s=LEASE_S, fence_s=FENCE_S, peers={"a": "a:1", **OTHERS})
@@ -56,7 +60,7 @@ def test_the_peers_are_asked_before_the_lease_ends() -> None:
 
 
 def test_guests_outlive_the_lease_where_nobody_else_has_one() -> None:
-    guard = leased().with_peer_answers(NOBODY, asked_at=6.5)
+    guard = leased().with_peer_answers(NOBODY, PROMISE_S, asked_at=6.5)
     assert guard.result(6.6) == Failsafe(12.5)
     assert not guard.may_start(6.6)
     assert guard.result(12.5) == Lapsed(13.5)
@@ -64,27 +68,27 @@ def test_guests_outlive_the_lease_where_nobody_else_has_one() -> None:
 
 
 def test_one_silence_keeps_no_guest_alive() -> None:
-    guard = leased().with_peer_answers({**NOBODY, "c": None}, asked_at=6.5)
+    guard = leased().with_peer_answers({**NOBODY, "c": None}, PROMISE_S, asked_at=6.5)
     assert guard.result(7.0) == MustFence()
 
 
 def test_a_peer_that_was_not_asked_is_silent() -> None:
-    guard = leased().with_peer_answers({"b": NOBODY["b"]}, asked_at=6.5)
+    guard = leased().with_peer_answers({"b": NOBODY["b"]}, PROMISE_S, asked_at=6.5)
     assert guard.result(7.0) == MustFence()
 
 
 def test_one_lease_elsewhere_keeps_no_guest_alive() -> None:
     answers = {**NOBODY, "c": PeerAnswer(host="c", has_lease=True)}
-    assert leased().with_peer_answers(answers, asked_at=6.5).result(7.0) == MustFence()
+    assert leased().with_peer_answers(answers, PROMISE_S, asked_at=6.5).result(7.0) == MustFence()
 
 
 def test_an_answer_in_anothers_name_counts_as_silence() -> None:
     answers = {**NOBODY, "c": PeerAnswer(host="b", has_lease=False)}
-    assert leased().with_peer_answers(answers, asked_at=6.5).result(7.0) == MustFence()
+    assert leased().with_peer_answers(answers, PROMISE_S, asked_at=6.5).result(7.0) == MustFence()
 
 
 def test_answers_that_come_after_the_fence_point_undo_nothing() -> None:
-    assert leased().with_peer_answers(NOBODY, asked_at=7.0).result(7.1) == MustFence()
+    assert leased().with_peer_answers(NOBODY, PROMISE_S, asked_at=7.0).result(7.1) == MustFence()
 
 
 def test_the_only_host_of_its_pool_keeps_its_guests() -> None:
@@ -123,7 +127,7 @@ def test_a_no_to_a_peer_binds_longer_than_the_peer_may_rely_on_it() -> None:
     assert not answer.has_lease
     again = guard.granted(GRANT, sent_at=asked_at + 0.5)
     assert again.result(asked_at + 1.0) == Valid(asked_at + 6.5)
-    relying = leased().with_peer_answers({}, asked_at=asked_at)
+    relying = leased().with_peer_answers({}, PROMISE_S, asked_at=asked_at)
     dead_at = asked_at + relying.lease_s + relying.fence_s
     renewed = again.granted(GRANT, sent_at=dead_at)
     assert not renewed.may_start(dead_at)
@@ -154,7 +158,9 @@ def test_a_host_with_a_lease_says_so_and_promises_nothing() -> None:
 def test_a_gap_in_which_the_leader_may_have_given_up_counts_as_a_loss_even_in_failsafe() -> None:
     guard = leased()
     assert guard.losses_at(5.0) == guard.losses_at(8.9)
-    safe = guard.with_peer_answers(NOBODY, asked_at=6.5).with_peer_answers(NOBODY, asked_at=9.5)
+    safe = guard.with_peer_answers(NOBODY, PROMISE_S, asked_at=6.5).with_peer_answers(
+        NOBODY, PROMISE_S, asked_at=9.5
+    )
     assert isinstance(safe.result(10.0), Failsafe)
     assert safe.losses_at(10.0) == guard.losses_at(5.0) + 1
     assert safe.granted(GRANT, sent_at=10.0).losses_at(10.0) == guard.losses_at(5.0) + 1
@@ -192,13 +198,13 @@ def test_no_order_of_words_and_freezes_makes_a_lease_longer_than_what_was_grante
                 granted_sent_at = max(granted_sent_at, sent_at)
                 vouched_at = max(vouched_at, sent_at)
             case "nobody":
-                guard = guard.with_peer_answers(NOBODY, asked_at=sent_at)
+                guard = guard.with_peer_answers(NOBODY, PROMISE_S, asked_at=sent_at)
                 vouched_at = max(vouched_at, sent_at)
             case "silence":
-                guard = guard.with_peer_answers({**NOBODY, "b": None}, asked_at=sent_at)
+                guard = guard.with_peer_answers({**NOBODY, "b": None}, PROMISE_S, asked_at=sent_at)
             case "lease":
                 answers = {**NOBODY, "c": PeerAnswer(host="c", has_lease=True)}
-                guard = guard.with_peer_answers(answers, asked_at=sent_at)
+                guard = guard.with_peer_answers(answers, PROMISE_S, asked_at=sent_at)
             case "question" | "release":
                 question = PeerQuestion(asker="b", promise_s=10, is_release=word == "release")
                 _, guard = guard.answer_peer(question, now)
@@ -238,3 +244,41 @@ def test_guests_outlive_the_lease_for_as_long_as_the_leader_said_and_nothing_sta
     # Others may rely on it: it has no lease to start guests by.
     answer, _ = guard.answer_peer(PeerQuestion(asker="b", promise_s=10.0), 8.0)
     assert not answer.has_lease
+
+
+def test_no_promise_is_requested_until_the_grace_period_is_nearly_over() -> None:
+    guard = leased().granted(replace(GRANT, extra_s=64.0), sent_at=1.0)
+    asks_from = guard.kept_until - PROMISE_LEAD_S
+    assert not guard.needs_peers(asks_from - 0.1)
+    assert guard.question(asks_from - 0.1).promise_s == 0.0
+    assert guard.next_change(10.0) == asks_from
+    assert guard.needs_peers(asks_from)
+    assert guard.with_peer_answers(NOBODY, 0.0, asked_at=asks_from - 0.1) == guard
+
+
+@given(timeout_s=st.integers(TIMEOUT_S_MIN, TIMEOUT_S_MAX))
+def test_promises_last_for_every_timeout(timeout_s: int) -> None:
+    kept_s = timeout_s + RECONNECT_S
+    guard = leased().granted(replace(GRANT, extra_s=kept_s - LEASE_S), sent_at=1.0)
+    question = guard.question(now := guard.asks_from)
+    answers = {}
+    for uuid in OTHERS:
+        peer = LeaseGuard(host=uuid, lease_s=LEASE_S, fence_s=FENCE_S, kept_until=0.0)
+        answers[uuid], peer = peer.answer_peer(question, now)
+        assert peer.promised_until > now + kept_s + FENCE_S
+    promised = guard.with_peer_answers(answers, question.promise_s, asked_at=now)
+    assert math.isclose(promised.kept_until, now + kept_s)
+    assert promised.without_promises() == guard
+
+
+def test_a_peer_of_version_0_1_0_is_relied_on_only_for_its_own_limit() -> None:
+    guard = leased().granted(replace(GRANT, extra_s=604.0), sent_at=1.0)
+    now = guard.asks_from
+    promised = guard.with_peer_answers(NOBODY, guard.question(now).promise_s, asked_at=now)
+    assert guard.kept_until < promised.kept_until < now + UNSTATED_PROMISE_S_MAX - FENCE_S
+
+
+def test_being_declared_dead_during_the_grace_period_counts_as_a_loss() -> None:
+    guard = leased().granted(replace(GRANT, extra_s=64.0), sent_at=1.0)
+    assert guard.granted(GRANT, sent_at=30.0).losses == guard.losses
+    assert guard.granted(replace(GRANT, host_epoch=1), sent_at=30.0).losses == guard.losses + 1

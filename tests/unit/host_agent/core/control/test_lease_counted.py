@@ -18,7 +18,7 @@ def test_commands_outlast_extra_time_and_holds_but_not_the_promises_of_peers() -
     guard = NEW.granted(grant(extra_s=4.0), sent_at=100.0)
     assert (guard.losses_at(108.9), guard.losses_at(109.0)) == (guard.losses, guard.losses + 1)
     assert guard.held(6.0, sent_at=107.0).losses_at(114.0) == guard.losses
-    promised = guard.with_promises(asked_at=107.0)
+    promised = guard.with_promises(guard.promise_s, asked_at=107.0)
     assert promised.losses_at(109.0) == guard.losses + 1
     # The leader may have given it up before masters began to answer.
     assert promised.held(6.0, sent_at=110.0).losses_at(111.0) == guard.losses + 1

@@ -1,13 +1,12 @@
 """Hosts without leases ask each other by notes on shared storage: no guest runs twice, however slow or stale that is."""
 
-import math
 from random import Random
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from host_agent.core.control.lease import LeaseGuard, PeerQuestion
-from host_agent.core.control.notes import HostNote, NoteExchange
+from host_agent.core.control.lease import UNSTATED_PROMISE_S_MAX, LeaseGuard, PeerQuestion
+from host_agent.core.control.notes import NO_PROMISE, QUESTIONS_MAX, HostNote, NoteExchange
 from shared.protocol.messages import LeaseGranted
 
 LEASE_S, FENCE_S, MARGIN_S = 6.0, 3.0, 1.0
@@ -38,11 +37,24 @@ def test_the_oldest_question_counts_that_all_have_answered() -> None:
         "b": HostNote(question="b/1", answers={"a": second.question}),
         "c": HostNote(question="c/1", answers={"a": first.question}),
     }
-    assert asking.promised_since(notes, ("b", "c"), "a") == 100.0
-    assert asking.promised_since(notes, ("b", "c", "d"), "a") == -math.inf
-    assert asking.promised_since(notes, ("b", "c"), "somebody else") == -math.inf
+    assert asking.shortest_promise(notes, ("b", "c"), "a") == (100.0, 10.0)
+    assert asking.shortest_promise(notes, ("b", "c", "d"), "a") == NO_PROMISE
+    assert asking.shortest_promise(notes, ("b", "c"), "somebody else") == NO_PROMISE
     asking.forget()
-    assert asking.promised_since(notes, ("b", "c"), "a") == -math.inf
+    assert asking.shortest_promise(notes, ("b", "c"), "a") == NO_PROMISE
+
+
+def test_an_answer_of_version_0_1_0_counts_only_for_its_own_limit() -> None:
+    asking = NoteExchange("life of a")
+    notes = {"b": HostNote(question="b/1", answers={"a": asking.ask(640.0, 100.0).question})}
+    assert asking.shortest_promise(notes, ("b",), "a") == (100.0, UNSTATED_PROMISE_S_MAX)
+
+
+def test_a_long_outage_needs_bounded_memory() -> None:
+    asking = NoteExchange("life of a")
+    for now in range(2 * QUESTIONS_MAX):
+        asking.ask(10.0, now)
+    assert len(asking.asked) == QUESTIONS_MAX
 
 
 class Host:
@@ -74,9 +86,8 @@ class Host:
             self.guard = self.guard.promising(asker, note.promise_s, now)
             self.exchange.answers[asker] = note.question
         others = [name for name in HOSTS if name != self.name]
-        since = self.exchange.promised_since(found, others, self.name)
-        if since > -math.inf:
-            self.guard = self.guard.with_promises(asked_at=since)
+        promise = self.exchange.shortest_promise(found, others, self.name)
+        self.guard = self.guard.with_promises(promise.promise_s, asked_at=promise.asked_at)
 
 
 @settings(max_examples=100)

@@ -10,9 +10,12 @@ import pytest
 
 from host_agent.__main__ import hardware_of
 from host_agent.config import AgentConfig
-from host_agent.core.control.lease import hardware_timeout_s
+from host_agent.core.control.lease import LeaseGuard
 from host_agent.shell.lease.watchdog import Watchdog
 from host_agent.shell.lease.watchdog_pipe import Hardware
+from pool_master.core.leases.lease import LeaseTimes
+from shared.protocol.ha_timeout import TIMEOUT_S_MIN
+from shared.protocol.messages import LeaseGranted
 
 TIMEOUT_S: Final = 6
 LAST_S: Final = 1.0
@@ -23,6 +26,8 @@ class FakeDevice:
     """A driver that knows whole seconds between two bounds; `fails` where it has no timeout to set."""
 
     least_s: int = 1
+    most_s: int = 1_000
+    step_s: int = 1
     fails: bool = False
     timeout_s: int = 60
     fed: int = 0
@@ -31,7 +36,9 @@ class FakeDevice:
     def set_timeout(self, timeout_s: int) -> int:
         if self.fails:
             raise OSError(errno.EOPNOTSUPP, "Operation not supported")
-        self.timeout_s = max(self.least_s, timeout_s)
+        if timeout_s > self.most_s:
+            raise OSError(errno.EINVAL, "Invalid argument")
+        self.timeout_s = max(self.least_s, timeout_s + -timeout_s % self.step_s)
         return self.timeout_s
 
     def feed(self) -> None:
@@ -56,8 +63,12 @@ def armed(folder: Path, device: FakeDevice) -> OneGuest:
     return watchdog
 
 
-def is_fed(watchdog: OneGuest, device: FakeDevice, *, left_s: float) -> bool:
-    watchdog.order = {"deadline": time.monotonic() + left_s, "last_s": LAST_S}
+def is_fed(watchdog: OneGuest, device: FakeDevice, *, left_s: float, timeout_s: int = 0) -> bool:
+    watchdog.order = {
+        "deadline": time.monotonic() + left_s,
+        "last_s": LAST_S,
+        "device_timeout_s": timeout_s,
+    }
     before = device.fed
     watchdog.feed_device()
     return device.fed > before
@@ -108,11 +119,57 @@ def test_it_is_fed_where_guests_have_no_deadline(tmp_path: Path) -> None:
     assert device.fed == 1
 
 
-@pytest.mark.parametrize(("lease_s", "fence_s"), [(6.0, 3.0), (3.0, 1.5), (30.0, 10.0)])
-def test_a_lease_that_is_renewed_in_time_never_starves_it(lease_s: float, fence_s: float) -> None:
-    """Renewed after a third of it, at the latest; the watchdog process may miss a second."""
-    must_be_dead_s = lease_s + fence_s
-    assert hardware_timeout_s(lease_s, fence_s) <= must_be_dead_s - lease_s / 3 - 1.0
+@pytest.mark.parametrize("timeout_s", [10, 60, 600])
+def test_its_timeout_outlasts_the_ha_timeout_and_a_punctual_lease_keeps_it_fed(
+    timeout_s: int,
+) -> None:
+    """The lease is renewed after a third of it at the latest, and the watchdog process may miss a second."""
+    times = LeaseTimes()
+    grace_s = times.grace_s(timeout_s)
+    grant = LeaseGranted(
+        term=1, lease_s=times.lease_s, fence_s=times.fence_s, extra_s=grace_s, peers={"b": ""}
+    )
+    guard = LeaseGuard(host="a", lease_s=1.0, fence_s=1.5, kept_until=0.0).granted(
+        grant, sent_at=0.0
+    )
+    must_be_dead_s = guard.kept_until + guard.fence_s
+    assert timeout_s + 8 < guard.hardware_timeout_s <= must_be_dead_s - times.lease_s / 3 - 1.0
+
+
+def test_its_timeout_follows_the_order_but_never_exceeds_the_time_left(tmp_path: Path) -> None:
+    device = FakeDevice()
+    watchdog = armed(tmp_path, device)
+    assert is_fed(watchdog, device, left_s=30.0, timeout_s=69)
+    assert device.timeout_s == TIMEOUT_S
+    assert is_fed(watchdog, device, left_s=71.0, timeout_s=69)
+    assert device.timeout_s == 69
+    assert not is_fed(watchdog, device, left_s=60.0, timeout_s=69)
+    assert is_fed(watchdog, device, left_s=60.0, timeout_s=19)
+    assert device.timeout_s == 19
+
+
+@pytest.mark.parametrize(
+    ("device", "expected_s"), [(FakeDevice(most_s=37), 37), (FakeDevice(step_s=6), 66)]
+)
+def test_a_limited_device_gets_its_longest_timeout_that_is_safe(
+    device: FakeDevice, expected_s: int, tmp_path: Path
+) -> None:
+    assert is_fed(armed(tmp_path, device), device, left_s=71.0, timeout_s=69)
+    assert device.timeout_s == expected_s
+
+
+def test_it_does_not_reset_a_machine_whose_peers_give_short_promises(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    device, now = FakeDevice(), 1_000.0
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    monkeypatch.setattr(time, "clock_gettime", lambda _clock: now)
+    watchdog = armed(tmp_path, device)
+    assert is_fed(watchdog, device, left_s=69.0, timeout_s=69)
+    now += 60.0
+    assert not is_fed(watchdog, device, left_s=9.0, timeout_s=69)
+    assert is_fed(watchdog, device, left_s=55.0, timeout_s=69)
+    assert device.timeout_s <= 55.0 + LAST_S
 
 
 def test_it_is_used_where_there_is_one_and_guests_are_real(tmp_path: Path) -> None:
@@ -120,11 +177,10 @@ def test_it_is_used_where_there_is_one_and_guests_are_real(tmp_path: Path) -> No
     there = tmp_path / "watchdog"
     assert hardware_of(config, there) is None
     there.touch()
-    found = Hardware(device=str(there), timeout_s=TIMEOUT_S, lease_s=6.0, is_required=False)
+    found = Hardware(device=str(there), timeout_s=TIMEOUT_S_MIN, is_required=False)
     assert hardware_of(config, there) == found
-    assert hardware_of(replace(config, first_lease_s=20.0), there) == found
     simulated = replace(config, hypervisor_uri="simulated:/tmp/x?host=h")
     assert hardware_of(simulated, there) is None
     assert hardware_of(replace(config, watchdog_device=""), there) is None
     named = hardware_of(replace(config, watchdog_device="/dev/watchdog1"), there)
-    assert named == Hardware(device="/dev/watchdog1", timeout_s=TIMEOUT_S, lease_s=6.0)
+    assert named == Hardware(device="/dev/watchdog1", timeout_s=TIMEOUT_S_MIN)

@@ -58,14 +58,14 @@ def test_a_promise_of_a_master_that_the_key_does_not_name_is_worth_nothing() -> 
 
 
 def test_hosts_get_no_more_extra_time_than_every_key_says_that_a_successor_may_find() -> None:
-    authority = leader(Renewal(beat=1, sent=100.0, extra_s=14.0))
-    assert authority.extra_s == 14.0
+    authority = leader(Renewal(beat=1, sent=100.0, grace_s=14.0))
+    assert authority.grace_s == 14.0
     authority.sent(Renewal(beat=2, sent=101.0))
-    assert authority.extra_s == 0.0
+    assert authority.grace_s == 0.0
     authority.refused(2)
-    assert authority.extra_s == 14.0
+    assert authority.grace_s == 14.0
     authority.end()
-    assert authority.extra_s == 0.0
+    assert authority.grace_s == 0.0
 
 
 def test_promises_do_not_last_longer_than_authority() -> None:
@@ -131,10 +131,12 @@ def test_a_witness_knows_before_when_a_renewal_was_sent() -> None:
 
 
 def test_a_successor_counts_everything_where_one_witness_is_silent() -> None:
-    heritage = Inheritance(witnesses=BOTH, surely_until=101.2, at_most_until=112.0, longer_s=5.0)
-    assert heritage.stopped_at({"a": 100.0}) == 117.0
-    assert heritage.stopped_at({"a": 100.0, "b": 104.0}) == 109.0
-    assert heritage.stopped_at({"a": 100.0, "b": 100.0}) == 106.2
+    heritage = Inheritance(
+        witnesses=BOTH, surely_until=101.2, at_most_until=112.0, dead_after_s=5.0
+    )
+    assert heritage.dead_at({"a": 100.0}) == 117.0
+    assert heritage.dead_at({"a": 100.0, "b": 104.0}) == 109.0
+    assert heritage.dead_at({"a": 100.0, "b": 100.0}) == 106.2
 
 
 moments = st.floats(0.0, 30.0)
@@ -170,8 +172,8 @@ def test_no_leader_grants_when_its_successor_counts_that_it_has_stopped(
             if is_promised and is_reachable:
                 authority.promised(str(name), now)
             continue
-        names, is_stored, is_answered, takes_s, extra_s = action
-        sent = Renewal(beat=beat, sent=now, witnesses=names, extra_s=extra_s)  # type: ignore[arg-type]
+        names, is_stored, is_answered, takes_s, grace_s = action
+        sent = Renewal(beat=beat, sent=now, witnesses=names, grace_s=grace_s)  # type: ignore[arg-type]
         authority.sent(sent)
         if is_stored:
             found, seen_at = sent, now + float(takes_s)  # type: ignore[arg-type]
@@ -187,7 +189,12 @@ def test_no_leader_grants_when_its_successor_counts_that_it_has_stopped(
         witnesses=found.witnesses,
         surely_until=seen_at + ALONE_S,
         at_most_until=seen_at + AUTHORITY_S,
-        longer_s=found.extra_s,
+        dead_after_s=found.grace_s,
     )
     # Also where hosts may keep their guests for longer after each lease.
-    assert authority.grants_until + authority.extra_s <= heritage.stopped_at(answers) + 1e-9
+    assert authority.grants_until + authority.grace_s <= heritage.dead_at(answers) + 1e-9
+
+
+def test_a_witness_refuses_the_lease_extensions_of_version_0_1_0() -> None:
+    request = WitnessQuestion(term=0, authority_s=0.0)
+    assert not Witness(began=0.0).answer(request, 100.0).is_promised

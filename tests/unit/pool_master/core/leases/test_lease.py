@@ -1,18 +1,19 @@
 """Why no guest runs twice: the leader never counts a host dead that could still hold a lease by its own count."""
 
 import math
+from pathlib import Path
 from typing import Final
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from structlog.testing import capture_logs
 
 from pool_master.config import load_config
 from pool_master.core.leases.authority import Predecessor
 from pool_master.core.leases.lease import LeaseTable, LeaseTimes
-from pool_master.core.leases.planned_restart import EXTRA_S, wanted_extra_s
 from shared.process.settings import ConfigError
-from shared.protocol.settings import RESTARTS_UNTIL
+from shared.protocol.ha_timeout import CLOCK_DRIFT, RECONNECT_S, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from simulator.world.candidacy import FIXED_TIMES
 
 TIMES: Final = FIXED_TIMES
@@ -21,7 +22,7 @@ HOST: Final = "host"
 
 def test_the_defaults_hold_the_inequalities() -> None:
     assert TIMES.problems() == []
-    assert TIMES.dead_after_s == 10.0
+    assert TIMES.dead_after_s() == 10.0
 
 
 @pytest.mark.parametrize(
@@ -32,8 +33,7 @@ def test_the_defaults_hold_the_inequalities() -> None:
         (LeaseTimes(lease_s=math.nan), "numbers of seconds"),
         (LeaseTimes(authority_s=math.inf), "numbers of seconds"),
         (LeaseTimes(margin_s=-1.0), "above 0"),
-        (LeaseTimes(heartbeat_s=3.0), "at least 3 heartbeats"),
-        (LeaseTimes(authority_s=5.0), "at least lease_s"),
+        (LeaseTimes(authority_s=3.0), "at least as long as a lease"),
     ],
 )
 def test_times_that_are_not_safe_are_named(times: LeaseTimes, text: str) -> None:
@@ -44,14 +44,26 @@ def test_times_that_are_not_safe_are_named(times: LeaseTimes, text: str) -> None
 
 def test_a_master_with_times_that_are_not_safe_does_not_start_and_gives_the_numbers() -> None:
     with pytest.raises(
-        ConfigError, match=r"lease_s \(20.0\) must be at least 3 heartbeats \(21.0\)"
+        ConfigError, match=r"authority_s \(20.0\) must be at least as long as a lease \(21.0 s"
     ):
         load_config(None, {"VMPOOL_MASTER_HEARTBEAT_S": "7"})
+
+
+def test_removed_lease_keys_cause_a_warning_and_have_no_effect(tmp_path: Path) -> None:
+    file = tmp_path / "master.toml"
+    file.write_text('nats_urls = ["nats://n"]\nlease_s = 30.0\n')
+    with capture_logs() as lines:
+        config = load_config(file, {"VMPOOL_MASTER_SHORT_LEASE_S": "20"})
+    assert config.lease_times == LeaseTimes()
+    warnings = [line["key"] for line in lines if line["log_level"] == "warning"]
+    assert warnings == ["lease_s", "short_lease_s"]
 
 
 def test_a_host_is_dead_once_lease_fence_and_margin_are_over() -> None:
     table = LeaseTable(times=TIMES, since=0.0, predecessor=Predecessor(0.0))
     table.grant(HOST, 100.0)
+    for now in range(101, 110):
+        table.grant("peer", now)
     assert not table.is_surely_dead(HOST, 109.9)
     assert table.is_surely_dead(HOST, 110.0)
 
@@ -102,15 +114,21 @@ def test_a_new_leader_gives_no_host_up_before_it_could_ask() -> None:
 
 def test_a_new_leader_gives_no_host_up_while_another_has_promised_it_to_start_nothing() -> None:
     """After an outage of the whole network the machines are back one after another."""
-    table = LeaseTable(TIMES, since=50.0, predecessor=Predecessor(20.0), heard_since=30.0)
-    assert not table.is_surely_dead("late", 50.2), "no host has said yet what it has promised"
-    table.grant("early", 50.5, promised_s=9.5)
-    assert not table.is_surely_dead("late", 59.9)
+    table = LeaseTable(TIMES, since=50.0, predecessor=Predecessor(20.0))
+    for now in range(51, 120):
+        table.grant("early", now, promised_s=120 - now)
+        assert not table.is_surely_dead("late", now)
+        assert not table.is_steady("early", now)
+    assert table.is_surely_dead("late", 120.0)
+    assert table.is_steady("early", 120.0)
+
+
+def test_one_peer_without_a_promise_is_enough_to_declare_a_host_dead() -> None:
+    table = LeaseTable(TIMES, since=50.0, predecessor=Predecessor(20.0))
+    for now in range(51, 60):
+        table.grant("bound", now, promised_s=120 - now)
+        table.grant("free", now)
     assert table.is_surely_dead("late", 60.0)
-    table.grant("free", 51.0)
-    assert table.is_surely_dead("late", 51.0), (
-        "without the word of all others it has ended its guests"
-    )
 
 
 def test_a_new_leaders_first_grant_does_not_end_the_predecessors_last() -> None:
@@ -118,7 +136,7 @@ def test_a_new_leaders_first_grant_does_not_end_the_predecessors_last() -> None:
     table = LeaseTable(times=TIMES, since=0.0, predecessor=Predecessor(12.0))
     table.grant(HOST, 0.5)
     predecessors_last = 11.9
-    assert table.surely_dead_at(HOST) >= predecessors_last + TIMES.dead_after_s - 0.5
+    assert table.surely_dead_at(HOST) >= predecessors_last + TIMES.dead_after_s() - 0.5
     assert not table.is_surely_dead(HOST, predecessors_last + TIMES.lease_s)
 
 
@@ -129,7 +147,7 @@ def test_silence_counts_only_from_when_another_host_holds_leases() -> None:
     for tenths in range(1000, 2000):
         assert table.is_nobody_heard(tenths / 10) == (tenths > 1020)
         assert not table.is_surely_dead(HOST, tenths / 10)
-    assert table.silent_since(HOST) == 100.0
+    assert table.silence_s(HOST, 200.0) == 100.0
     for second in range(200, 212):
         table.grant("another", second)
         assert not table.is_nobody_heard(second)
@@ -138,9 +156,9 @@ def test_silence_counts_only_from_when_another_host_holds_leases() -> None:
     assert table.surely_dead_at(HOST) == 222.0
 
 
-def test_a_new_leader_gives_hosts_time_to_find_it_before_it_calls_them_silent() -> None:
-    table = LeaseTable(times=TIMES, since=50.0, predecessor=Predecessor(0.0))
-    assert table.silent_since(HOST) == 50.0
+def test_a_new_leader_reports_the_silence_since_its_predecessor_was_last_seen() -> None:
+    table = LeaseTable(TIMES, since=50.0, predecessor=Predecessor(20.0, last_seen_at=5.0))
+    assert table.silence_s(HOST, 56.0) == 51.0
 
 
 delays = st.floats(0.0, 30.0)
@@ -194,21 +212,31 @@ def test_a_host_that_asks_and_hears_no_answer_is_known_by_that() -> None:
     assert not table.hears_nothing(HOST, 4, 108.0)
 
 
-def test_a_host_that_may_keep_its_guests_for_longer_is_given_up_later_though_it_has_no_lease() -> (
-    None
-):
-    table = LeaseTable(times=TIMES, since=0.0, predecessor=Predecessor(0.0))
-    table.grant(HOST, 100.0, 120.0)
-    table.grant(HOST, 101.0)
-    assert not table.holds(HOST, 107.0)
-    assert table.may_hold(HOST, 220.0 + TIMES.lease_s - 0.1)
-    assert table.surely_dead_at(HOST) == 220.0 + TIMES.dead_after_s
+timeouts = st.integers(TIMEOUT_S_MIN, TIMEOUT_S_MAX)
 
 
-@pytest.mark.parametrize(
-    ("until", "extra_s"), [("", 0.0), ("x", 0.0), ("-1", 0.0), ("99", 0.0), ("101", EXTRA_S)]
-)
-def test_hosts_keep_their_guests_for_longer_only_until_the_time_that_is_set(
-    until: str, extra_s: float
+@given(timeout_s=timeouts)
+def test_guests_are_kept_for_the_timeout_but_the_lease_stays_short(timeout_s: int) -> None:
+    times = LeaseTimes()
+    table = LeaseTable(times, since=0.0, predecessor=Predecessor(0.0))
+    table.grant(HOST, 100.0, times.grace_s(timeout_s))
+    outage_begins_at = 100.0 + times.heartbeat_s
+    assert table.keeps_guests(HOST, outage_begins_at + timeout_s + RECONNECT_S)
+    assert not table.keeps_guests(HOST, table.surely_dead_at(HOST))
+    assert not table.may_hold(HOST, 100.0 + times.lease_s)
+    assert table.expires_at(HOST, has_grace=False) == 100.0 + times.dead_after_s()
+
+
+@given(grants=st.lists(st.tuples(delays, timeouts), min_size=1, max_size=8))
+def test_no_change_of_the_timeout_declares_a_host_dead_too_early(
+    grants: list[tuple[float, int]],
 ) -> None:
-    assert wanted_extra_s({RESTARTS_UNTIL.key: until}, 100_000_000) == extra_s
+    """Any grant may be the last one that reached the host, whose clock is slow."""
+    times, now, stopped_at = LeaseTimes(), 100.0, 0.0
+    table = LeaseTable(times, since=0.0, predecessor=Predecessor(0.0))
+    for pause_s, timeout_s in grants:
+        now += pause_s
+        table.grant(HOST, now, grace_s := times.grace_s(timeout_s))
+        kept_s = (times.lease_s + grace_s + times.fence_s) * (1 + CLOCK_DRIFT)
+        stopped_at = max(stopped_at, now + kept_s)
+    assert table.surely_dead_at(HOST) > stopped_at

@@ -23,6 +23,7 @@ from pool_master.shell.election.leadership import (
 from pool_master.shell.election.registry import LIVING_S
 from pool_master.shell.election.witnesses import Witnesses
 from shared.messaging.topics import Topics
+from shared.protocol.codec import encode
 from simulator.memory.broker import LinkFaults, MemoryBroker
 from simulator.memory.bus import MemoryBus, MemoryKeyValue
 from simulator.world.candidacy import FIXED_TIMES
@@ -304,7 +305,7 @@ def test_leases_that_were_granted_for_longer_are_counted_to_their_end() -> None:
         released = clock()
         election = await candidate("second").campaign()
         table = LeaseTable(times=TIMES, since=released, predecessor=election.predecessor)
-        assert table.surely_dead_at("host") >= released + LONG.dead_after_s
+        assert table.surely_dead_at("host") >= released + LONG.dead_after_s()
 
     on_one_key(story)
 
@@ -313,8 +314,9 @@ def test_the_longer_authority_of_the_two_counts() -> None:
     async def story(candidate: Stage) -> None:
         await candidate("first", LONG).campaign()
         renewed = clock()
-        stopped = await stopped_at(candidate("second"))
-        assert stopped + TIMES.dead_after_s >= renewed + LONG.authority_s + LONG.dead_after_s
+        assert (
+            await dead_at(candidate("second")) >= renewed + LONG.authority_s + LONG.dead_after_s()
+        )
         assert clock() - renewed >= SILENCE_S
 
     on_one_key(story)
@@ -362,79 +364,84 @@ def test_nothing_is_known_of_a_leader_that_says_less_of_itself(process: str) -> 
     assert not is_surely_dead(process)
 
 
-def test_hosts_keep_their_guests_for_longer_only_once_a_successor_would_know() -> None:
+async def dead_at(successor: Leadership) -> float:
+    """Return when `successor`, once elected, may declare a host dead that it never hears."""
+    election = await successor.campaign()
+    await led_for(2.0, successor)
+    return election.predecessor.dead_at
+
+
+def test_a_grace_period_is_granted_only_once_a_successor_would_know_it() -> None:
     async def story(candidate: Stage) -> None:
         first = candidate("first")
         await first.campaign()
-        first.wanted_extra_s = lambda: 120.0
-        assert first.extra_s() == 0.0
+        assert first.grant_grace(120.0) == 0.0
         keeping = asyncio.create_task(first.keep())
         await asyncio.sleep(2.5)
-        assert first.extra_s() == 120.0
-        # It goes on granting, though it cannot renew its key any more.
+        assert first.grant_grace(120.0) == 120.0
+        # It continues to grant, though it cannot renew its key any more.
         candidate.lose_store("first")
         granted = clock()
         while first.may_grant():
-            granted = clock() if first.extra_s() else granted
+            granted = clock() if first.grant_grace(120.0) else granted
             await asyncio.sleep(0.1)
         keeping.cancel()
-        assert await stopped_at(candidate("second")) >= granted + 120.0
+        assert await dead_at(candidate("second")) >= granted + TIMES.dead_after_s(120.0) - 1e-6
 
     on_one_key(story)
 
 
-def test_what_hosts_were_granted_for_a_restart_counts_when_the_setting_is_gone() -> None:
+def test_a_granted_grace_period_counts_after_the_setting_was_shortened() -> None:
     async def story(candidate: Stage) -> None:
         first = candidate("first")
-        first.wanted_extra_s = lambda: 120.0
+        first.configured_grace_s = lambda: 120.0
         await first.campaign()
-        await led_for(2.5, first)
         granted = clock()
-        assert first.grant_extra(150.0) == 120.0
-        first.wanted_extra_s = lambda: 0.0
-        assert first.extra_s() == 0.0
+        assert first.grant_grace(120.0) == 120.0
+        first.configured_grace_s = lambda: 0.0
+        assert first.grace_s() == 0.0
+        await led_for(2.5, first)
         await first.release()
-        assert await stopped_at(candidate("second"), 0.0) >= granted + 120.0
+        assert await dead_at(candidate("second")) >= granted + 120.0 + TIMES.dead_after_s()
 
     on_one_key(story)
 
 
-def test_a_successor_grants_the_extra_time_of_its_predecessor_until_it_has_heard_the_hosts() -> (
-    None
-):
-    """A hardware watchdog would reset a host that gets none, if the store fails before the key can say so."""
-
+def test_successive_leaders_do_not_add_up_their_grace_periods() -> None:
     async def story(candidate: Stage) -> None:
-        first, second = candidate("first", LeaseTimes()), candidate("second", LeaseTimes())
-        first.wanted_extra_s = lambda: 4.0
-        await first.campaign()
-        await led_for(2.5, first)
-        await first.release()
-        await second.campaign()
-        second.wanted_extra_s = lambda: 4.0
-        assert second.extra_s() == 4.0
-        second.wanted_extra_s = lambda: 0.0
-        await led_for(2.5, second)
-        assert second.grant_extra(4.0) == 0.0
+        for name in ("first", "second", "third", "fourth"):
+            leader = candidate(name)
+            leader.configured_grace_s = lambda: 67.0
+            election = await leader.campaign()
+            assert leader.grant_grace(67.0) == 67.0, "hosts get the timeout from the first lease"
+            assert election.predecessor.stopped_at <= clock()
+            assert election.predecessor.dead_at <= clock() + TIMES.dead_after_s(67.0)
+            await leader.release()
 
     on_one_key(story)
 
 
-def test_the_others_answer_hosts_until_a_new_leader_serves_them() -> None:
-    """Between its election and its first grant it needs the log, which may be electing, too."""
+def test_without_a_key_the_longest_timeout_in_the_log_is_assumed_and_passed_on() -> None:
+    async def story(candidate: Stage) -> None:
+        first, lost_at = candidate("first"), clock()
+        first.longest_grace_s = lambda: 600.0
+        await first.campaign()
+        await first.release()
+        assert await dead_at(candidate("second")) >= lost_at + TIMES.dead_after_s(600.0)
+
+    on_one_key(story)
+
+
+def test_the_key_of_version_0_1_0_is_read_with_all_its_times() -> None:
+    """Its `grace_s` is counted before, not instead of, the time after which guests have stopped."""
 
     async def story(candidate: Stage) -> None:
-        first, second, other = candidate("first"), candidate("second"), candidate("other")
-        await first.campaign()
-        await led_for(2.5, first)
-        await first.release()
-        await second.campaign()
-        keeping = asyncio.create_task(second.keep(is_serving := asyncio.Event()))
-        await asyncio.sleep(5.0)
-        assert not other.witnesses.hears_leader()
-        is_serving.set()
-        await asyncio.sleep(0.1)
-        assert other.witnesses.hears_leader()
-        keeping.cancel()
+        old = LeaderKey(
+            master="old", address="", process="p", released=True, dead_after_s=126.0, grace_s=30.0
+        )
+        key = MemoryKeyValue(MemoryBus(candidate.broker, "old"), TOPICS.leader_bucket, "leader")
+        await key.put(encode(old), revision=0, timeout_s=1.0)
+        written = clock()
+        assert await dead_at(candidate("new")) >= written + 30.0 + 126.0
 
     on_one_key(story)

@@ -32,7 +32,7 @@ def test_who_asks_is_told_what_still_passes_through_the_leader() -> None:
             given_to.append,
             bus=MemoryBus(MemoryBroker(random.Random(1)), "one"),
             topics=Topics("sim"),
-            extra_s=float,
+            grace_s=float,
             transfers=lambda: passing,
         )
 

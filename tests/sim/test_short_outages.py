@@ -1,4 +1,4 @@
-"""With the leases of installed pools, what passes costs no protected guest, at whatever moment it begins."""
+"""With the shortest HA timeout, a shorter outage stops no protected guest, whenever it begins."""
 
 from pathlib import Path
 from typing import Final
@@ -12,11 +12,11 @@ from simulator.scenarios.reader import load_scenario
 MOMENTS: Final = 4
 SCENARIO: Final = """
 title = "All guests run on"
-pool = {{ ha = true, tolerate = 1, masters = {masters}, seed = {seed}, shares_storage = {notes}, installed_times = true }}
+pool = {{ ha = true, tolerate = 1, masters = {masters}, seed = {seed}, shares_storage = {notes}, timeout = 10 }}
 vms.web = {{ on = "host1", ha_restart_priority = "restart" }}
 vms.db = {{ on = "host2", ha_restart_priority = "restart" }}
 vms.batch = {{ on = "host3", ha_restart_priority = "restart" }}
-steps = [{steps}, {{ at = "45s", web = "Running on host1" }}]
+steps = [{steps}, {{ at = "60s", web = "Running on host1" }}]
 end = {{ "web.starts" = 1, "db.starts" = 1, "batch.starts" = 1 }}
 """
 
@@ -47,7 +47,7 @@ def test_all_guests_run_on(
     monkeypatch.setattr(notes, "TAKES_S", (storage_s,))
     monkeypatch.setattr(notes, "STALE_SHARE", 0.0)
     at = 24 + moment * 0.27
-    steps = ", ".join(f'{{ at = "{at:.2f}s", do = "{fault}", lasts = "9s" }}' for fault in faults)
+    steps = ", ".join(f'{{ at = "{at:.2f}s", do = "{fault}", lasts = "10s" }}' for fault in faults)
     has_notes = "false" if storage_s is None else "true"
     file = tmp_path / "passes.toml"
     file.write_text(SCENARIO.format(masters=masters, seed=moment, notes=has_notes, steps=steps))
