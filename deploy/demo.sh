@@ -68,11 +68,11 @@ run vmpool vm create demo "${guest[@]}"
 run vmpool vm start demo --on host1
 run vmpool vm migrate demo --to host2
 
-say "The pool is to restart it when its host fails"
-run vmpool pool enable-ha --tolerate 1 || true # it may be on since an earlier run
+say "Protect the VM. This demo sets the shortest HA timeout, 10 s; the default is 60 s"
+run vmpool pool enable-ha --tolerate 1 --timeout 10
 run vmpool vm protect demo
 
-say "host2 stops responding. Once the VM has certainly ended there, 6 s later, it starts elsewhere"
+say "host2 stops responding. After 24 s the VM has certainly stopped there, and restarts elsewhere"
 signal_host2 -STOP
 SECONDS=0
 until FORCE_COLOR='' vmpool vm list | grep -q 'demo .*Running .*host[13]'; do

@@ -146,7 +146,8 @@ def restore(
     terminal.say("The pool is restored: masters that run lead it within seconds.", "green")
     terminal.say(
         f"No VM can be started or changed until all {awaited} hosts have reported what they run, which takes them"
-        " about ten seconds. If one is off for good: `vmpool host declare-dead HOST`."
+        " about ten seconds, or the HA timeout if the pool has used high availability."
+        " If one is off for good: `vmpool host declare-dead HOST`."
     )
 
 
