@@ -130,6 +130,19 @@ async def test_a_host_whose_power_is_cut_is_lost_as_soon_as_its_lease_is_over() 
 
 
 @virtual
+async def test_no_host_is_declared_dead_while_older_masters_could_extend_its_lease() -> None:
+    async with stage(Fencing({}, wait_s_max=1.0)) as pool:
+        pool.leases.may_be_extended = lambda: True
+        await asyncio.sleep(60.0)
+        assert pool.lost == []
+        assert pool.writer.pool.hosts[HOST].is_silent
+        pool.leases.may_be_extended = lambda: False
+        await asyncio.sleep(1.0)
+        ((_, evidence),) = pool.lost
+        assert evidence.startswith("no lease since 60."), "the real time is reported"
+
+
+@virtual
 async def test_nobody_is_looked_at_while_all_hold_leases() -> None:
     looks, look = 0, FailureDetector._suspects
 

@@ -131,3 +131,20 @@ def test_lines_that_are_told_at_once_are_all_kept() -> None:
         assert sorted(all_of_them[0].lines) == ["m0", "m1", "m2", "m3"]
 
     on_one_key(story)
+
+
+@pytest.mark.parametrize(
+    ("formats", "expected"), [((3, 3), True), ((3, 4), False), ((3,), False), ((), False)]
+)
+def test_only_a_quorum_of_masters_of_version_0_1_0_can_extend_leases(
+    formats: tuple[int, ...], *, expected: bool
+) -> None:
+    async def story(master_registry: Callable[[str, int], MasterRegistry]) -> None:
+        for number, reads in enumerate(formats):
+            await master_registry(f"other{number}", reads).announce()
+        me = master_registry("me", 4)
+        await me.announce()
+        await asyncio.sleep(2 * LIVING_S)
+        assert me.may_extend_leases() is expected
+
+    on_one_key(story)
