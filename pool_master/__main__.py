@@ -36,7 +36,7 @@ from pool_master.shell.console.http import ConsoleApp
 from pool_master.shell.election.leadership import LeaderKey, Leadership, own_process
 from pool_master.shell.election.registry import MasterEntry, MasterRegistry
 from pool_master.shell.election.witnesses import Witnesses
-from pool_master.shell.hosts.fencing import Fencing, read_devices
+from pool_master.shell.hosts.fencing import FINGERPRINT_KEY, Fencing, read_devices
 from pool_master.shell.hosts.measurements import HostMeasurements
 from pool_master.shell.http.addresses import leads, netloc_of
 from pool_master.shell.http.machines import JoinTokens
@@ -204,7 +204,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                     api=api,
                     wall_clock_us=lambda: time.time_ns() // 1_000,
                     metrics=metrics,
-                    fencing=_fencing(config),
+                    fencing=_fencing(config, bus, topics),
                     alerts=_alerts(config, bus, topics),
                     secrets=_secrets(bus, topics),
                     savepoints=savepoints_of(_copy_file(config), kept=config.log_records_kept),
@@ -384,9 +384,9 @@ def _provider(config: MasterConfig) -> OidcProvider | None:
     )
 
 
-def _fencing(config: MasterConfig) -> Fencing:
+def _fencing(config: MasterConfig, bus: NatsBus, topics: Topics) -> Fencing:
     devices = read_devices(Path(config.fence_file)) if config.fence_file else {}
-    return Fencing(devices, wait_s_max=config.fence_wait_s_max)
+    return Fencing(devices, _key(bus, topics, FINGERPRINT_KEY), wait_s_max=config.fence_wait_s_max)
 
 
 def _alerts(config: MasterConfig, bus: NatsBus, topics: Topics) -> AlertSettings:

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from pool_master.core.apply.applies import applies
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HaPaused, HostsAwaited, HostSilent
+from pool_master.core.log.ha_events import FenceDeviceFailed, HaPaused, HostsAwaited, HostSilent
 from pool_master.core.log.storage_events import SrPromised
 from pool_master.core.rules.alerts import alerts_of, last_alert
 from pool_master.core.rules.vm_traits import Trait, those
@@ -51,6 +51,8 @@ GUESSES_TOLD: Final = 10
 NO_NETWORK: Final = "PIF_PLUG_FAILED"
 NO_STORAGE: Final = "PBD_PLUG_FAILED_ON_SERVER_START"
 OVERCOMMITTED: Final = "SR_OVERCOMMITTED"
+FENCE_DEVICE_FAILED: Final = "FENCE_DEVICE_FAILED"
+FENCE_DEVICE_MISWIRED: Final = "FENCE_DEVICE_MISWIRED"
 _STOPPED: Final = "has stopped without guests, as it was told"
 RESUMING: Final = frozenset(those(Trait.RESTORES))
 
@@ -150,6 +152,25 @@ def _described(pool: Pool, event: ev.HostDescribed) -> Raised:
         return None
     text = "has no KVM, so that guests run ten times slower there: `vmpool doctor` on it says what to do"
     return _of_host(pool, host.ref, "HOST_WITHOUT_KVM", 3, text)
+
+
+def _fence_device_failed(pool: Pool, event: FenceDeviceFailed) -> Raised:
+    if event.host not in pool.hosts:
+        return None
+    if event.is_miswired:
+        name = FENCE_DEVICE_MISWIRED
+        text = (
+            "is running, but its fence device reports that the power is off. The device probably"
+            " controls another machine, so the pool does not use it. Correct the host's entry in"
+            " the fence file on all masters"
+        )
+    else:
+        name = FENCE_DEVICE_FAILED
+        text = (
+            "has a fence device that does not report the power status. The pool does not use the"
+            " device until it works again. Search the leader's log for `fencing.failed`"
+        )
+    return _lacks(pool, event.host, name, "", f"{text}; see docs/how-to/fence-agents.md")
 
 
 def _kept(pool: Pool, event: ev.StaleDomainKept) -> Raised:
@@ -423,6 +444,7 @@ ALERTS: Final[dict[type, Callable[[Pool, Any], Raised]]] = {
     HostSilent: _host_silent,
     ev.HostCameAlive: _host_alive,
     ev.HostDescribed: _described,
+    FenceDeviceFailed: _fence_device_failed,
     ev.StaleDomainKept: _kept,
     ev.VmCreated: _created,
     ev.VmStarted: _started,

@@ -3,10 +3,17 @@ hosts must remove, and about the restoration of a whole pool from a backup."""
 
 from typing import Final
 
+from pool_master.core.apply.alerts import FENCE_DEVICE_FAILED, FENCE_DEVICE_MISWIRED, works_now
 from pool_master.core.apply.applies import applies, applies_shapeless
 from pool_master.core.apply.host import left_to, note_confirmed
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HaPaused, HaTimeoutSet, HostsAwaited
+from pool_master.core.log.ha_events import (
+    FenceDeviceFailed,
+    FenceDeviceVerified,
+    HaPaused,
+    HaTimeoutSet,
+    HostsAwaited,
+)
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap
 from pool_master.core.state.changed import changed
 from pool_master.core.state.host import Host
@@ -22,6 +29,8 @@ from shared.xenapi.refs import PoolRef
 KEPT_TRIES: Final = 5
 # Hosts ignore an incarnation that is older than the newest that they have seen, and a backup does not know that one.
 INCARNATIONS_SKIPPED: Final = 1_000_000
+# The number of miswired fence device configurations that are remembered for each host.
+MISWIRED_DEVICES_MAX: Final = 8
 
 
 @applies_shapeless
@@ -89,6 +98,23 @@ def _put(pool: Pool, ref: PoolRef, **values: object) -> Touched:
 
 
 @applies_shapeless
+def _(pool: Pool, event: FenceDeviceVerified, _recorded: ev.Recorded, host: Host) -> Touched:
+    pool.put(changed(host, trusted_fence_device=event.fingerprint, failed_fence_device=""))
+    resolved = works_now(pool, host.ref, FENCE_DEVICE_FAILED, "")
+    return resolved + works_now(pool, host.ref, FENCE_DEVICE_MISWIRED, "")
+
+
+@applies_shapeless
+def _(pool: Pool, event: FenceDeviceFailed, _recorded: ev.Recorded, host: Host) -> Touched:
+    miswired = host.miswired_fence_devices
+    if event.is_miswired and event.fingerprint not in miswired:
+        miswired = (*miswired, event.fingerprint)[-MISWIRED_DEVICES_MAX:]
+    failed = changed(host, trusted_fence_device="", failed_fence_device=event.fingerprint)
+    pool.put(changed(failed, miswired_fence_devices=miswired))
+    return []
+
+
+@applies_shapeless
 def _(pool: Pool, event: ev.VmRestartDue, recorded: ev.Recorded) -> Touched:
     if event.vm in pool.vms:
         pool.restarts[event.vm] = Restart(
@@ -144,7 +170,9 @@ def _(pool: Pool, event: ev.PoolRestored, _recorded: ev.Recorded, record: PoolRe
         pool.put(changed(vm, last_incarnation=vm.last_incarnation + INCARNATIONS_SKIPPED))
     for host in hosts:
         # One that the backup has as lost may have come back since, and may have been told to run any guest on.
-        touched += pool.put(changed(host, is_silent=True, survivors=(), unbound=(EVERY,)))
+        silent = changed(host, is_silent=True, survivors=(), unbound=(EVERY,))
+        # The fence device may have been rewired since the backup.
+        touched += pool.put(changed(silent, trusted_fence_device=""))
         touched += pool.put(changed(pool.host_metrics[host.metrics], live=False))
         touched += left_to(pool, host.ref)
     return touched

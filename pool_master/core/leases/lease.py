@@ -235,9 +235,22 @@ class LeaseTable:
         The host needs promises from all its peers to keep its guests past the grace period. One peer
         with a lease and no outstanding promise therefore rules that out.
         """
-        return now >= self.surely_dead_at(host_uuid, has_grace=has_grace) and any(
-            until <= now and self.holds(peer, now) for peer, until in self.promised_until.items()
+        is_due = now >= self.surely_dead_at(host_uuid, has_grace=has_grace)
+        return is_due and self._has_unpromised_holder(now)
+
+    def must_self_fence(self, host_uuid: str, now: float) -> bool:
+        """Whether neither its grace period nor promises of its peers let the host keep its guests."""
+        self_fencing_s = self.times.fence_s + self.times.margin_s
+        return (
+            not self.keeps_guests(host_uuid, now)
+            and not self.is_nobody_heard(now)
+            and now >= self.surely_dead_at(host_uuid) - self_fencing_s
+            and self._has_unpromised_holder(now)
         )
+
+    def _has_unpromised_holder(self, now: float) -> bool:
+        promises = self.promised_until.items()
+        return any(until <= now and self.holds(peer, now) for peer, until in promises)
 
     def silence_s(self, host_uuid: str, now: float) -> float:
         """Return the time since the host's last lease, for reports to operators.

@@ -81,6 +81,28 @@ class HostWatchdogSeen(Event, frozen=True, kw_only=True):
     has_watchdog: bool
 
 
+class FenceDeviceVerified(Event, frozen=True, kw_only=True):
+    """The host's fence device reported "on" while the host was responding, and is now trusted.
+
+    `fingerprint` identifies the device's configuration without disclosing it.
+    """
+
+    host: HostRef
+    fingerprint: str
+
+
+class FenceDeviceFailed(Event, frozen=True, kw_only=True):
+    """The host's fence device failed its checks, and is not trusted.
+
+    `is_miswired` means that the device reported "off" while the host was responding. Otherwise the
+    device did not report a status.
+    """
+
+    host: HostRef
+    fingerprint: str
+    is_miswired: bool = False
+
+
 class GuestsUnbound(Event, frozen=True, kw_only=True):
     """The host may run the `added` VMs on when its lease ends, and no longer the `removed` ones; by uuid, "*" for all."""
 

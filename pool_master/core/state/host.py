@@ -46,6 +46,9 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     `survivors` those of them that it may still run although it is lost. `free_interfaces` belong to no bridge or bond; their
     MAC addresses by name. `machine` is the one that speaks for it. `stops_for` is the reboot or shutdown that it was told.
     `away` are the guests that left it for maintenance and come back when it is enabled, at last at `returns_until`.
+
+    `trusted_fence_device`, `failed_fence_device` and `miswired_fence_devices` are fingerprints of
+    fence device configurations (ha/fence_devices.py).
     """
 
     ref: HostRef
@@ -73,6 +76,9 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     stops_for: HostOperation | None = None
     away: dict[VmRef, Away] = field(default_factory=dict)
     returns_until: datetime = EPOCH
+    trusted_fence_device: str = ""
+    failed_fence_device: str = ""
+    miswired_fence_devices: tuple[str, ...] = ()
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     name_label: Annotated[str, rw("a human-readable name")] = ""
     name_description: Annotated[str, rw("a notes field")] = ""

@@ -228,7 +228,7 @@ class ShellCalls:
     ) -> None:
         detector = services.failure_detector
         if isinstance(request, HostPowerOn):
-            return await detector.power_on(request.host)
+            return await detector.power.power_on(request.host)
         context = caller.context(services.now)
         return await detector.declare_dead(request.host, request.reason, context)
 

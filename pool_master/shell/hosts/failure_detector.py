@@ -7,8 +7,7 @@ Only proof leads to HostLost, because then the host's guests may start elsewhere
   a lease (core/leases/lease.py). Such a host is reported as unreachable, and its guests are not restarted.
 - While a restored pool waits for a host's report, only an operator can declare that host dead.
 - A host gets no lease while it is being declared lost.
-- Power is cut only if the host's lease has certainly expired and another host has one: if no host can be reached, the
-  problem may be on this side. A failed fence agent proves nothing, and the lease's deadlines apply as before.
+- power_fencing.py declares a host lost once its fence device has confirmed that the power is off.
 - Hosts that become unreachable together are declared lost together, so that the limit on simultaneous failures
   (core/ha/restart_throttle.py) counts all of them.
 """
@@ -22,26 +21,23 @@ from typing import Final
 import structlog
 
 from pool_master.core.apply.transaction import Draft
-from pool_master.core.ha.bindings import is_bound, is_drained
+from pool_master.core.ha.bindings import is_drained
 from pool_master.core.ha.restart_throttle import TOGETHER_S, is_storm
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind, Event
-from pool_master.core.reconciler.host_death import (
-    decide_declare_dead,
-    decide_fenced,
-    decide_lease_lost,
-)
+from pool_master.core.reconciler.host_death import decide_declare_dead, decide_lease_lost
 from pool_master.core.reconciler.inventory import decide_host_silent
 from pool_master.core.rules.defects import despite_defects
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.shell.hosts.fencing import Fencing
+from pool_master.shell.hosts.power_fencing import PowerFencing
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import moment_from_us
-from shared.xenapi.errors import HostIsLive, OperationNotAllowed, XenApiError
+from shared.xenapi.errors import HostIsLive, XenApiError
 from shared.xenapi.refs import HostRef
 
 log = structlog.get_logger(__name__)
@@ -49,7 +45,6 @@ log = structlog.get_logger(__name__)
 WATCH_S: Final = 0.25
 # Timers may fire a little early.
 TICK_S: Final = 0.005
-FENCE_AGAIN_S: Final = 10.0
 
 
 class FailureDetector:
@@ -67,11 +62,17 @@ class FailureDetector:
         self._writer = writer
         self._defects = writer.defects
         self._leases = leases
-        self._fencing = fencing
         self._may_grant = may_grant
         self._forget = forget
         self._giving_up: dict[str, int] = {}
-        self._fenced_at: dict[str, float] = {}
+        self.power = PowerFencing(
+            writer,
+            leases,
+            fencing,
+            may_grant=may_grant,
+            forget=forget,
+            refuse_leases=self._given_up,
+        )
 
     def refuses(self, host_uuid: str) -> bool:
         """Return whether this host must not get a lease now, because its guests may be about to start elsewhere."""
@@ -80,23 +81,19 @@ class FailureDetector:
     async def watch(self) -> None:
         """Declare hosts lost whose guests have certainly stopped; polls frequently only while some lease has expired."""
         me = Actor(ActorKind.MASTER, self._writer.pool.master)
-        async with asyncio.TaskGroup() as group:
-            while True:
-                await asyncio.sleep(self._pause_s())
-                # Usually there are none, and checking every host of a large pool would be expensive.
-                suspects = self._suspects()
-                await self._give_up(suspects, me)
-                for host in suspects:
-                    with self._defects.within(f"failure detection of {host.name_label}"):
-                        await self._look_at(host, me, group)
+        while True:
+            await asyncio.sleep(self._pause_s())
+            # Usually there are none, and checking every host of a large pool would be expensive.
+            suspects = self._suspects()
+            await self._give_up(suspects, me)
+            for host in suspects:
+                with self._defects.within(f"failure detection of {host.name_label}"):
+                    await self._look_at(host, me)
 
-    async def _look_at(self, host: Host, me: Actor, group: asyncio.TaskGroup) -> None:
+    async def _look_at(self, host: Host, me: Actor) -> None:
         if self._is_unreachable(self._writer.pool, host):
             self._forget(host.uuid)
             await self._declare_unreachable(host, me)
-        elif self._is_to_be_fenced(host):
-            self._fenced_at[host.uuid] = asyncio.get_running_loop().time()
-            group.create_task(self._fence(host, me))
 
     def _pause_s(self) -> float:
         """Return for how long no lease can expire, nor a host be found dead; those that join meanwhile are due later."""
@@ -227,63 +224,7 @@ class FailureDetector:
     def _evidence(self, host: Host) -> str:
         return f"no lease since {self._leases.silence_s(host.uuid, loop_time()):.1f} s"
 
-    # --- declared lost after its power was cut
-
-    def _is_to_be_fenced(self, host: Host) -> bool:
-        now = asyncio.get_running_loop().time()
-        if now - self._fenced_at.get(host.uuid, -FENCE_AGAIN_S) < FENCE_AGAIN_S:
-            return False
-        pool = self._writer.pool
-        is_possible = self._fencing.is_possible(host.uuid) and not self.refuses(host.uuid)
-        # An awaited host was declared lost with many others; its guests stay down until there is more proof.
-        is_doubtful = not pool.is_lost(host.ref) or host.ref in pool.record.ha_awaited_hosts
-        return (
-            is_possible
-            and is_doubtful
-            # Guests must not die for nothing: power is cut only where one of them is to start elsewhere.
-            and any(is_bound(pool, pool.vms[ref]) for ref in pool.residents_of(host.ref))
-            and host.ref not in pool.unconfirmed_hosts
-            and self._is_leaseless(host)
-            and not self._leases.is_nobody_heard(now)
-            and self._others_live(host, now)
-        )
-
-    def _others_live(self, host: Host, now: float) -> bool:
-        hosts = self._writer.pool.hosts.values()
-        return any(self._leases.holds(each.uuid, now) for each in hosts if each.ref != host.ref)
-
-    def _is_leaseless(self, host: Host) -> bool:
-        """Return whether the host certainly has no lease, as far as this master can tell."""
-        now = asyncio.get_running_loop().time()
-        return not self._leases.keeps_guests(host.uuid, now) and self._may_grant()
-
-    async def _fence(self, host: Host, me: Actor) -> None:
-        def decide(pool: Pool) -> list[Event]:
-            is_off = self._is_leaseless(host)
-            return decide_fenced(pool, host.ref, evidence, self._context(me)) if is_off else []
-
-        with self._defects.within(f"fencing of {host.name_label}"), self._given_up(host.uuid):
-            evidence = await self._fencing.power_off(host.uuid)
-            if evidence:
-                self._forget(host.uuid)
-                await self._write(Proposal(decide, me, self._identity("dead", host), "fenced"))
-
-    # --- what operators do about a host that does not respond
-
-    async def power_on(self, ref: HostRef) -> None:
-        """Switch a host on by its fence agent.
-
-        Raises:
-            HostIsLive: it responds, or has a moment ago.
-            OperationNotAllowed: it has no fence agent, or that has failed.
-        """
-        host = host_of(self._writer.pool, ref)
-        if self._leases.may_hold(host.uuid, asyncio.get_running_loop().time()):
-            raise HostIsLive(ref)
-        if not self._fencing.is_possible(host.uuid):
-            raise OperationNotAllowed("the masters have no fence agent for this host: fence_file")
-        if not await self._fencing.power_on(host.uuid):
-            raise OperationNotAllowed("its fence agent has failed: the leader's log says why")
+    # --- declared lost by an operator
 
     async def declare_dead(self, ref: HostRef, reason: str, context: Context) -> None:
         """Declare a host lost because an operator says so.

@@ -1,54 +1,178 @@
-"""Cuts a host's power with a fence agent of ClusterLabs, and switches it on when somebody asks for that.
+"""Runs ClusterLabs fence agents to query, cut or restore a host's power.
 
-An agent reads `key=value` lines from its standard input, with `action=off` among them. Only exit code 0 proves that the
-power is off. Each run has a time limit, after which the agent and its child processes are killed. Parameters may be secret,
-so they never appear in a command line or a log.
+A fence agent reads `key=value` lines, including `action`, from its standard input. It exits with 0
+if `on` or `off` succeeded. For `status`, exit code 0 means on and exit code 2 means off.
+
+Each run has a time limit, after which the agent and its child processes are killed. Parameters may
+be secret, so they never appear in a command line or a log.
 """
 
 import asyncio
 import contextlib
+import hmac
+import json
 import os
+import secrets
 import shutil
 import signal
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
+from enum import Enum
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import structlog
 
+from shared.messaging.bus import BusUnavailable, KeyValue, WrongLastSequence
 from shared.process.settings import ConfigError
 
 log = structlog.get_logger(__name__)
 
 AGENT: Final = "agent"
-OUTPUT_BYTES_SHOWN: Final = 400
+# This key is not passed to the agent. Changing it gives a rewired device a new fingerprint.
+REVISION: Final = "revision"
+OUTPUT_CHARACTERS_SHOWN: Final = 400
+EXIT_CODE_OFF: Final = 2
+OUTPUT_OFF: Final = "Status: OFF"
+# The entry in the masters' key-value bucket that holds the key for fingerprints.
+FINGERPRINT_KEY: Final = "fencing"
+KEY_TIMEOUT_S: Final = 1.0
+KEY_RETRY_DELAY_S: Final = 0.25
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FenceDevice:
-    """A fence device for one host: the agent's path and its parameters."""
+class PowerStatus(Enum):
+    """The result of a status query. UNKNOWN means that the agent failed or timed out."""
 
-    agent: str
-    parameters: Mapping[str, str]
+    ON = "on"
+    OFF = "off"
+    UNKNOWN = "unknown"
+
+
+class FenceDevice(Protocol):
+    """The device that controls one host's power."""
 
     @property
     def name(self) -> str:
-        """The agent's name."""
-        return Path(self.agent).name
+        """The name of the fence agent."""
+        ...
+
+    @property
+    def configuration(self) -> str:
+        """A canonical form of the device's configuration, including its secrets."""
+        ...
+
+    async def run(self, action: str) -> tuple[int, str]:
+        """Run `status`, `on` or `off`, and return the agent's exit code and output.
+
+        Raises:
+            OSError: the agent cannot be started.
+        """
+        ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FenceAgent:
+    """A fence device that is controlled by running the executable at `path`."""
+
+    path: str
+    parameters: Mapping[str, str]
+    revision: str = ""
+
+    @property
+    def name(self) -> str:
+        """The name of the fence agent."""
+        return Path(self.path).name
+
+    @property
+    def configuration(self) -> str:
+        """A canonical form of the device's configuration, including its secrets."""
+        return json.dumps([self.name, self.revision, sorted(self.parameters.items())])
+
+    async def run(self, action: str) -> tuple[int, str]:
+        """Run the agent. If the call is cancelled, kill the agent and its child processes."""
+        lines = {**self.parameters, "action": action}
+        options = "".join(f"{key}={value}\n" for key, value in lines.items())
+        process = await asyncio.create_subprocess_exec(
+            self.path,
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+            start_new_session=True,
+        )
+        try:
+            output, _ = await process.communicate(options.encode())
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            await process.wait()
+        assert process.returncode is not None
+        return process.returncode, output.decode(errors="replace")
 
 
 class Fencing:
-    """The fence devices of all hosts, by host uuid."""
+    """The fence devices of all hosts, by host UUID.
 
-    def __init__(self, devices: Mapping[str, FenceDevice], *, wait_s_max: float) -> None:
+    Args:
+        devices: the devices in this master's configuration.
+        key: the entry in which the masters share the key for fingerprints.
+        wait_s_max: the time limit for one run of a fence agent.
+    """
+
+    def __init__(
+        self, devices: Mapping[str, FenceDevice], key: KeyValue | None, *, wait_s_max: float
+    ) -> None:
         self._devices = devices
+        self._key = key
         self._wait_s_max = wait_s_max
 
     def is_possible(self, host_uuid: str) -> bool:
         """Return whether this host has a fence device."""
         return host_uuid in self._devices
+
+    def agent_name(self, host_uuid: str) -> str:
+        """Return the name of the host's fence agent."""
+        return self._devices[host_uuid].name
+
+    async def fetch_fingerprints(self) -> dict[str, str]:
+        """Return a fingerprint of each device's configuration, by host UUID.
+
+        Masters with the same configuration compute the same fingerprint. Fingerprints are written
+        to the log, so they are HMACs with a random key that only the masters can read: a plain
+        hash would let readers of the log guess passwords. Retries until the key is available.
+        """
+        if not self._devices:
+            return {}
+        key = await self._fetch_key()
+        return {
+            uuid: hmac.digest(key, f"{uuid} {device.configuration}".encode(), "sha256")[:16].hex()
+            for uuid, device in self._devices.items()
+        }
+
+    async def _fetch_key(self) -> bytes:
+        assert self._key is not None
+        while True:
+            try:
+                if stored := await self._key.get(timeout_s=KEY_TIMEOUT_S):
+                    return stored[1]
+                key = secrets.token_hex().encode()
+                await self._key.put(key, revision=0, timeout_s=KEY_TIMEOUT_S)
+            except (BusUnavailable, WrongLastSequence) as error:
+                log.warning("fencing.key_unavailable", why=str(error))
+                await asyncio.sleep(KEY_RETRY_DELAY_S)
+            else:
+                return key
+
+    async def status(self, host_uuid: str) -> PowerStatus:
+        """Query whether the host's power is on."""
+        code, output = await self._run(host_uuid, "status")
+        if code == 0:
+            return PowerStatus.ON
+        # Shells, Python and many tools also exit with 2 after an error, but print a message.
+        if code == EXIT_CODE_OFF and (OUTPUT_OFF in output or not output.strip()):
+            return PowerStatus.OFF
+        _log_failure(host_uuid, "status", code, output)
+        return PowerStatus.UNKNOWN
 
     async def power_off(self, host_uuid: str) -> str:
         """Switch a host off and return the evidence that it is off, "" if that has failed."""
@@ -56,54 +180,42 @@ class Fencing:
         if not await self._switch(host_uuid, "off"):
             return ""
         took_s = asyncio.get_running_loop().time() - began
-        return f"{self._devices[host_uuid].name} has switched its power off, in {took_s:.1f} s"
+        return f"{self.agent_name(host_uuid)} has switched its power off, in {took_s:.1f} s"
 
     async def power_on(self, host_uuid: str) -> bool:
-        """Switch a host on, and return whether its agent says so."""
+        """Switch a host on, and return whether its agent reports success."""
         return await self._switch(host_uuid, "on")
 
     async def _switch(self, host_uuid: str, action: str) -> bool:
-        device = self._devices[host_uuid]
-        log.warning("fencing.started", host=host_uuid, agent=device.name, action=action)
-        try:
-            code, output = await self._run(device, action)
-        except TimeoutError:
-            log.warning("fencing.too_slow", host=host_uuid, after_s=self._wait_s_max)
-            return False
-        except OSError as error:
-            log.warning("fencing.cannot_run", host=host_uuid, why=str(error))
-            return False
+        name = self.agent_name(host_uuid)
+        log.warning("fencing.started", host=host_uuid, agent=name, action=action)
+        code, output = await self._run(host_uuid, action)
         if code != 0:
-            log.warning("fencing.failed", host=host_uuid, code=code, output=output)
+            _log_failure(host_uuid, action, code, output)
             return False
         log.warning("fencing.done", host=host_uuid, action=action)
         return True
 
-    async def _run(self, device: FenceDevice, action: str) -> tuple[int, str]:
-        lines = {**device.parameters, "action": action}
-        options = "".join(f"{key}={value}\n" for key, value in lines.items())
-        process = await asyncio.create_subprocess_exec(
-            device.agent,
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.STDOUT,
-            start_new_session=True,
-        )
+    async def _run(self, host_uuid: str, action: str) -> tuple[int | None, str]:
+        """Return the agent's exit code and output, or None and the reason why it has none."""
         try:
             async with asyncio.timeout(self._wait_s_max):
-                output, _ = await process.communicate(options.encode())
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            await process.wait()
-        assert process.returncode is not None
-        return process.returncode, output[-OUTPUT_BYTES_SHOWN:].decode(errors="replace")
+                return await self._devices[host_uuid].run(action)
+        except TimeoutError:
+            return None, f"timed out after {self._wait_s_max:g} s"
+        except OSError as error:
+            return None, f"cannot be started: {error}"
 
 
-NO_FENCING: Final = Fencing({}, wait_s_max=0.0)
+def _log_failure(host_uuid: str, action: str, code: int | None, output: str) -> None:
+    shown = output[-OUTPUT_CHARACTERS_SHOWN:]
+    log.warning("fencing.failed", host=host_uuid, action=action, code=code, output=shown)
 
 
-def read_devices(path: Path) -> dict[str, FenceDevice]:
+NO_FENCING: Final = Fencing({}, None, wait_s_max=0.0)
+
+
+def read_devices(path: Path) -> dict[str, FenceAgent]:
     """Return the fence devices in a TOML file: a table per host uuid, with `agent` and the agent's parameters.
 
     Raises:
@@ -120,7 +232,7 @@ def read_devices(path: Path) -> dict[str, FenceDevice]:
     return {host: _device(path, host, table) for host, table in tables.items()}
 
 
-def _device(path: Path, host: str, table: object) -> FenceDevice:
+def _device(path: Path, host: str, table: object) -> FenceAgent:
     if not isinstance(table, dict) or not isinstance(table.get(AGENT), str):
         raise ConfigError(f"{path}: {host}: a table with agent = NAME and its parameters")
     found = shutil.which(table[AGENT])
@@ -129,4 +241,5 @@ def _device(path: Path, host: str, table: object) -> FenceDevice:
     parameters = {key: str(value) for key, value in table.items() if key != AGENT}
     if any("\n" in text for pair in parameters.items() for text in pair):
         raise ConfigError(f"{path}: {host}: a parameter is one line")
-    return FenceDevice(agent=found, parameters=parameters)
+    revision = parameters.pop(REVISION, "")
+    return FenceAgent(path=found, parameters=parameters, revision=revision)

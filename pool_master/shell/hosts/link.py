@@ -130,7 +130,8 @@ class HostLink:
                     self._bus, topic, answer, complaint="host_link.not_served"
                 )
                 group.create_task(serving)
-            for loop in (self._commands.run, self.failure_detector.watch):
+            detector = self.failure_detector
+            for loop in (self._commands.run, detector.watch, detector.power.run):
                 group.create_task(self._defects.again_and_again(loop.__qualname__, loop))
 
     def _on_commit(self, commit: Commit) -> None:
@@ -299,6 +300,7 @@ class HostLink:
             is_forgotten = request.host in self._pool.record.forgotten_hosts and self._may_grant()
             reason = "forgotten" if is_forgotten else "unknown_host"
             return LeaseRefused(term=term, reason=reason)
+        self.failure_detector.power.note_request(request.host)
         reason = self._objection_to_machine(host, request, now)
         if reason := reason or self._objection(host, request, now):
             return LeaseRefused(term=term, reason=reason)

@@ -1,13 +1,17 @@
 """Fence agents as ClusterLabs writes them: key=value on standard input, exit code 0 means off. Here a fake one."""
 
 import asyncio
+import random
 import time
 from pathlib import Path
 
 import pytest
 
-from pool_master.shell.hosts.fencing import Fencing, read_devices
+from pool_master.shell.hosts.fencing import Fencing, PowerStatus, read_devices
+from shared.messaging.topics import Topics
 from shared.process.settings import ConfigError
+from simulator.memory.broker import MemoryBroker
+from simulator.memory.bus import MemoryBus, MemoryKeyValue
 from tests.support.nats import state_of
 from tests.support.pool import until
 
@@ -27,10 +31,10 @@ def fencing(folder: Path, then: str, *, wait_s_max: float = 60.0) -> Fencing:
     file = folder / "fence.toml"
     agent = fake_agent(folder, then)
     file.write_text(
-        f'[{HOST}]\nagent = "{agent}"\nip = "192.0.2.31"\nusername = "admin"\nplug = 3\n'
+        f'[{HOST}]\nagent = "{agent}"\nip = "192.0.2.31"\nusername = "admin"\nplug = 3\nrevision = 2\n'
     )
     file.chmod(0o600)
-    return Fencing(read_devices(file), wait_s_max=wait_s_max)
+    return Fencing(read_devices(file), None, wait_s_max=wait_s_max)
 
 
 async def test_an_agent_is_told_on_its_input_and_its_success_is_the_evidence(
@@ -53,6 +57,46 @@ async def test_an_agent_switches_a_host_on_too(tmp_path: Path) -> None:
 
 async def test_an_agent_that_fails_proves_nothing(tmp_path: Path) -> None:
     assert await fencing(tmp_path, "echo no such plug; exit 1").power_off(HOST) == ""
+
+
+@pytest.mark.parametrize(
+    ("script", "status"),
+    [
+        ("echo 'Status: ON'", PowerStatus.ON),
+        ("echo 'a warning' >&2; echo 'Status: OFF'; exit 2", PowerStatus.OFF),
+        ("exit 2", PowerStatus.OFF),
+        ("echo 'Status: OFF'; exit 1", PowerStatus.UNKNOWN),
+        ("echo 'usage: fence_fake [-h]' >&2; exit 2", PowerStatus.UNKNOWN),
+        ("if then", PowerStatus.UNKNOWN),
+    ],
+)
+async def test_exit_code_2_means_off_unless_it_comes_with_an_error_message(
+    tmp_path: Path, script: str, status: PowerStatus
+) -> None:
+    assert await fencing(tmp_path, script).status(HOST) is status
+
+
+async def test_a_fingerprint_depends_on_the_configuration_and_on_the_secret_of_the_pool(
+    tmp_path: Path,
+) -> None:
+    topics, broker = Topics("fencing"), MemoryBroker(random.Random(1))
+    broker.ensure_streams(topics)
+
+    async def fingerprint(table: str, *, secret: str = "of this pool") -> str:
+        file = tmp_path / "fence.toml"
+        file.write_text(f'[{HOST}]\nagent = "sh"\n{table}')
+        file.chmod(0o600)
+        key = MemoryKeyValue(MemoryBus(broker, "master"), topics.leader_bucket, secret)
+        return (await Fencing(read_devices(file), key, wait_s_max=1.0).fetch_fingerprints())[HOST]
+
+    # Two masters that find no key agree on one.
+    first, second = await asyncio.gather(
+        fingerprint('plug = 3\npassword = "a"'), fingerprint('password = "a"\nplug = "3"')
+    )
+    assert first == second
+    assert first != await fingerprint('plug = 4\npassword = "a"')
+    assert first != await fingerprint('plug = 3\npassword = "a"\nrevision = 2')
+    assert first != await fingerprint('plug = 3\npassword = "a"', secret="of another pool")
 
 
 async def test_an_agent_that_hangs_is_ended_with_its_children(tmp_path: Path) -> None:

@@ -1,0 +1,66 @@
+"""Decides whether a host's fence device is trusted, and when the pool uses it.
+
+A device that controls the wrong outlet can report "off" while the host still runs its guests. The
+pool therefore trusts a device only after it has reported "on" while the host was responding. The
+log records each change of this state, so a new leader can use the device of a host from which it
+has never received a heartbeat.
+
+The state applies to one configuration of the device, identified by a fingerprint. A leader with a
+different configuration must verify the device again. A configuration that has reported "off" for a
+responding host stays untrusted: a later "on" means only that the other machine is running again.
+"""
+
+from pool_master.core.ha.bindings import is_bound
+from pool_master.core.log.events import Event
+from pool_master.core.log.ha_events import FenceDeviceFailed, FenceDeviceVerified
+from pool_master.core.state.host import Host
+from pool_master.core.state.pool import Pool
+from shared.xenapi.refs import HostRef
+
+
+def decide_device_verified(pool: Pool, ref: HostRef, fingerprint: str) -> list[Event]:
+    """Return the event for a device that reported "on" for a responding host, if that is new."""
+    host = pool.hosts.get(ref)
+    if host is None or host.trusted_fence_device == fingerprint:
+        return []
+    if fingerprint in host.miswired_fence_devices:
+        # Raise the alert again if a leader with a correct configuration has cleared it.
+        return decide_device_failed(pool, ref, fingerprint, is_miswired=True)
+    return [FenceDeviceVerified(host=ref, fingerprint=fingerprint)]
+
+
+def decide_device_failed(
+    pool: Pool, ref: HostRef, fingerprint: str, *, is_miswired: bool
+) -> list[Event]:
+    """Return the event for a device that failed its checks, unless the log has it already."""
+    host = pool.hosts.get(ref)
+    if host is None:
+        return []
+    is_newly_miswired = is_miswired and fingerprint not in host.miswired_fence_devices
+    if host.failed_fence_device == fingerprint and not is_newly_miswired:
+        return []
+    return [FenceDeviceFailed(host=ref, fingerprint=fingerprint, is_miswired=is_miswired)]
+
+
+def needs_power_status(pool: Pool, host: Host) -> bool:
+    """Return whether the pool would act on a report that this unresponsive host is off.
+
+    Nothing fails over automatically while HA is disabled or paused. After a restore, only an
+    operator can declare a host dead that has not reported yet.
+    """
+    is_unconfirmed = pool.may_run_guests(host.ref) or host.ref in pool.record.ha_awaited_hosts
+    return pool.record.ha_guards and is_unconfirmed and host.ref not in pool.unconfirmed_hosts
+
+
+def needs_power_cut(pool: Pool, host: Host) -> bool:
+    """Return whether a VM is waiting to be restarted from this unresponsive host.
+
+    Cutting the power also stops unprotected guests, so the pool does it for no other reason.
+    """
+    # An awaited host was declared lost with many others, and its VMs wait for stronger proof.
+    is_pending = not pool.is_lost(host.ref) or host.ref in pool.record.ha_awaited_hosts
+    return (
+        is_pending
+        and host.ref not in pool.unconfirmed_hosts
+        and any(is_bound(pool, pool.vms[ref]) for ref in pool.residents_of(host.ref))
+    )

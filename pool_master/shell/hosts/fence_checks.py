@@ -1,0 +1,178 @@
+"""Checks regularly that the fence device of each responding host reports "on".
+
+The first check runs as soon as the host responds to this leader, and again whenever the host
+returns from an outage. Only a change of the result is written to the log
+(core/ha/fence_devices.py).
+
+A result counts only if the host was still responding afterwards. A host that loses power during a
+check therefore does not discredit its device.
+"""
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Final
+
+import structlog
+
+from pool_master.core.ha.fence_devices import decide_device_failed, decide_device_verified
+from pool_master.core.leases.lease import LeaseTable
+from pool_master.core.log.events import Actor, ActorKind, Event
+from pool_master.core.state.host import Host
+from pool_master.core.state.pool import Pool
+from pool_master.shell.hosts.fencing import Fencing, PowerStatus
+from pool_master.shell.log.writer import Proposal, Writer
+from shared.process.event_loop import loop_time
+from shared.xenapi.errors import XenApiError
+
+log = structlog.get_logger(__name__)
+
+TICK_S: Final = 0.1
+# A host is unresponsive after this many heartbeat intervals without a lease request.
+MISSED_HEARTBEATS_MAX: Final = 3
+CHECK_INTERVAL_S: Final = 60.0
+CHECK_RETRY_DELAY_S: Final = 10.0
+CONCURRENT_CHECKS_MAX: Final = 4
+# A device loses its trust after this many failed checks without a successful one in between.
+FAILED_CHECKS_MAX: Final = 3
+# A device is miswired after this many "off" reports. A fast power cycle can explain the first.
+OFF_REPORTS_MAX: Final = 2
+
+
+class HostJob:
+    """A job that runs for each host that needs it, for a limited number of hosts at a time.
+
+    Args:
+        writer: the leader's writer.
+        run: runs the job for one host, and returns the delay before the next run in seconds.
+        is_needed: returns whether a host needs the job now.
+        concurrency: the maximum number of concurrent runs.
+    """
+
+    def __init__(
+        self,
+        writer: Writer,
+        run: Callable[[Host], Awaitable[float]],
+        *,
+        is_needed: Callable[[Host], bool],
+        concurrency: int,
+    ) -> None:
+        self._writer = writer
+        self._run = run
+        self._is_needed = is_needed
+        self._slots = asyncio.Semaphore(concurrency)
+        self._running: set[str] = set()
+        self._due_at: dict[str, float] = {}
+
+    def start_if_due(self, host: Host, group: asyncio.TaskGroup) -> None:
+        """Start the job for the host, unless it is running or delayed.
+
+        The delay ends early if the host stops needing the job.
+        """
+        if host.uuid in self._running:
+            return
+        if not self._is_needed(host):
+            self._due_at.pop(host.uuid, None)
+        elif loop_time() >= self._due_at.get(host.uuid, -math.inf):
+            self._running.add(host.uuid)
+            group.create_task(self._run_in_slot(host))
+
+    async def _run_in_slot(self, host: Host) -> None:
+        delay_s = CHECK_RETRY_DELAY_S
+        with self._writer.defects.within(f"fencing of {host.name_label}"):
+            async with self._slots:
+                # The state may have changed while this task waited for a slot.
+                current = self._writer.pool.hosts.get(host.ref)
+                is_needed = current is not None and self._is_needed(current)
+                delay_s = await self._run(host) if is_needed else 0.0
+        self._due_at[host.uuid] = loop_time() + delay_s
+        self._running.discard(host.uuid)
+
+
+async def write_result(writer: Writer, host: Host, decide: Callable[[Pool], list[Event]]) -> None:
+    """Write the events that follow from a fence agent's result; log a warning if that fails."""
+    identity = f"fencing/{host.ref}/{writer.tail.position}"
+    actor = Actor(ActorKind.MASTER, writer.pool.master)
+    try:
+        await writer.submit(Proposal(decide, actor, identity, "fence agent"))
+    except XenApiError as error:
+        log.warning("fencing.write_failed", host=host.uuid, why=str(error))
+
+
+class FenceChecks:
+    """The regular checks of one leader. `fingerprints` maps host UUIDs to device fingerprints."""
+
+    def __init__(
+        self, writer: Writer, leases: LeaseTable, fencing: Fencing, fingerprints: Mapping[str, str]
+    ) -> None:
+        self._writer = writer
+        self._leases = leases
+        self._fencing = fencing
+        self._fingerprints = fingerprints
+        self._window_s = MISSED_HEARTBEATS_MAX * leases.times.heartbeat_s
+        # Both count since the device last reported "on".
+        self._failures: Counter[str] = Counter()
+        self._off_reports: Counter[str] = Counter()
+        self.job = HostJob(
+            writer, self._check, is_needed=self._is_responding, concurrency=CONCURRENT_CHECKS_MAX
+        )
+
+    def is_trusted(self, host: Host) -> bool:
+        """Return whether the log has verified this leader's configuration of the host's device."""
+        current = self._writer.pool.hosts.get(host.ref)
+        return (
+            current is not None
+            and current.trusted_fence_device == self._fingerprints.get(host.uuid)
+            and not self._off_reports[host.uuid]
+        )
+
+    def _last_grant_at(self, host: Host) -> float:
+        # Requests would not do: a clone of the host sends them too, but is not granted a lease.
+        return self._leases.granted.get(host.uuid, -math.inf)
+
+    def _is_responding(self, host: Host) -> bool:
+        return loop_time() - self._last_grant_at(host) < self._window_s
+
+    async def _check(self, host: Host) -> float:
+        """Check the host's device, and return the delay before the next check."""
+        status = await self._fencing.status(host.uuid)
+        if not self._is_responding(host):
+            return 0.0
+        if status is PowerStatus.OFF:
+            return await self._handle_off(host)
+        if status is PowerStatus.UNKNOWN:
+            return await self._handle_failure(host)
+        del self._failures[host.uuid], self._off_reports[host.uuid]
+        fingerprint = self._fingerprints[host.uuid]
+        decide = partial(decide_device_verified, ref=host.ref, fingerprint=fingerprint)
+        await write_result(self._writer, host, decide)
+        return CHECK_INTERVAL_S
+
+    async def _handle_off(self, host: Host) -> float:
+        # Requests that the host sent before it lost power may still arrive.
+        settled_at = loop_time() + self._window_s
+        while self._last_grant_at(host) <= settled_at:
+            if not self._is_responding(host):
+                return 0.0
+            await asyncio.sleep(TICK_S)
+        self._off_reports[host.uuid] += 1
+        if self._off_reports[host.uuid] < OFF_REPORTS_MAX:
+            return 0.0
+        await self._revoke_trust(host, is_miswired=True)
+        return CHECK_INTERVAL_S
+
+    async def _handle_failure(self, host: Host) -> float:
+        self._failures[host.uuid] += 1
+        if self._failures[host.uuid] < FAILED_CHECKS_MAX:
+            return CHECK_RETRY_DELAY_S
+        await self._revoke_trust(host, is_miswired=False)
+        return CHECK_INTERVAL_S
+
+    async def _revoke_trust(self, host: Host, *, is_miswired: bool) -> None:
+        def decide(pool: Pool) -> list[Event]:
+            fingerprint = self._fingerprints[host.uuid]
+            return decide_device_failed(pool, host.ref, fingerprint, is_miswired=is_miswired)
+
+        await write_result(self._writer, host, decide)

@@ -1,0 +1,218 @@
+"""Declares an unresponsive host dead once its fence device confirms that the power is off.
+
+Without proof, the pool must wait for the HA timeout before it restarts the VMs of an unresponsive
+host. A fence device can supply proof in two ways:
+
+- The leader polls the power status from the third missed heartbeat on. Polling has no effect on
+  the host or on its lease.
+- The leader cuts the power when the HA timeout has expired. It does so only while another host
+  holds a lease, because otherwise the fault may be on the leader's side.
+
+Only trusted devices are used (fence_checks.py). Neither step delays failure_detector.py, so a
+failing or hanging fence agent does not delay the restart after the timeout.
+
+An "off" proves that the host's guests were dead at some moment after the poll began. The host can
+have booted since, but it needs a lease to start a guest. A poll therefore begins only after
+earlier leaders have stopped granting leases, and its result is discarded if the host has requested
+a lease from this leader in the meantime.
+"""
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Final
+
+from pool_master.core.ha.fence_devices import needs_power_cut, needs_power_status
+from pool_master.core.leases.lease import LeaseTable
+from pool_master.core.log.events import Event
+from pool_master.core.reconciler.host_death import decide_fenced, decide_host_dead
+from pool_master.core.rules.lookup import host_of
+from pool_master.core.state.host import Host
+from pool_master.core.state.pool import Pool
+from pool_master.shell.hosts.fence_checks import (
+    MISSED_HEARTBEATS_MAX,
+    TICK_S,
+    FenceChecks,
+    HostJob,
+    write_result,
+)
+from pool_master.shell.hosts.fencing import Fencing, PowerStatus
+from pool_master.shell.log.writer import Writer
+from shared.process.event_loop import loop_time
+from shared.xenapi.errors import HostIsLive, OperationNotAllowed
+from shared.xenapi.refs import HostRef
+
+POLL_INTERVAL_S: Final = 1.0
+# The interval once the log shows the host as unreachable or lost, which can last for days.
+SLOW_POLL_INTERVAL_S: Final = 10.0
+CONCURRENT_POLLS_MAX: Final = 16
+# Counted from the end of an attempt, so that the host can get a lease between two attempts.
+POWER_CUT_RETRY_DELAY_S: Final = 10.0
+CONCURRENT_POWER_CUTS_MAX: Final = 8
+
+
+class PowerFencing:
+    """Uses the hosts' fence devices while its writer leads.
+
+    Args:
+        writer: the leader's writer.
+        leases: the leases that this leader has granted.
+        fencing: the fence devices in this master's configuration.
+        may_grant: returns whether this leader currently has the authority to grant leases.
+        forget: discards a host's inventory, so that the host sends a new one when it returns.
+        refuse_leases: returns a context in which a host's lease requests are refused.
+    """
+
+    def __init__(
+        self,
+        writer: Writer,
+        leases: LeaseTable,
+        fencing: Fencing,
+        *,
+        may_grant: Callable[[], bool],
+        forget: Callable[[str], None],
+        refuse_leases: Callable[[str], AbstractContextManager[None]],
+    ) -> None:
+        self._writer = writer
+        self._leases = leases
+        self._fencing = fencing
+        self._may_grant = may_grant
+        self._forget = forget
+        self._refuse_leases = refuse_leases
+        self._checks = FenceChecks(writer, leases, fencing, {})
+        self._window_s = MISSED_HEARTBEATS_MAX * leases.times.heartbeat_s
+        self._requested_at: dict[str, float] = {}
+        self._cut_attempted_at: dict[str, float] = {}
+
+    def note_request(self, host_uuid: str) -> None:
+        """Record a lease request in the host's name.
+
+        Unlike `LeaseTable.note_request`, this includes requests from a new boot that must still
+        wait for its lease. Such a host has power, and is neither polled nor switched off.
+        """
+        self._requested_at[host_uuid] = loop_time()
+
+    async def run(self) -> None:
+        """Check, poll and fence until cancelled. Returns immediately if there are no devices."""
+        writer, fingerprints = self._writer, await self._fencing.fetch_fingerprints()
+        self._checks = FenceChecks(writer, self._leases, self._fencing, fingerprints)
+        # Each job has its own slots, so that hanging agents of one job do not delay the others.
+        polls = HostJob(
+            writer, self._poll, is_needed=self._needs_poll, concurrency=CONCURRENT_POLLS_MAX
+        )
+        cuts = HostJob(
+            writer, self._cut, is_needed=self._needs_cut, concurrency=CONCURRENT_POWER_CUTS_MAX
+        )
+        async with asyncio.TaskGroup() as group:
+            while fingerprints:
+                for host in writer.pool.hosts.values():
+                    if host.uuid in fingerprints:
+                        with writer.defects.within(f"fencing of {host.name_label}"):
+                            for job in (self._checks.job, polls, cuts):
+                                job.start_if_due(host, group)
+                await asyncio.sleep(TICK_S)
+
+    def _is_leaseless(self, host: Host) -> bool:
+        """Return whether the host certainly has no lease, from this leader or an earlier one."""
+        return not self._leases.may_hold(host.uuid, loop_time()) and self._may_grant()
+
+    def _last_request_at(self, host: Host) -> float:
+        return self._requested_at.get(host.uuid, self._leases.since)
+
+    def _is_unresponsive(self, host: Host) -> bool:
+        return loop_time() - self._last_request_at(host) >= self._window_s
+
+    # --- polling the power status
+
+    def _needs_poll(self, host: Host) -> bool:
+        return (
+            self._is_unresponsive(host)
+            and loop_time() >= self._leases.predecessor.stopped_at
+            and self._checks.is_trusted(host)
+            and needs_power_status(self._writer.pool, host)
+        )
+
+    async def _poll(self, host: Host) -> float:
+        """Poll the host's power status, and return the delay before the next poll."""
+        began = loop_time()
+        if await self._fencing.status(host.uuid) is PowerStatus.OFF:
+            await self._declare_off(host, began)
+        is_live = self._writer.pool.is_reachable(host.ref)
+        return POLL_INTERVAL_S if is_live else SLOW_POLL_INTERVAL_S
+
+    async def _declare_off(self, host: Host, poll_began: float) -> None:
+        """Declare the host dead when its lease has expired, unless it requests another first."""
+
+        def is_valid() -> bool:
+            return self._last_request_at(host) < poll_began and self._needs_poll(host)
+
+        def decide(pool: Pool) -> list[Event]:
+            if not (is_valid() and self._is_leaseless(host)):
+                return []
+            # Leases are refused only from here on, while the decision is being written.
+            refusal.enter_context(self._refuse_leases(host.uuid))
+            self._forget(host.uuid)
+            evidence = f"{self._fencing.agent_name(host.uuid)} reports that its power is off"
+            last_grant_at = self._leases.granted.get(host.uuid, -math.inf)
+            if self._cut_attempted_at.get(host.uuid, -math.inf) > last_grant_at:
+                # An agent that failed or timed out may have cut the power nevertheless.
+                return self._decide_fenced(pool, host, evidence)
+            return decide_host_dead(pool, host.ref, evidence)
+
+        while is_valid() and self._leases.may_hold(host.uuid, loop_time()):  # noqa: ASYNC110 - a lease expires without an event
+            await asyncio.sleep(TICK_S)
+        with contextlib.ExitStack() as refusal:
+            await write_result(self._writer, host, decide)
+
+    # --- cutting the power
+
+    def _needs_cut(self, host: Host) -> bool:
+        leases, now = self._leases, loop_time()
+        return (
+            self._is_leaseless(host)
+            and leases.must_self_fence(host.uuid, now)
+            # A host that has rebooted gets its lease at `surely_dead_at`, so wait for that.
+            and (
+                self._is_unresponsive(host)
+                or now >= leases.surely_dead_at(host.uuid) + self._window_s
+            )
+            and self._checks.is_trusted(host)
+            and needs_power_cut(self._writer.pool, host)
+        )
+
+    async def _cut(self, host: Host) -> float:
+        """Cut the host's power, and return the delay before the next attempt."""
+
+        def decide(pool: Pool) -> list[Event]:
+            return self._decide_fenced(pool, host, evidence) if self._is_leaseless(host) else []
+
+        self._cut_attempted_at[host.uuid] = loop_time()
+        with self._refuse_leases(host.uuid):
+            if evidence := await self._fencing.power_off(host.uuid):
+                self._forget(host.uuid)
+                await write_result(self._writer, host, decide)
+        return POWER_CUT_RETRY_DELAY_S
+
+    def _decide_fenced(self, pool: Pool, host: Host, evidence: str) -> list[Event]:
+        if host.ref not in pool.hosts:
+            return []
+        return decide_fenced(pool, host.ref, evidence, self._writer.context("lost", "fenced"))
+
+    # --- host.power_on
+
+    async def power_on(self, ref: HostRef) -> None:
+        """Switch a host on with its fence agent.
+
+        Raises:
+            HostIsLive: the host may still hold a lease.
+            OperationNotAllowed: the host has no fence agent, or the agent failed.
+        """
+        host = host_of(self._writer.pool, ref)
+        if self._leases.may_hold(host.uuid, loop_time()):
+            raise HostIsLive(ref)
+        if not self._fencing.is_possible(host.uuid):
+            raise OperationNotAllowed("the masters have no fence agent for this host: fence_file")
+        if not await self._fencing.power_on(host.uuid):
+            raise OperationNotAllowed("its fence agent has failed: the leader's log says why")
