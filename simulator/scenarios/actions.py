@@ -20,6 +20,7 @@ from simulator.faults.verbs import (
     Verb,
     number_of,
 )
+from simulator.memory.fence_device import MemoryFenceDevice
 from simulator.world.cluster import Cluster
 
 Undo = Callable[[], None]
@@ -182,6 +183,32 @@ def _connect(runner: ActionRunner, arguments: tuple[str, ...]) -> Undo:
     return _lasting
 
 
+def _fence_device(runner: ActionRunner, host: str) -> MemoryFenceDevice:
+    device = runner.cluster.fence_devices.get(runner.cluster.hosts[number_of(host) - 1].uuid)
+    if device is None:
+        raise NoEffect(f"{host} has no fence device: set fence_devices = true in the pool")
+    return device
+
+
+def _miswire_fence_device(runner: ActionRunner, arguments: tuple[str, ...]) -> Undo:
+    """Connect the host's fence device to an unused outlet that is switched off."""
+    device = _fence_device(runner, arguments[0])
+    is_on, switch = device.is_on, device.switch
+    device.is_on, device.switch = lambda: False, lambda _is_on: None
+
+    def rewire() -> None:
+        device.is_on, device.switch = is_on, switch
+
+    return rewire
+
+
+def _slow_fence_device(runner: ActionRunner, arguments: tuple[str, ...]) -> Undo:
+    """Delay the answers of the host's fence device."""
+    device = _fence_device(runner, arguments[0])
+    usual_s, device.delay_s = device.delay_s, float(arguments[1])
+    return lambda: setattr(device, "delay_s", usual_s)
+
+
 STORAGE_POINTS: Final = ("attach", "detach", "scan", "make", "delete", "resize")
 EVERY_POINT: Final = "|".join(
     dict.fromkeys(
@@ -201,10 +228,14 @@ OWN: Final[dict[str, Callable[[ActionRunner, tuple[str, ...]], Undo]]] = {
     "fail": _trouble("fail"),
     "break": _trouble("break"),
     "guest": _guest,
+    "fence-miswire": _miswire_fence_device,
+    "fence-slow": _slow_fence_device,
 }
 VERBS: Final[dict[str, Verb]] = FAULTS | {
     "connect": Verb(("who", ANY_SERVER)),
     "commands-again": Verb(("host",)),
+    "fence-miswire": Verb(("host",)),
+    "fence-slow": Verb(("host", "number")),
     "fail": Verb((EVERY_POINT, "host"), optional=1),
     "break": Verb((EVERY_POINT, "host"), optional=1),
     "guest": Verb(("vm", "|".join(ACTS))),

@@ -331,6 +331,8 @@ def _cluster_of(loop: SimulationLoop, scenario: Scenario) -> Cluster:
         migrate_s=spec.migrate_s,
     )
     cluster.notes.is_there = spec.shares_storage
+    if spec.fence_devices:
+        cluster.add_fence_devices()
     for master in cluster.masters:
         master.disk.records_kept = spec.records_kept
     for host in cluster.hosts:

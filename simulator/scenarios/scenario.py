@@ -22,6 +22,7 @@ class PoolSpec:
     tolerate: int = 0
     overcommit: bool = False
     watchdogs: bool = True
+    fence_devices: bool = False
     shares_storage: bool = False
     installed_times: bool = False
     timeout: int = 0

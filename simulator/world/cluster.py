@@ -30,6 +30,7 @@ from pool_master.core.leases.lease import LeaseTimes
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.api.shell_calls import ShellCalls
+from pool_master.shell.hosts.fencing import FINGERPRINT_KEY, Fencing
 from pool_master.shell.hosts.measurements import HostMeasurements
 from pool_master.shell.http.calls import Call, Failure, Success
 from pool_master.shell.http.peers import LocalRoot, Remote
@@ -50,6 +51,8 @@ from shared.protocol.unbound import UnboundGuests
 from shared.xenapi.errors import SrBackendFailure, VmMigrateFailed, XenApiError
 from shared.xenapi.refs import derive
 from simulator.memory.broker import LinkFaults
+from simulator.memory.bus import MemoryKeyValue
+from simulator.memory.fence_device import MemoryFenceDevice
 from simulator.memory.full_disk import is_of_full_disk
 from simulator.memory.images import MemoryImages, MemoryStorage
 from simulator.memory.journal import MemoryJournalDisk, open_memory_journal
@@ -82,6 +85,7 @@ SHUTDOWN_S: Final = 1.0
 REBOOT_S: Final = 25.0
 # How long a program needs to start again that has ended by itself.
 AGAIN_S: Final = 0.2
+FENCE_AGENT_TIMEOUT_S: Final = 20.0
 DIRECT_SHARE: Final = 0.75
 # 2024-04-20T12:00:00Z
 BEGINNING: Final = datetime(2024, 4, 20, 12, tzinfo=UTC)
@@ -195,6 +199,8 @@ class Cluster:
         self.cut_paths: list[tuple[str, str]] = []
         # The events that calls to hanging hypervisors wait for, by host.
         self.hanging: dict[str, list[asyncio.Event]] = {}
+        # By host UUID. Empty unless `add_fence_devices` is called.
+        self.fence_devices: dict[str, MemoryFenceDevice] = {}
         self.ended_by_disk: list[Process | None] = []
         self.network = PeerNetwork(delay_s=0.002, reaches=self._peers_reach)
         is_used = random.Random(f"direct links/{seed}").random() < DIRECT_SHARE
@@ -208,18 +214,21 @@ class Cluster:
         self.on_trouble: Callable[[str, str], None] = lambda _point, _host: None
         self.on_death: OnDeath = _nobody_looks
         self.on_guest_acts: Callable[[], None] = lambda: None
-        self.timings = SimulatedTimings(
+        self.timings = self._draw_timings(seed)
+        names = named or tuple((f"host{n}", host_uuid(n)) for n in range(1, hosts + 1))
+        self.hosts = [self._host(number, *name) for number, name in enumerate(names, 1)]
+        self.masters = [self._master(number) for number in range(1, masters + 1)]
+        for name in [*(h.name for h in self.hosts), *(m.name for m in self.masters)]:
+            self.broker.set_faults(LinkFaults(delay_s=(0.0005, 0.003)), client=name)
+
+    def _draw_timings(self, seed: int) -> SimulatedTimings:
+        return SimulatedTimings(
             call_s=self.random.choice((0.0, 0.005, 0.05)),
             start_s=self.random.choice((0.05, 0.5, 2.0)),
             shutdown_s=self.random.choice((0.2, 2.0, 6.0)),
             migrate_s=self.random.choice((0.3, 2.0, 6.0)),
             merge_s=random.Random(f"merges/{seed}").choice((1.0, 4.0, 10.0)),
         )
-        names = named or tuple((f"host{n}", host_uuid(n)) for n in range(1, hosts + 1))
-        self.hosts = [self._host(number, *name) for number, name in enumerate(names, 1)]
-        self.masters = [self._master(number) for number in range(1, masters + 1)]
-        for name in [*(h.name for h in self.hosts), *(m.name for m in self.masters)]:
-            self.broker.set_faults(LinkFaults(delay_s=(0.0005, 0.003)), client=name)
 
     def _peers_reach(self, asker: str, answerer: str) -> bool:
         if asker in self.isolated_peers or answerer in self.isolated_peers:
@@ -268,6 +277,24 @@ class Cluster:
             skew=timedelta(seconds=self.random.uniform(-2.0, 2.0)),
         )
 
+    def add_fence_devices(self) -> None:
+        """Give every host a fence device. Call this before the masters start."""
+        for host in self.hosts:
+            self.fence_devices[host.uuid] = MemoryFenceDevice(
+                is_on=partial(self._has_power, host), switch=partial(self._switch_power, host)
+            )
+
+    def _has_power(self, host: Host) -> bool:
+        return not self.fabric.is_dead(host.name)
+
+    def _switch_power(self, host: Host, is_on: bool) -> None:
+        # The caller is a master's process, and the effect must outlive it.
+        WORLD.copy().run(self.restore_power if is_on else self.cut_power, host)
+
+    def _fencing(self, bus: ProcessBus) -> Fencing:
+        key = MemoryKeyValue(bus, self.topics.leader_bucket, FINGERPRINT_KEY)
+        return Fencing(self.fence_devices, key, wait_s_max=FENCE_AGENT_TIMEOUT_S)
+
     # --- processes
 
     def start_all(self) -> None:
@@ -311,6 +338,7 @@ class Cluster:
             api=node.api,
             wall_clock_us=lambda: int(sources.now().timestamp() * 1_000_000),
             metrics=metrics,
+            fencing=self._fencing(bus),
             sources=sources,
         )
         api = node.api

@@ -182,6 +182,22 @@ LEASES: Final = (
         tests=("tests/integration/hosts/test_fencing.py",),
     ),
     Mutant(
+        rule="a power status is discarded if the host has requested a lease since the poll began",
+        file="pool_master/shell/hosts/power_fencing.py",
+        old="self._last_request_at(host) < poll_began and ",
+        new="",
+        tests=(
+            "tests/sim/test_scenarios.py::test_it_goes_as_it_is_written[fence-device-answers-late]",
+        ),
+    ),
+    Mutant(
+        rule="a miswired fence device stays untrusted",
+        file="pool_master/core/ha/fence_devices.py",
+        old="    if fingerprint in host.miswired_fence_devices:\n",
+        new="    if not fingerprint:\n",
+        tests=("tests/integration/hosts/test_power_fencing.py",),
+    ),
+    Mutant(
         rule="where too many hosts are silent at once, nothing of theirs is restarted",
         file="pool_master/core/ha/restart_throttle.py",
         old="    return record.ha_enabled and silent > most\n",
