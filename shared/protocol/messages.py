@@ -486,7 +486,6 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     machine: Machine = Machine()
     is_copy: bool = False
     promised_s: float = 0.0
-    late_s: float = 0.0  # Sent only by version 0.1.0, and ignored.
 
 
 class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

@@ -5,13 +5,21 @@ import json
 from tests.golden.write import PROTOCOL, protocol
 
 KNOWN = json.loads(PROTOCOL.read_text(encoding="utf-8"))
+# Optional members that version 0.1.0 sends and later versions ignore. They must not be used again.
+RETIRED = {
+    "HeldHosts": {"hosts", "all_s"},
+    "LeaseRequest": {"late_s"},
+    "WitnessAnswer": {"held"},
+    "WitnessQuestion": {"held_host"},
+}
 
 
 def test_no_name_that_was_ever_sent_or_kept_is_gone_and_none_has_become_needed() -> None:
     today = protocol()
     for name, known in KNOWN.items():
-        assert known.keys() <= today[name].keys(), name
-        needed = [member for member, is_needed in today[name].items() if is_needed]
+        members, retired = today.get(name, {}), RETIRED.get(name, set())
+        assert known.keys() - members.keys() == retired, name
+        needed = [member for member, is_needed in members.items() if is_needed]
         assert [member for member in needed if not known.get(member)] == [], name
 
 

@@ -62,7 +62,9 @@ def protocol() -> dict[str, dict[str, bool]]:
 
 def _write_protocol() -> None:
     known = json.loads(PROTOCOL.read_text(encoding="utf-8")) if PROTOCOL.exists() else {}
-    all_known = {name: members | known.get(name, {}) for name, members in protocol().items()}
+    all_known = known | {
+        name: members | known.get(name, {}) for name, members in protocol().items()
+    }
     lines = (f"{json.dumps(name)}: {json.dumps(all_known[name])}" for name in all_known)
     PROTOCOL.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
 
