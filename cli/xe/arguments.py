@@ -34,7 +34,8 @@ class Arguments:
     def renamed(self, names: dict[str, str]) -> "Arguments":
         """Return the same with some keys called otherwise."""
         values = {names.get(key, key): value for key, value in self.values.items()}
-        return replace(self, values=values)
+        members = {names.get(key, key): value for key, value in self.members.items()}
+        return replace(self, values=values, members=members)
 
     def with_defaults(self, values: dict[str, str]) -> "Arguments":
         """Return the same with these values where none is given."""
