@@ -8,7 +8,14 @@ from pool_master.core.api.accessors import class_model, linked
 from pool_master.core.apply.control_domain import control_domain_of
 from pool_master.core.cross_pool import migrate_send
 from pool_master.core.hosts import adoption as adoption_messages
-from pool_master.core.hosts import data_sources, extensions, findings, machine_orders, uplinks
+from pool_master.core.hosts import (
+    data_sources,
+    extensions,
+    findings,
+    machine_orders,
+    unresponsive,
+    uplinks,
+)
 from pool_master.core.hosts import evacuation as evacuation_messages
 from pool_master.core.hosts import maintenance as maintenance_messages
 from pool_master.core.hosts import membership as host_messages
@@ -218,7 +225,7 @@ PIF_FIELDS: Final[tuple[Field, ...]] = (
 
 HOST_MESSAGES: Final = (
     *calls_in(host_messages, adoption_messages, data_sources, evacuation_messages),
-    *calls_in(maintenance_messages, host_death, findings, machine_orders),
+    *calls_in(maintenance_messages, host_death, findings, machine_orders, unresponsive),
     *calls_in(migrate_send, extensions, of="host"),
 )
 

@@ -1,9 +1,10 @@
 """Why a host is not there, takes no VMs, or lacks storage or a network that it should have."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 from pool_master.core.api.reason import Clue, Reason, clues
 from pool_master.core.apply.alerts import NO_NETWORK, NO_STORAGE
+from pool_master.core.hosts.unresponsive import RECOVERING, UNRESPONSIVE
 from pool_master.core.rules.alerts import last_alert
 from pool_master.core.rules.disks import pbd_of
 from pool_master.core.rules.pifs import pif_ids, pif_on
@@ -11,6 +12,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr
+from shared.xenapi.refs import HostRef
 
 
 def of_host(pool: Pool, host: Host) -> Iterator[Reason]:
@@ -47,6 +49,23 @@ def absence(pool: Pool, host: Host) -> Iterator[Reason]:
         advice = "Look at its power and network. It takes part again when its agent answers."
     lost = clues(host.ref, "HostLost", "HostSilent", "HostJoined")
     yield Reason(f"{host.name_label} is not available", advice, lost, beside=told)
+
+
+def unresponsiveness(hosts: Iterable[Host], statuses: Mapping[HostRef, str]) -> Iterator[Reason]:
+    """Yield a reason for each host that is marked as unresponsive; `statuses` is empty for the past."""
+    for host in hosts:
+        if not host.is_unresponsive:
+            continue
+        status = statuses.get(host.ref, UNRESPONSIVE)
+        advice = (
+            "It sends heartbeats again, and is given new work when they have been steady for a"
+            " while. If this lasts for minutes, check its network for packet loss."
+            if status == RECOVERING
+            else "It has missed its heartbeats. New work goes to other hosts, and operations that"
+            " need this host wait. Check its power and network. If its machine is off, confirm"
+            f" that with `vmpool host declare-dead {host.name_label}`."
+        )
+        yield Reason(f"{host.name_label} is {status}", advice, clues(host.ref, "HostUnresponsive"))
 
 
 def _leaving(pool: Pool, host: Host) -> Iterator[Reason]:

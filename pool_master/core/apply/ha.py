@@ -172,7 +172,7 @@ def _(pool: Pool, event: ev.PoolRestored, _recorded: ev.Recorded, record: PoolRe
         # One that the backup has as lost may have come back since, and may have been told to run any guest on.
         silent = changed(host, is_silent=True, survivors=(), unbound=(EVERY,))
         # The fence device may have been rewired since the backup.
-        touched += pool.put(changed(silent, trusted_fence_device=""))
+        touched += pool.put(changed(silent, is_unresponsive=False, trusted_fence_device=""))
         touched += pool.put(changed(pool.host_metrics[host.metrics], live=False))
         touched += left_to(pool, host.ref)
     return touched

@@ -16,7 +16,9 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import (
     GuestsUnbound,
     HostDeathConfirmed,
+    HostResponsive,
     HostSilent,
+    HostUnresponsive,
     HostWatchdogSeen,
 )
 from pool_master.core.rules.affinity import preferred_hosts
@@ -217,6 +219,7 @@ def _(
         host,
         is_silent=bool(survivors)
         or (isinstance(event, HostSilent) and (metrics.live or host.is_silent)),
+        is_unresponsive=False,
         survivors=survivors,
         unbound=() if is_dead else host.unbound,
         lost_count=host.lost_count + isinstance(event, ev.HostLost),
@@ -232,6 +235,13 @@ def _(
         note_lost(pool, host.ref, now)
         touched += note_confirmed(pool, host.ref)
     return [*touched, *left_to(pool, host.ref), *name_master(pool)]
+
+
+@applies_shapeless
+def _(
+    pool: Pool, event: HostUnresponsive | HostResponsive, _recorded: ev.Recorded, host: Host
+) -> Touched:
+    return pool.put(changed(host, is_unresponsive=isinstance(event, HostUnresponsive)))
 
 
 def note_confirmed(pool: Pool, host: HostRef) -> Touched:

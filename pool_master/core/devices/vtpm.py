@@ -13,6 +13,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.disks import srs_of_vm
 from pool_master.core.rules.lookup import found
+from pool_master.core.rules.responsiveness import reachable_hosts
 from pool_master.core.rules.vm_operations import guard_vm
 from pool_master.core.rules.vtpms import hosts_with_vtpms
 from pool_master.core.schema.datamodel import STRING, command, secret_call
@@ -103,7 +104,7 @@ def _assert_at_rest(vm: Vm) -> None:
 def vtpms_dropped(pool: Pool, vm: Vm) -> list[ev.Event]:
     """Return the events that destroy the VM's VTPM; one host removes what it held, from the folder that has the copies."""
     hosts = hosts_with_vtpms(pool, srs_of_vm(pool, vm.ref)) or list(pool.hosts)
-    living = [host for host in hosts if pool.is_reachable(host)] or hosts
+    living = reachable_hosts(pool, hosts) or hosts
     return [vev.VtpmDestroyed(vtpm=ref, host=living[0]) for ref in vm.VTPMs if living]
 
 
@@ -188,9 +189,8 @@ def host_of_vtpms(pool: Pool, srs: Sequence[SrRef]) -> Host:
     hosts = hosts_with_vtpms(pool, srs)
     if not hosts:
         raise FeatureRestricted("restrict_vtpm")
-    for host in hosts:
-        if pool.is_reachable(host):
-            return pool.hosts[host]
+    if reachable := reachable_hosts(pool, hosts):
+        return pool.hosts[reachable[0]]
     raise CannotContactHost(hosts[0])
 
 

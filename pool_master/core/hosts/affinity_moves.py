@@ -6,6 +6,7 @@ Rules:
   the user has said since which hosts the VM prefers, or put it into other groups.
 - VMs that strict groups keep together are one: all of them go, or none.
 - Each move leaves less of it unmet, so that moves come to an end.
+- No VM moves to or from an unresponsive host.
 - Not while a host is evacuated or a VM waits for its restart, and only as far as the failover plan allows.
 """
 
@@ -33,6 +34,7 @@ from pool_master.core.rules.placement import (
     needs_of,
     special_error,
 )
+from pool_master.core.rules.responsiveness import unresponsive_hosts
 from pool_master.core.rules.scheduler import Tie, misplaced
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
@@ -61,12 +63,14 @@ def decide_moves(pool: Pool, context: Context) -> list[ev.Event]:
         return []
     before_us = moment_to_us(context.now) - wait_s * 1_000_000
     vms = [vm for vm in vms_where(pool, _may_belong_elsewhere) if _has_stayed(vm, before_us)]
-    if not vms:
+    avoided = unresponsive_hosts(pool)
+    if not (vms := [vm for vm in vms if vm.resident_on not in avoided]):
         return []
     hosts = [
         host.ref
         for host in pool.hosts.values()
         if host.enabled and pool.is_reachable(host.ref) and host.well_since_us <= before_us
+        if host.ref not in avoided
     ]
     migrations = [
         x for x in pool.in_flight(Operation).values() if x.kind is VmOperation.POOL_MIGRATE

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from pool_master.core.rules.placement import guest_to_place, memory_needed, needs_of, room_of
+from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.scheduler import Guest, Places, Room, place_all_or_most
 from pool_master.core.rules.vm_operations import operation_error
 from pool_master.core.state.evacuation import Setback
@@ -81,7 +82,8 @@ def plan_evacuation(
         else:
             tried = setbacks[vm.ref].destinations if vm.ref in setbacks else ()
             untried = frozenset(takes).difference(tried)
-            may_go = untried or frozenset(takes)
+            is_any_left = not untried.isdisjoint(prefer_responsive(pool, takes))
+            may_go = untried if is_any_left else frozenset(takes)
             guests.append(guest_to_place(pool, vm, memory_needed(vm), may_go))
     room = room_of(pool, others, pool.vm_groups).without([host])
     places = place_all_or_most(guests, room)

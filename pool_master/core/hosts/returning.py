@@ -3,6 +3,7 @@
 Rules:
 - A VM that somebody has moved, started or stopped meanwhile stays as it is.
 - What hinders one is waited for, for an hour at most: storage may take longer to be there after a boot than the host.
+- Guests wait for an unresponsive host to recover, except in the last minutes of that hour.
 - Those that were shut down or suspended begin again in their `order`, and once those that they need answer, as in
   recovery/restarts.py: who cannot start now holds nobody up.
 """
@@ -35,7 +36,7 @@ from shared.xenapi.refs import NULL_HOST
 # Guests that come back to a host at once.
 RETURNS_MAX: Final = 10
 PAUSE_S: Final = 30.0
-# For this last part of the hour no VM waits for those that it needs.
+# For this last part of the hour no VM waits for those that it needs, or for an unresponsive host.
 LAST_TRIES: Final = timedelta(minutes=10)
 
 
@@ -56,6 +57,8 @@ def decide_returns(pool: Pool, context: Context) -> list[ev.Event]:
     draft = Draft(pool, context)
     left: list[tuple[Vm, Host]] = []
     for host in [host for host in pool.hosts.values() if _is_ready(pool, host)]:
+        if host.is_unresponsive and context.now + LAST_TRIES <= host.returns_until:
+            continue
         ended = tuple(vm for vm in host.away if _is_over(host, pool.vms.get(vm), context))
         if ended:
             draft.add(ev.ReturnsEnded(host=host.ref, vms=ended))
@@ -136,6 +139,8 @@ def _is_due(vm: Vm, away: Away, context: Context) -> bool:
 
 def _come_back(draft: Draft, vm: Vm, host: Host) -> list[ev.Event]:
     """Return the events by which the VM comes back; none if that is not possible now."""
+    if vm.resident_on != NULL_HOST and draft.pool.hosts[vm.resident_on].is_unresponsive:
+        return []
     way = _WAYS[vm.power_state]
     context = draft.context
     own = replace(

@@ -53,6 +53,18 @@ class FailoverPlanned(Event, frozen=True, kw_only=True):
     is_overcommitted: bool = False
 
 
+class HostUnresponsive(Event, frozen=True, kw_only=True):
+    """The host has missed its heartbeats. It is still live, but new work goes to other hosts if possible."""
+
+    host: HostRef
+
+
+class HostResponsive(Event, frozen=True, kw_only=True):
+    """An unresponsive host has sent heartbeats for its whole recovery period, and is given new work again."""
+
+    host: HostRef
+
+
 class HostSilent(Event, frozen=True, kw_only=True):
     """The host has had no lease for long but may still run its guests; `evidence` says why its death is not proven."""
 

@@ -17,6 +17,7 @@ Rules:
 """
 
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import timedelta
 from enum import Enum
 from functools import partial
@@ -47,7 +48,8 @@ from pool_master.core.rules.placement import (
     memory_needed,
     possible_hosts,
 )
-from pool_master.core.rules.scheduler import Places, place_all_or_most
+from pool_master.core.rules.responsiveness import prefer_responsive, unresponsive_hosts
+from pool_master.core.rules.scheduler import Places, Room, place_all_or_most
 from pool_master.core.rules.vm_operations import operation_error
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
@@ -127,11 +129,16 @@ def reset_lost(draft: Draft) -> None:
     vms = [draft.pool.vms[ref] for ref in due]
     guests = [guest_of(draft.pool, vm) for vm in vms if is_protected(vm)]
     # Place all of them before any starts, so that small VMs do not take the memory that big ones need.
-    places = place_all_or_most(guests, layout_of(draft.pool).room)
+    places = place_all_or_most(guests, _room_for_restarts(draft.pool))
     for ref, host in due.items():
         reason, place = f"{draft.pool.hosts[host].name_label} was lost", places.get(ref, NULL_HOST)
         is_owed = not _is_restarted(draft.pool, draft.pool.vms[ref])
         draft.add(ev.VmRestartDue(vm=ref, reason=reason, host=place, is_owed=is_owed))
+
+
+def _room_for_restarts(pool: Pool) -> Room:
+    """Return a copy of the failover plan's free capacity, in which unresponsive hosts are avoided."""
+    return replace(layout_of(pool).room.without(), avoided=unresponsive_hosts(pool))
 
 
 def _reset(draft: Draft, vm: Vm, due: dict[VmRef, HostRef]) -> None:
@@ -294,10 +301,11 @@ class _Starts:
         waiting = [restart for restart in owed if _is_down(pool.vms[restart.vm])]
         if not waiting:
             return
-        room = layout_of(pool).room.without()
+        room = _room_for_restarts(pool)
         for restart in waiting:
             guest = guest_of(pool, pool.vms[restart.vm])
-            if restart.host not in restart.tried and room.takes(guest, restart.host):
+            is_usable = restart.host not in restart.tried and restart.host not in room.avoided
+            if is_usable and room.takes(guest, restart.host):
                 self._planned[guest.vm] = restart.host
                 room.take(guest, restart.host)
             else:
@@ -340,7 +348,7 @@ class _Starts:
             return RestartAttempt.LATER, NULL_HOST
         if (waits := awaited_by(pool, vm, since=owed.due_at, now=now)) is not Awaited.NOTHING:
             return _WHILE[waits], NULL_HOST
-        fitting = possible_hosts(pool, vm)
+        fitting = self._candidates(vm)
         untried = [host for host in fitting if host not in owed.tried]
         if not fitting:
             return RestartAttempt.NO_ROOM, NULL_HOST
@@ -348,6 +356,15 @@ class _Starts:
         if not is_quick and now < owed.tried_at + _pause(owed.tries):
             return RestartAttempt.LATER, NULL_HOST
         return RestartAttempt.READY, self._choose(vm, untried or fitting)
+
+    def _candidates(self, vm: Vm) -> list[HostRef]:
+        """Return the hosts on which the VM can start, without unresponsive ones if possible.
+
+        Its planned host always counts: elsewhere the VM could take memory that another VM needs.
+        """
+        fitting = possible_hosts(self._draft.pool, vm)
+        wanted = (*prefer_responsive(self._draft.pool, fitting), self._planned.get(vm.ref))
+        return [host for host in fitting if host in wanted]
 
     def _explain(self, owed: Restart) -> None:
         """Record what the VM waits for, once; why a start has failed is in its task."""

@@ -7,6 +7,7 @@ attachments and the refusals always agree.
 from collections.abc import Sequence
 from typing import Final
 
+from pool_master.core.rules.responsiveness import reachable_hosts
 from pool_master.core.rules.vm_traits import Trait, those
 from pool_master.core.schema.marshal import INT64
 from pool_master.core.state import arguments as args
@@ -285,12 +286,9 @@ def missing_sr(pool: Pool, vm: Vm, host: HostRef) -> SrRef | None:
 
 
 def hosts_reaching(pool: Pool, srs: list[SrRef]) -> list[HostRef]:
-    """Return the live hosts that can access all these SRs."""
-    return [
-        host
-        for host in pool.hosts
-        if pool.is_reachable(host) and all(reaches(pool, host, sr) for sr in srs)
-    ]
+    """Return the live hosts that can access all these SRs. Unresponsive hosts come last."""
+    hosts = (host for host in pool.hosts if all(reaches(pool, host, sr) for sr in srs))
+    return reachable_hosts(pool, hosts)
 
 
 def may_be_built_on(pool: Pool, vdi: Vdi, *, but_by: HostRef = NULL_HOST) -> bool:

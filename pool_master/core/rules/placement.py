@@ -16,6 +16,7 @@ from pool_master.core.rules.affinity import (
     ties_of,
 )
 from pool_master.core.rules.disks import attach_error, lasting_disk_error, reaches, srs_of_vm
+from pool_master.core.rules.responsiveness import unresponsive_hosts
 from pool_master.core.rules.scheduler import Guest, Members, Room, Tie, is_forbidden
 from pool_master.core.rules.usb import usb_error
 from pool_master.core.rules.vifs import lacking_network
@@ -345,7 +346,7 @@ _MOST_USEFUL: Final = (
 
 def room_of(pool: Pool, hosts: Iterable[HostRef], groups: Iterable[VmGroupRef]) -> Room:
     """Return what these hosts have left, and where the VMs of these groups are."""
-    room = Room({}, members=members_of(pool, groups))
+    room = Room({}, members=members_of(pool, groups), avoided=unresponsive_hosts(pool))
     for host in hosts:
         metrics, taken = pool.host_metrics[pool.hosts[host].metrics], promised(pool, host)
         room.add(host, metrics.memory_total - taken.memory, metrics.cpu_count, taken.cpu)

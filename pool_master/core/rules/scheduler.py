@@ -2,9 +2,10 @@
 
 Rules, in this order:
 1. A VM goes only where it may run, has enough memory, and breaks no strict group.
-2. It goes to the first host that it prefers.
-3. Few VMs from which a group keeps it apart are there, and few elsewhere with which one keeps it together.
-4. The host's processors are the least taken, and of equal ones it has the most free memory.
+2. It goes to a responsive host.
+3. It goes to the first host that it prefers.
+4. Few VMs from which a group keeps it apart are there, and few elsewhere with which one keeps it together.
+5. The host's processors are the least taken, and of equal ones it has the most free memory.
 
 Only the first is kept to whatever happens: the others yield where guests would otherwise find no place.
 """
@@ -70,6 +71,7 @@ class Room:
     """What hosts have left: free memory (bytes; negative if overcommitted), and processors with their use (percent of one).
 
     `appeal` ranks the hosts: by free memory, but behind all hosts whose processors are taken fewer times.
+    `avoided` are the unresponsive hosts, which get only the guests that fit nowhere else.
     """
 
     memory: dict[HostRef, int]
@@ -77,6 +79,7 @@ class Room:
     cpu_used: dict[HostRef, int] = field(default_factory=dict)
     members: dict[VmGroupRef, dict[HostRef, int]] = field(default_factory=dict)
     appeal: dict[HostRef, int] = field(default_factory=dict)
+    avoided: frozenset[HostRef] = frozenset()
 
     def __post_init__(self) -> None:
         """Rank hosts that are only known by their memory."""
@@ -96,6 +99,7 @@ class Room:
             dict(self.cpu_used),
             {group: dict(mates) for group, mates in self.members.items()},
             dict(self.appeal),
+            self.avoided,
         )
         for host in hosts:
             for known in (room.memory, room.appeal, *room.members.values()):
@@ -125,6 +129,8 @@ class Room:
         fitting = [host for host, free in self.memory.items() if free >= need and host in homes]
         if ties:
             fitting = [host for host in fitting if not is_forbidden(ties, self.members, host)]
+        if self.avoided:
+            fitting = [host for host in fitting if host not in self.avoided] or fitting
         for host in guest.preferred:
             if host in fitting:
                 return [host]
@@ -153,6 +159,8 @@ class Room:
             return "it prefers this host"
         if fitting == [host]:
             return "no other host can take it"
+        if [other for other in fitting if other not in self.avoided] == [host]:
+            return "no other responsive host can take it"
         wrong = {other: misplaced(guest.ties, self.members, other) for other in fitting}
         missed = "no host that it prefers can take it, and " if guest.preferred else ""
         if wrong and wrong.get(host, 0) < max(wrong.values()):
@@ -166,7 +174,7 @@ def place(guests: Iterable[Guest], room: Room) -> Places | None:
     If the guests do not fit otherwise, affinity rules are ignored, unless they are strict; and then other combinations are
     tried, for a limited number of steps.
     """
-    biggest_first = sorted(guests, key=lambda guest: guest.need, reverse=True)
+    as_given = biggest_first = sorted(guests, key=lambda guest: guest.need, reverse=True)
     places, homeless = place_most(biggest_first, room)
     if not homeless:
         return places
@@ -175,7 +183,11 @@ def place(guests: Iterable[Guest], room: Room) -> Places | None:
         places, homeless = place_most(biggest_first, room)
         if not homeless:
             return places
-    return _Search(biggest_first, room.without()).run()
+    found = _Search(biggest_first, room.without()).run()
+    if found is None and room.avoided:
+        # The search is limited, and must not miss the placement on which the failover plan relies.
+        return place(as_given, replace(room, avoided=frozenset()))
+    return found
 
 
 def _undemanding(guest: Guest) -> Guest:
@@ -207,6 +219,7 @@ class _Search:
     def __init__(self, biggest_first: list[Guest], room: Room) -> None:
         self._guests = biggest_first
         self._room = room
+        self._hosts = sorted(room.memory, key=lambda host: host in room.avoided)
         self._groups = dict.fromkeys(tie.group for guest in biggest_first for tie in guest.ties)
         self._places = Places()
         self._steps = SEARCH_STEPS_MAX
@@ -221,7 +234,7 @@ class _Search:
         if number == len(self._guests):
             return True
         guest, seen = self._guests[number], []
-        for host in self._room.memory:
+        for host in self._hosts:
             self._steps -= 1
             if self._steps < 0:
                 return False

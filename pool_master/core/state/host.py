@@ -86,6 +86,9 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     is_silent: Annotated[
         bool, runtime("vmpool's own: not heard for long, and it may run its guests all the same")
     ] = False
+    is_unresponsive: Annotated[
+        bool, runtime("vmpool's own: live, but avoided for new work because it missed heartbeats")
+    ] = False
     has_watchdog: Annotated[
         bool, runtime("vmpool's own: a watchdog kills its guests should its agent freeze")
     ] = True

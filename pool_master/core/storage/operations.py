@@ -11,6 +11,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.disks import hosts_reaching
+from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
@@ -64,13 +65,19 @@ def choose_storage_host(pool: Pool, sr: SrRef, context: Context) -> HostRef:
 def host_for_srs(
     pool: Pool, srs: Iterable[SrRef], context: Context, *, first: HostRef = NULL_HOST
 ) -> HostRef | None:
-    """Return the host `first` if it can access all these SRs, otherwise any live one that can; None if none can.
-
-    One that is in maintenance, and may restart, is the last choice.
-    """
+    """Return the host `first` if it can access all these SRs, otherwise any live one that can; None if none can."""
     hosts = hosts_reaching(pool, list(dict.fromkeys(srs)))
     if first in hosts or not hosts:
         return first if hosts else None
+    return pick_host(pool, hosts, context)
+
+
+def pick_host(pool: Pool, hosts: list[HostRef], context: Context) -> HostRef:
+    """Return a random host from a non-empty list, for a storage operation.
+
+    Unresponsive hosts are the last choice. Hosts in maintenance, which may reboot, come just before them.
+    """
+    hosts = prefer_responsive(pool, hosts)
     hosts = [host for host in hosts if pool.hosts[host].enabled] or hosts
     return hosts[int(len(hosts) * context.chance)]
 

@@ -6,6 +6,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.responsiveness import reachable_hosts
 from pool_master.core.rules.sr_types import (
     SR_TYPES,
     check_device_config,
@@ -138,7 +139,7 @@ def destroy(pool: Pool, context: Context, sr: Sr) -> list[ev.Event]:
     """
     guard_sr(pool, sr, StorageOperation.DESTROY)
     pbds = [pool.pbds[PbdRef(ref)] for ref in pool.linked("SR.PBDs", sr.ref)]
-    host = next(pbd.host for pbd in pbds if pool.is_reachable(pbd.host))
+    host = reachable_hosts(pool, (pbd.host for pbd in pbds))[0]
     return [accept_storage(context, StorageTask.FORGET, host=host, sr=sr.ref)]
 
 

@@ -11,6 +11,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.disks import hosts_reaching, image_named, is_image_held, reaches
+from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.sr_types import keeps_memory
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageTask, Vdi, VdiConfig
@@ -119,7 +120,8 @@ def discarded(
             hosts.append(back)
         if hosts:
             own, kind = f"{identity}/discard/{ref}", StorageTask.DESTROY
-            events.append(begin_storage(own, "VDI.destroy", kind, host=hosts[0], sr=sr, vdi=ref))
+            host = prefer_responsive(pool, hosts)[0]
+            events.append(begin_storage(own, "VDI.destroy", kind, host=host, sr=sr, vdi=ref))
     return events
 
 

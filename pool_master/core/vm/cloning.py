@@ -34,7 +34,7 @@ from pool_master.core.state.storage import (
     VdiConfig,
 )
 from pool_master.core.state.vm import Vm, VmConfig
-from pool_master.core.storage.operations import accept_storage, host_for_srs
+from pool_master.core.storage.operations import accept_storage, host_for_srs, pick_host
 from pool_master.core.storage.sr import guard_new_disk
 from pool_master.core.storage.vdi import (
     checked_size,
@@ -255,7 +255,7 @@ def provisioning(
     return accept_storage(
         context,
         StorageTask.CREATE,
-        host=hosts[int(len(hosts) * context.chance)],
+        host=pick_host(pool, hosts, context),
         sr=new_disks[0].config.SR if new_disks else NULL_SR,
         vm=vm.ref,
         new_disks=tuple(new_disks),

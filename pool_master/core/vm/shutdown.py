@@ -11,6 +11,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.domains import acts_on, halted, is_halted
+from pool_master.core.rules.responsiveness import reachable_hosts
 from pool_master.core.rules.vm_traits import Trait, those
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state import arguments as args
@@ -112,9 +113,8 @@ def _host_for_end(pool: Pool, vm: Vm, kind: VmOperation) -> HostRef:
     host = host_for(pool, vm, kind)
     if vm.power_state is not PowerState.SUSPENDED or not vm.suspend_image:
         return host
-    for other in pool.hosts:
-        if pool.is_reachable(other):
-            return other
+    if reachable := reachable_hosts(pool, pool.hosts):
+        return reachable[0]
     raise NoHostsAvailable()
 
 

@@ -19,6 +19,7 @@ from pool_master.core.state.task import Task
 from pool_master.shell.api.requests import request_of
 from pool_master.shell.election.transfer import LeadershipTransfer
 from pool_master.shell.hosts.failure_detector import FailureDetector
+from pool_master.shell.hosts.heartbeat_monitor import HeartbeatMonitor
 from pool_master.shell.hosts.rejected_hosts import RejectedHosts
 from pool_master.shell.hosts.unknown_domains import UnknownDomains
 from pool_master.shell.http.peers import Peer
@@ -68,6 +69,7 @@ class LeaderServices:
     leadership_transfer: LeadershipTransfer
     failure_detector: FailureDetector
     rejected_hosts: RejectedHosts
+    heartbeats: HeartbeatMonitor
     unknown_domains: UnknownDomains
     alerts: Alerts
     backup_secrets: KeptSecrets

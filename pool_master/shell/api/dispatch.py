@@ -288,6 +288,8 @@ class Api:
     ) -> list[ev.Recorded]:
         """Submit a proposal, and again if the writer dropped it: then it is not in the log and never will be."""
         while True:
+            if caller.message.kind is MessageKind.OPERATION:
+                await services.heartbeats.wait_for_first_heartbeats()
             try:
                 return await services.writer.submit(proposal)
             except ProposalDropped:

@@ -107,7 +107,8 @@ class EventCalls:
                 seen = self._sights.now(rights)
                 return await log_seen(self._audit, request.filter, rights, seen, services)
             return await self._audit.find(request.filter, services.changes, writer)
-        reasons, sequence = reasons_of(writer.pool, request.ref), writer.pool.sequence
+        reasons = reasons_of(writer.pool, request.ref, services.heartbeats.statuses())
+        sequence = writer.pool.sequence
         await self._audit.copied(writer.tail.position)
         return await self._audit.explain(reasons, sequence)
 

@@ -30,6 +30,7 @@ from pool_master.core.hosts.data_sources import MeasurementRequest
 from pool_master.core.hosts.findings import GetFindings, GetHostFindings
 from pool_master.core.hosts.machine_orders import HostPowerOn, MachineOrder
 from pool_master.core.hosts.membership import GetServerCertificate
+from pool_master.core.hosts.unresponsive import GetUnresponsiveHosts
 from pool_master.core.reconciler.host_death import DeclareDead
 from pool_master.core.schema.marshal import field_value, record_builder
 from pool_master.core.state.pool import Pool
@@ -220,6 +221,8 @@ class ShellCalls:
                 return self.tickets.issue(services.writer.pool, request, caller.actor, addresses)
             case GetUnknownDomains(host=host):
                 return await services.unknown_domains.of_host(services.writer.pool, host)
+            case GetUnresponsiveHosts():
+                return services.heartbeats.statuses()
             case _:
                 return services.rejected_hosts.records(services.writer.pool)
 

@@ -28,6 +28,7 @@ from pool_master.core.vm.migration_steps import arrivals
 from pool_master.shell.hosts.commands import CommandSender
 from pool_master.shell.hosts.failure_detector import FailureDetector
 from pool_master.shell.hosts.fencing import NO_FENCING, Fencing
+from pool_master.shell.hosts.heartbeat_monitor import HeartbeatMonitor
 from pool_master.shell.hosts.peer_directory import PeerDirectory
 from pool_master.shell.hosts.rejected_hosts import UNKNOWN_HOST, RejectedHosts
 from pool_master.shell.hosts.unbound_lists import UnboundLists
@@ -113,6 +114,7 @@ class HostLink:
         self._knowledge: dict[str, str] = {}
         self.unbound = UnboundLists(writer)
         self.rejected_hosts = RejectedHosts()
+        self.heartbeats = HeartbeatMonitor(writer, leases)
         writer.listeners.append(self._on_commit)
 
     @property
@@ -131,7 +133,12 @@ class HostLink:
                 )
                 group.create_task(serving)
             detector = self.failure_detector
-            for loop in (self._commands.run, detector.watch, detector.power.run):
+            for loop in (
+                self._commands.run,
+                detector.watch,
+                detector.power.run,
+                self.heartbeats.run,
+            ):
                 group.create_task(self._defects.again_and_again(loop.__qualname__, loop))
 
     def _on_commit(self, commit: Commit) -> None:

@@ -401,6 +401,7 @@ class Master:
             self._leadership_transfer(),
             link.failure_detector,
             link.rejected_hosts,
+            link.heartbeats,
             UnknownDomains(self._parts.bus, self._parts.topics),
             notifier,
             self._parts.secrets.backups,

@@ -166,7 +166,7 @@ class Writer:
         self._log = event_log
         self._wall_clock_us = wall_clock_us
         self._authority = authority
-        self._is_current = is_current
+        self.is_current = is_current
         self._on_unconfirmed = on_unconfirmed
         self._committed = committed
         self._write_ahead = write_ahead
@@ -270,7 +270,7 @@ class Writer:
                 await self._store(data)
             self._apply(data, decisions.transaction)
             self._unconfirmed = None
-        elif not self._is_current():
+        elif not self.is_current():
             for proposal in batch:
                 _refuse(proposal, ProposalDropped())
             return

@@ -2,15 +2,21 @@
 
 Rules: the same host scans once it is back. The scan is an ordinary `SR.scan`, and one by a user counts as well. A scan that
 fails is repeated without limit, but rarely: the storage may come back later than its host.
+
+A scan blocks all other operations on its SR. So none begins here on an unresponsive host, and any scan in progress there is
+reassigned to a responsive host. That is safe because a scan only reads, and the first host's result is then ignored.
 """
 
 from dataclasses import replace
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.log.storage_events import StorageOperationAdvanced
+from pool_master.core.rules.disks import hosts_reaching
+from pool_master.core.rules.responsiveness import unresponsive_hosts
 from pool_master.core.rules.storage_operations import sr_operation_error
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import StorageTask
+from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.storage.operations import accept_storage
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import StorageOperation
@@ -27,7 +33,24 @@ def decide_scans(pool: Pool, context: Context) -> list[ev.Event]:
         is_due = pbd.scan_due != EPOCH and pbd.scan_due <= context.now
         if not is_due or not pbd.currently_attached or not pool.is_reachable(pbd.host):
             continue
+        if pool.hosts[pbd.host].is_unresponsive:
+            continue
         if sr_operation_error(pool, pool.srs[pbd.SR], StorageOperation.SCAN) is None:
             asked = replace(context, label="SR.scan")
             return [accept_storage(asked, StorageTask.SCAN, host=pbd.host, sr=pbd.SR)]
     return []
+
+
+def reassign_scans(pool: Pool, _context: Context) -> list[ev.Event]:
+    """Return the events that move scans from unresponsive hosts to responsive ones."""
+    events: list[ev.Event] = []
+    for scan in pool.in_flight(StorageOperationRecord).values():
+        if scan.kind is not StorageTask.SCAN or scan.host not in unresponsive_hosts(pool):
+            continue
+        hosts = hosts_reaching(pool, [scan.sr])
+        if hosts and not pool.hosts[hosts[0]].is_unresponsive:
+            step, host = scan.step + 1, hosts[0]
+            events.append(
+                StorageOperationAdvanced(task=scan.task, step=step, vdi=scan.vdi, host=host)
+            )
+    return events

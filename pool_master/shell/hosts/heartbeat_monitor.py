@@ -1,0 +1,89 @@
+"""The leader's loop that marks hosts as unresponsive, and clears the mark when they recover.
+
+The rules are in core/leases/heartbeats.py; core/rules/responsiveness.py applies the mark.
+"""
+
+import asyncio
+import math
+from functools import partial
+from typing import Final
+
+import structlog
+
+from pool_master.core.hosts.unresponsive import decide_marks, host_statuses
+from pool_master.core.leases.heartbeats import HeartbeatTracker
+from pool_master.core.leases.lease import LeaseTable
+from pool_master.core.rules.responsiveness import unresponsive_hosts
+from pool_master.shell.log.writer import Proposal, Writer
+from shared.process.event_loop import loop_time
+from shared.protocol.codec import moment_from_us
+from shared.xenapi.errors import XenApiError
+from shared.xenapi.refs import HostRef
+
+log = structlog.get_logger(__name__)
+
+CHECKS_PER_HEARTBEAT: Final = 2
+# How long after its election a leader delays operations at most, and how often these check.
+FIRST_HEARTBEATS_TIMEOUT_S: Final = 3.0
+POLL_INTERVAL_S: Final = 0.05
+
+
+class HeartbeatMonitor:
+    """Keeps `Host.is_unresponsive` up to date while its writer leads."""
+
+    def __init__(self, writer: Writer, leases: LeaseTable) -> None:
+        self._writer = writer
+        self._leases = leases
+        self._tracker = HeartbeatTracker(leases.times.heartbeat_s)
+
+    async def run(self) -> None:
+        """Check the heartbeats of all live hosts until cancelled."""
+        while True:
+            now, marked = loop_time(), unresponsive_hosts(self._writer.pool)
+            heartbeats, is_connected = self._last_heartbeats(now), self._writer.is_current()
+            if changes := self._tracker.check(heartbeats, marked, now, is_connected=is_connected):
+                await self._write(changes)
+            await asyncio.sleep(self._leases.times.heartbeat_s / CHECKS_PER_HEARTBEAT)
+
+    async def wait_for_first_heartbeats(self) -> None:
+        """Wait until a new leader has heard or marked every live host.
+
+        The previous leader's machine is often a host too, and may be down. Without this wait, some
+        of the calls that queued up during the election would be sent there.
+        """
+        while (now := loop_time()) < self._leases.since + FIRST_HEARTBEATS_TIMEOUT_S:
+            unheard = {ref for ref, at in self._last_heartbeats(now).items() if at == -math.inf}
+            if unheard <= unresponsive_hosts(self._writer.pool):
+                return
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    def statuses(self) -> dict[HostRef, str]:
+        """Return the status of each host that is marked as unresponsive."""
+        pool, now = self._writer.pool, loop_time()
+        dead_in_s = {
+            ref: self._leases.surely_dead_at(pool.hosts[ref].uuid) - now
+            for ref, heartbeat_at in self._last_heartbeats(now).items()
+            if self._tracker.is_overdue(heartbeat_at, now)
+        }
+        return host_statuses(pool, dead_in_s, moment_from_us(self._writer.now_us()))
+
+    def _last_heartbeats(self, now: float) -> dict[HostRef, float]:
+        """Return the time of each live host's last lease request.
+
+        Requests do not count once the lease has expired: a host whose requests are refused, or
+        that does not receive the responses, cannot do any work either.
+        """
+        pool, leases = self._writer.pool, self._leases
+        return {
+            ref: leases.last_request_at(host.uuid) if leases.holds(host.uuid, now) else -math.inf
+            for ref, host in pool.hosts.items()
+            if pool.is_reachable(ref)
+        }
+
+    async def _write(self, changes: dict[HostRef, bool]) -> None:
+        writer = self._writer
+        context = writer.context(f"heartbeats/{writer.term}/{writer.tail.position}", "heartbeats")
+        try:
+            await writer.submit(Proposal.of(context, partial(decide_marks, changes=changes)))
+        except XenApiError as error:
+            log.warning("heartbeat_monitor.write_failed", why=str(error))
