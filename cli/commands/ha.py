@@ -14,6 +14,7 @@ from client.output import views as view
 from client.output.render import Terminal, styled, table
 from client.output.sizes import parse_moment
 from client.pool_client import PoolClient
+from shared.protocol.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 
 app = typer.Typer(no_args_is_help=True, help="High availability: the failover plan, and pauses.")
 pool_app = typer.Typer(
@@ -63,12 +64,15 @@ def plan(
         others = _unprotected(client, hosts, moves)
         awaited = view.awaited_hosts(record, client.call("host.get_all_records"))
     if terminal.is_json:
-        answer = {"ha_enabled": bool(record["ha_enabled"]), "bears_host_failures": bears}
+        answer: dict[str, object] = {
+            "ha_enabled": bool(record["ha_enabled"]),
+            "bears_host_failures": bears,
+        }
+        answer["timeout_s"] = view.ha_timeout_s(record)
         terminal.show({**answer, "awaited": awaited, "moves": rows, "others": others})
         return
     wanted = int(record["ha_host_failures_to_tolerate"])
-    word = "on" if record["ha_enabled"] else "off"
-    terminal.say(f"High availability is {word}. {view.pause_text(record)}".rstrip())
+    terminal.out.print(_summary(record))
     terminal.say(f"The pool tolerates {bears} host failures; {wanted} are configured.")
     if bears < wanted and not hosts:
         terminal.say(WHICH, "yellow")
@@ -144,13 +148,27 @@ def enable_ha(
         int | None,
         typer.Option(help="Number of host failures to keep room for; else unchanged.", min=0),
     ] = None,
+    timeout: Annotated[
+        int | None,
+        typer.Option(
+            help="How long a host may be unresponsive and still keep its VMs."
+            f" Default: {TIMEOUT_S_DEFAULT}, or unchanged if high availability is on.",
+            metavar="SECONDS",
+            min=TIMEOUT_S_MIN,
+            max=TIMEOUT_S_MAX,
+        ),
+    ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Restart protected VMs when their host fails."""
+    """Restart protected VMs when their host fails. If that is already on, change the given settings."""
     with pool_of(context) as client:
-        client.call("pool.enable_ha", [], {})
+        ref, record = _pool(client)
+        if not record["ha_enabled"] or (timeout is None and tolerate is None):
+            configuration = {} if timeout is None else {TIMEOUT_KEY: str(timeout)}
+            client.call("pool.enable_ha", [], configuration)
+        elif timeout is not None:
+            client.call("pool.set_ha_timeout", ref, timeout)
         if tolerate is not None:
-            ref = _pool(client)[0]
             client.call("pool.set_ha_host_failures_to_tolerate", ref, tolerate)
         _after(client, as_json=as_json)
 
@@ -204,6 +222,18 @@ def _pool(client: PoolClient) -> tuple[str, dict[str, Any]]:
     return str(found[0]), dict(found[1])
 
 
+def _summary(record: Mapping[str, Any]) -> Text:
+    """Return whether high availability is on, its timeout, and its pause."""
+    timeout_s = view.ha_timeout_s(record)
+    word = styled("off" if timeout_s is None else "on")
+    summary = Text.assemble("High availability is ", word, ".")
+    if timeout_s is not None:
+        summary.append(f" The timeout is {timeout_s} s.")
+    if pause_text := view.pause_text(record):
+        summary.append(f"\n{pause_text}", "yellow")
+    return summary
+
+
 def _after(client: PoolClient, *, as_json: bool) -> None:
     """Print the settings of high availability."""
     terminal = Terminal(is_json=as_json)
@@ -211,10 +241,7 @@ def _after(client: PoolClient, *, as_json: bool) -> None:
     if terminal.is_json:
         terminal.show({name: value for name, value in record.items() if name.startswith("ha_")})
         return
-    word = "on" if record["ha_enabled"] else "off"
-    terminal.out.print(Text.assemble("High availability is ", styled(word), "."))
-    if pause_text := view.pause_text(record):
-        terminal.say(pause_text, "yellow")
+    terminal.out.print(_summary(record))
     if record["ha_overcommitted"]:
         exists_for = record["ha_plan_exists_for"]
         terminal.say(f"The pool tolerates only {exists_for} host failures. {WHICH}", "yellow")

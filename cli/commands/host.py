@@ -2,8 +2,9 @@
 
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import typer
 from rich.text import Text
@@ -48,18 +49,26 @@ def read_hosts(client: PoolClient) -> tuple[view.HostRow, ...]:
         total = int(metrics.get(host["metrics"], {}).get("memory_total", 0))
         # The one number of the server's own accounting: placement refuses by it.
         promised[ref] = max(0, total - int(client.call("host.compute_free_memory", ref)))
-    return view.host_rows(hosts, metrics, promised, master)
+    rows = view.host_rows(hosts, metrics, promised, master)
+    if not any(row.unresponsive for row in rows):
+        return rows
+    statuses = _ask_leader(client, "host.get_unresponsive_hosts")
+    return tuple(replace(row, unresponsive=statuses.get(row.ref, row.unresponsive)) for row in rows)
 
 
 def read_rejected_hosts(client: PoolClient) -> dict[str, dict[str, str]]:
     """Return the agents that the master rejects; none in the past."""
+    return _ask_leader(client, "host.get_rejected_hosts")
+
+
+def _ask_leader(client: PoolClient, method: str) -> dict[str, Any]:
+    """Return a map that is not in the log. It is empty in a session that shows the past."""
     try:
-        rejected_hosts: dict[str, dict[str, str]] = client.call("host.get_rejected_hosts")
+        return dict(client.call(method))
     except Refused as refusal:
         if refusal.code != "OPERATION_NOT_ALLOWED":
             raise
         return {}
-    return rejected_hosts
 
 
 def refused_lines(rejected_hosts: Mapping[str, Mapping[str, str]]) -> list[Text]:
@@ -95,7 +104,9 @@ def list_hosts(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     for row in rows:
         made.add_row(
             Text.assemble(row.name, (" master", "cyan") if row.is_master else ""),
-            Text.assemble(styled(row.state), "" if row.has_watchdog else (NO_WATCHDOG, "yellow")),
+            Text.assemble(
+                styled(row.state, row.status), "" if row.has_watchdog else (NO_WATCHDOG, "yellow")
+            ),
             str(row.vms),
             format_size(row.memory_promised),
             format_size(row.memory_total),
@@ -141,7 +152,7 @@ def show(context: typer.Context, host: HostName, *, as_json: JsonFlag = False) -
         ("name", row.name),
         ("description", record["name_description"]),
         ("uuid", row.uuid),
-        ("state", styled(row.state)),
+        ("state", styled(row.state, row.status)),
         ("fencing", "" if row.has_watchdog else no_watchdog),
         ("enabled", "yes" if row.is_enabled else "no: takes no new VMs"),
         ("address", row.address),
@@ -364,4 +375,6 @@ def _after(client: PoolClient, ref: str, *, as_json: bool) -> None:
     news = "takes no new VMs"
     if row.is_enabled:
         news = "takes new VMs" if row.is_live else "takes new VMs once it is live"
-    terminal.out.print(Text.assemble(f"{row.name} is ", styled(row.state), f": it {news}."))
+    terminal.out.print(
+        Text.assemble(f"{row.name} is ", styled(row.state, row.status), f": it {news}.")
+    )

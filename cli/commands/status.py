@@ -57,6 +57,7 @@ def read_pool(client: PoolClient) -> view.PoolView:
         vms_by_state=view.count_states(vms),
         rejected_hosts=read_rejected_hosts(client),
         awaited=view.awaited_hosts(pool, hosts),
+        ha_timeout_s=view.ha_timeout_s(pool),
         ha_pause=view.pause_text(pool),
         without_storage=view.lacked_storage(
             client.call("SR.get_all_records"), client.call("PBD.get_all_records"), hosts, lost
@@ -108,6 +109,8 @@ def draw(pool: view.PoolView, server: str, terminal: Terminal) -> Group:
         text = f"No KVM on {', '.join(pool.without_kvm)}: guests run ten times slower."
         parts.append(Text(text, style="yellow"))
     parts += [Text(), _counts(pool)]
+    if pool.ha_timeout_s is not None:
+        parts.append(Text.assemble(("HA   ", "bold"), f"on, timeout {pool.ha_timeout_s} s"))
     if pool.ha_pause:
         parts.append(Text(f"High availability: {pool.ha_pause}", style="bold yellow"))
     if pool.awaited:
@@ -132,7 +135,9 @@ def _hosts(pool: view.PoolView) -> object:
     for row in pool.hosts:
         share = row.memory_promised / row.memory_total if row.memory_total else 0.0
         amounts = f"{format_size(row.memory_promised)} of {format_size(row.memory_total)}"
-        made.add_row(Text(row.name), styled(row.state), str(row.vms), bar(share), amounts)
+        made.add_row(
+            Text(row.name), styled(row.state, row.status), str(row.vms), bar(share), amounts
+        )
     return made
 
 

@@ -59,7 +59,8 @@ def _sr_in(client: PoolClient, terminal: Terminal, plan: "Plan", folder: str, na
             return str(pbd["SR"])
     hosts = client.call("host.get_all_records")
     lost = lost_hosts(hosts, client.call("host_metrics.get_all_records"))
-    host = next((host for host in hosts if host not in lost), None)
+    live = [host for host in hosts if host not in lost]
+    host = min(live, key=lambda host: bool(hosts[host].get("is_unresponsive")), default=None)
     if host is None:
         raise Failed("no host is live: repeat the command when one is")
     config = share_config(plan.share, location) if plan.share else {LOCATION: location}

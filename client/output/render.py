@@ -37,6 +37,8 @@ STATE_STYLES: Final = {
     "live": "green",
     "disabled": "yellow",
     "joining": "yellow",
+    "recovering": "yellow",
+    "unresponsive": "bold yellow",
     "rebooting": "yellow",
     "off": "dim",
     "lost": "bold red",

@@ -8,8 +8,11 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final
 
+from shared.protocol.ha_timeout import timeout_of
+
 NULL: Final = "OpaqueRef:NULL"
 UNFINISHED: Final = ("pending", "cancelling")
+UNRESPONSIVE: Final = "unresponsive"
 Records = Mapping[str, Mapping[str, Any]]
 # Alerts by which a VM's wait for its storage begins, and those by which it ends.
 STORAGE_FAILS: Final = ("VM_DISK_ERROR", "VM_STORAGE_STALLED")
@@ -70,16 +73,23 @@ class HostRow:
     memory_promised: int
     vms: int
     stops_for: str = ""
+    # "unresponsive, failover in N s", "unresponsive" or "recovering"; empty for other hosts.
+    unresponsive: str = ""
 
     @property
     def state(self) -> str:
         """The state in one word. An unreachable host may still run guests; one that joins has not said what it has."""
         if self.is_silent:
             return "unreachable"
-        if not self.is_live:
+        if not self.is_live or (self.unresponsive and self.stops_for):
             away = "lost" if self.memory_total else "joining"
             return {"reboot": "rebooting", "shutdown": "off"}.get(self.stops_for, away)
-        return "live" if self.is_enabled else "disabled"
+        return self.unresponsive.partition(",")[0] or ("live" if self.is_enabled else "disabled")
+
+    @property
+    def status(self) -> str:
+        """The state, followed by the time until a failover if one is pending."""
+        return self.unresponsive if self.state == UNRESPONSIVE else self.state
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,6 +125,7 @@ class PoolView:
     vms_by_state: Mapping[str, int] = field(default_factory=dict)
     rejected_hosts: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     awaited: tuple[str, ...] = ()
+    ha_timeout_s: int | None = None
     ha_pause: str = ""
     without_storage: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     without_network: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
@@ -174,6 +185,11 @@ def lacking_kvm(hosts: Records) -> tuple[str, ...]:
         for host in hosts.values()
         if host["software_version"].get("accelerator") == "tcg"
     )
+
+
+def ha_timeout_s(pool: Mapping[str, Any]) -> int | None:
+    """Return the HA timeout from a pool's record, or None if high availability is off."""
+    return timeout_of(pool["ha_configuration"]) if pool["ha_enabled"] else None
 
 
 def pause_text(pool: Mapping[str, Any]) -> str:
@@ -263,6 +279,8 @@ def host_rows(
             memory_promised=promised.get(ref, 0),
             vms=len(host["resident_VMs"]),
             stops_for=host["stops_for"],
+            # A master of the previous version does not have this field.
+            unresponsive=UNRESPONSIVE if host.get("is_unresponsive") else "",
         )
         for ref, host in hosts.items()
     ]

@@ -5,6 +5,7 @@ import type { Ref } from "../api/records";
 import { may } from "../api/role";
 import { callAt } from "../api/xenapi";
 import { useAnswer } from "../answer";
+import { statusesKey, withoutCountdown } from "../pool/unresponsive";
 import { nameOf, place, whenWas } from "../pool/view";
 import type { LogEvent } from "./log";
 import { Events } from "./story";
@@ -26,8 +27,8 @@ interface Properties {
 
 export function Why({ of, shown, only = [""], isOpen }: Properties) {
   const moment = place.value.moment ?? "";
-  const all = useAnswer(() => callAt<Told[]>(moment, "event.get_reasons", of), [of, moment, shown]);
-  const reasons = all?.filter(({ state }) => only.some((text) => state.includes(text)));
+  const all = useAnswer(() => callAt<Told[]>(moment, "event.get_reasons", of), [of, moment, shown, statusesKey.value]);
+  const reasons = all?.map((told) => ({ ...told, state: withoutCountdown(told.state) })).filter(({ state }) => only.some((text) => state.includes(text)));
 
   if (isOpen && reasons?.length === 0) return <p class="detail">It has changed meanwhile.</p>;
   return <>{[...Map.groupBy(reasons ?? [], (told) => told.state).values()].map((told) => <Reason key={told[0]!.state} name={nameOf(of)} told={told} isOpen={isOpen} />)}</>;

@@ -9,7 +9,8 @@ import { Story } from "../history/story";
 import { Why } from "../history/why";
 import { Allowed } from "../allowed";
 import { Facts, Panel, type Tab } from "../panel";
-import { absenceOf, change, counted, formatBytes, nameOf, namesIn, pool, type HostView } from "../pool/view";
+import { statusOf } from "../pool/unresponsive";
+import { change, counted, formatBytes, nameOf, namesIn, pool, type HostView } from "../pool/view";
 import { Console } from "../vm/console";
 import { Machine } from "./machine";
 import { confirmOff, plan, planFor, WAYS_OUT, type Plan } from "./plan";
@@ -31,7 +32,7 @@ export function HostPanel({ host }: { host: HostView }) {
     <Panel
       name={host.name_label}
       state={null}
-      status={[host.live ? "Available" : `It is ${absenceOf(host)}`, host.isMaster && "leads the pool", counted(host.vms.length, "VM")].filter(Boolean).join(", ")}
+      status={[statusOf(host) ? `It is ${statusOf(host)}` : "Available", host.isMaster && "leads the pool", counted(host.vms.length, "VM")].filter(Boolean).join(", ")}
       actions={<Actions host={host} />}
       tabs={TABS}
       of={{ host }}
@@ -63,7 +64,7 @@ function Actions({ host }: { host: HostView }) {
             Take VMs again
           </button>
         )}
-        {!host.live && (
+        {(!host.live || host.is_unresponsive) && (
           <button class="harsh" onClick={() => attempt(`Confirm that ${name} is off`, confirmOff(host))}>Its machine is off…</button>
         )}
         <button class="harsh" onClick={() => planThere("removal")}>Remove…</button>

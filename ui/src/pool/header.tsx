@@ -93,7 +93,7 @@ function summary(): string[] {
   const total = live.reduce((sum, host) => sum + host.memoryTotal, 0);
   const running = guests.value.length - atRest.value.length;
   return [
-    `${live.length} of ${counted(hosts.value.length, "host")} available`,
+    `${live.filter((host) => !host.is_unresponsive).length} of ${counted(hosts.value.length, "host")} available`,
     `${running} of ${counted(guests.value.length, "VM")} running`,
     `${formatBytes(used)} of ${formatBytes(total)} memory in use`,
     ...(role.value === "pool-admin" ? [] : [`your role is ${role.value}${isScoped.value ? " for some VMs" : ""}`]),

@@ -11,8 +11,8 @@ import { plan } from "../host/plan";
 import { act, wayOff, wayOn, wayTo, type Action } from "../vm/actions";
 import { loadOf, loadOfVm } from "./load";
 import { found, isHostFound, query } from "./search";
+import { statusOf } from "./unresponsive";
 import {
-  absenceOf,
   activityOf,
   atRest,
   formatBytes,
@@ -104,7 +104,7 @@ export function FirstSteps() {
 
 function HostCard({ host }: { host: HostView }) {
   const way = dragged.value ? wayTo(dragged.value, host) : undefined;
-  const state = !host.live ? absenceOf(host) : !host.enabled ? "takes no new VMs" : "";
+  const state = statusOf(host) || (host.enabled ? "" : "takes no new VMs");
   const card = useRef<HTMLElement>(null);
   const isDrawn = useIsNear(card) || guests.value.length <= ALL_SHOWN_MAX;
   const classes = ["card", "host", !host.live && !isJoining(host) && "dead", dragged.value && (way ? "target" : "no-target")];

@@ -1,5 +1,6 @@
 // High availability: whether it is on, what it protects, and how many hosts may fail.
 
+import { useRef } from "preact/hooks";
 import { past } from "../api/live";
 import type { Pool, Vm } from "../api/records";
 import { attempt, runTask } from "../api/tasks";
@@ -13,13 +14,26 @@ import { Affected } from "./affected";
 import { formatMoment, guests, hosts, pool, timeOf } from "./view";
 
 const PAUSE_S = 3_600;
+/** The same values as in shared/protocol/ha_timeout.py. */
+const TIMEOUT_S = { default: 60, min: 10, max: 600 };
 
 export function Protection() {
+  const timeoutInput = useRef<HTMLInputElement>(null);
   if (!pool.value) return null;
   const { ref, ha_enabled: isOn, ha_host_failures_to_tolerate: wanted, ha_overcommitted, ha_paused_until } = pool.value;
   const isPast = !!past.value;
   const isPaused = timeOf(ha_paused_until).getTime() > Date.now();
   const others = guests.value.filter((vm) => vm.ha_restart_priority !== "restart");
+  const timeout = timeoutOf(pool.value);
+
+  /** Enable high availability with the timeout in the form, or change the timeout if it is enabled. */
+  function applyTimeout() {
+    const input = timeoutInput.current!;
+    if (!input.reportValidity()) return;
+    if (isOn) attempt("Set the HA timeout", call("pool.set_ha_timeout", ref, input.valueAsNumber));
+    else attempt("Turn high availability on", turnOn(pool.value!, input.valueAsNumber));
+  }
+
   return (
     <section class="card" aria-label="High availability">
       <h2>
@@ -29,6 +43,7 @@ export function Protection() {
         {isOn ? "Protected VMs start on another host when theirs fails." : "While it is on, protected VMs start on another host when theirs fails."}{" "}
         {guests.value.length - others.length} of {guests.value.length} {guests.value.length === 1 ? "VM is" : "VMs are"} protected.
       </p>
+      {isOn && <p>The timeout is {timeout} s. A host keeps its VMs through any shorter outage; failover follows only a longer one.</p>}
       <p class="detail">{stateOf(pool.value)}</p>
       <Why of={ref} shown={`${isOn} ${ha_overcommitted} ${ha_paused_until} ${hosts.value.map(({ live, enabled }) => live && enabled).join()}`} only={["High availability"]} />
       <Allowed to="pool.enable_ha">
@@ -36,7 +51,7 @@ export function Protection() {
           {isOn ? (
             <button disabled={isPast} onClick={() => attempt("Turn high availability off", turnOff())}>Turn off…</button>
           ) : (
-            <button class="primary" disabled={isPast} onClick={() => attempt("Turn high availability on", turnOn(pool.value!))}>Turn on</button>
+            <button class="primary" disabled={isPast} onClick={applyTimeout}>Turn on</button>
           )}
           {isOn && isPaused && (
             <button disabled={isPast} onClick={() => attempt("End the pause", call("pool.pause_ha", 0))}>End the pause</button>
@@ -58,6 +73,13 @@ export function Protection() {
               </select>
             </label>
           )}
+          <form class="row" onSubmit={(event) => (event.preventDefault(), isOn && applyTimeout())}>
+            <label class="row">
+              Timeout (seconds)
+              <input key={timeout} ref={timeoutInput} type="number" required min={TIMEOUT_S.min} max={TIMEOUT_S.max} defaultValue={String(timeout)} disabled={isPast} />
+            </label>
+            {isOn && <button disabled={isPast}>Set timeout</button>}
+          </form>
         </div>
       </Allowed>
       <AllCopies />
@@ -66,9 +88,15 @@ export function Protection() {
 }
 
 /** Room is kept for one host, unless somebody has chosen: with none, nothing would tell which VMs could not start elsewhere. */
-async function turnOn({ ref, ha_host_failures_to_tolerate: wanted }: Pool): Promise<void> {
-  await runTask("pool.enable_ha", [], {});
+async function turnOn({ ref, ha_host_failures_to_tolerate: wanted }: Pool, timeout: number): Promise<void> {
+  await runTask("pool.enable_ha", [], { timeout: String(timeout) });
   if (wanted === 0 && hosts.value.length > 1) await call("pool.set_ha_host_failures_to_tolerate", ref, 1);
+}
+
+/** Return the timeout in effect, in seconds. An earlier version may have stored an invalid value. */
+function timeoutOf({ ha_configuration: { timeout = "" } }: Pool): number {
+  const seconds = /^\d+$/.test(timeout) ? Number(timeout) : 0;
+  return seconds >= TIMEOUT_S.min && seconds <= TIMEOUT_S.max ? seconds : TIMEOUT_S.default;
 }
 
 async function protectAll(vms: Vm[]): Promise<void> {

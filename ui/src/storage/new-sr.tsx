@@ -42,7 +42,7 @@ async function create(name: string, location: Location, only?: HostView): Promis
     if (!(await ask({ title: `Use ${config.device} for ${name}?`, detail, verb: "Erase and use", isHarsh: true }))) return false;
   }
   const reached = only ? [only] : hosts.value.filter((host) => host.live);
-  const host = reached[0]?.ref ?? NULL_REF;
+  const host = (reached.find((each) => !each.is_unresponsive) ?? reached[0])?.ref ?? NULL_REF;
   const uuid = await uuidAt(location, host);
   if (uuid) {
     const detail = "It was disconnected, and its disks can be used again. Make sure that no other pool has it: VMs would damage each other's disks.";

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-VGMVUCXH.js";import"./chunk-G7EGJY5A.js";import"./chunk-W2267QBV.js";import"./chunk-HAS2HTIL.js";import"./chunk-VEGDSVYE.js";import"./chunk-FRFKNIWR.js";import"./chunk-ESV5QRLS.js";import"./chunk-6KFVJ4US.js";import"./chunk-ITJODTFQ.js";export{a as CreateVm,c as images,b as isos};

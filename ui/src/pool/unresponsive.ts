@@ -1,0 +1,43 @@
+// The status of unresponsive hosts. The leader computes the time until a failover, so the browser's clock does not matter.
+
+import { computed, effect, signal } from "@preact/signals";
+import { past, present } from "../api/live";
+import type { Ref } from "../api/records";
+import { call } from "../api/xenapi";
+import { absenceOf, type HostView } from "./view";
+
+const POLL_INTERVAL_MS = 1_000;
+
+const statuses = signal<Record<Ref, string>>({});
+const isAnyMarked = computed(() => [...present.host.value.values()].some((host) => host.is_unresponsive));
+
+effect(() => {
+  if (!isAnyMarked.value) return;
+  let isActive = true;
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  async function poll() {
+    // Without a response the countdown is unknown, and is not shown.
+    const found = await call<Record<Ref, string>>("host.get_unresponsive_hosts").catch(() => ({}));
+    if (!isActive) return;
+    statuses.value = found;
+    timer = setTimeout(poll, POLL_INTERVAL_MS);
+  }
+  timer = setTimeout(poll);
+  return () => {
+    isActive = false;
+    clearTimeout(timer);
+    statuses.value = {};
+  };
+});
+
+/** Return why a host is unavailable, such as "rebooting" or "unresponsive, failover in 42 s"; "" if it is available. */
+export function statusOf(host: HostView): string {
+  if (!host.live || (host.is_unresponsive && host.stops_for)) return absenceOf(host);
+  return host.is_unresponsive ? (!past.value && statuses.value[host.ref]) || "unresponsive" : "";
+}
+
+/** Remove the countdown from a text that is not refreshed every second. */
+export const withoutCountdown = (text: string): string => text.replace(/, failover in \d+ s$/, "");
+
+/** A value that changes whenever a status changes in more than its countdown. */
+export const statusesKey = computed(() => Object.entries(statuses.value).map(([ref, status]) => ref + withoutCountdown(status)).join());
