@@ -222,7 +222,10 @@ class FailureDetector:
             log.warning("failure_detector.write_failed", what=proposal.command_id, why=str(error))
 
     def _evidence(self, host: Host) -> str:
-        return f"no lease since {self._leases.silence_s(host.uuid, loop_time()):.1f} s"
+        silence_s = self._leases.silence_s(host.uuid, loop_time())
+        if host.uuid in self._leases.granted:
+            return f"no lease since {silence_s:.1f} s"
+        return f"no lease since the last change of leader, which began {silence_s:.1f} s ago"
 
     # --- declared lost by an operator
 

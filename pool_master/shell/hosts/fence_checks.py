@@ -18,6 +18,7 @@ from typing import Final
 import structlog
 
 from pool_master.core.ha.fence_devices import decide_device_failed, decide_device_verified
+from pool_master.core.leases.heartbeats import MISSED_HEARTBEATS
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log.events import Actor, ActorKind, Event
 from pool_master.core.state.host import Host
@@ -30,8 +31,6 @@ from shared.xenapi.errors import XenApiError
 log = structlog.get_logger(__name__)
 
 TICK_S: Final = 0.1
-# A host is unresponsive after this many heartbeat intervals without a lease request.
-MISSED_HEARTBEATS_MAX: Final = 3
 CHECK_INTERVAL_S: Final = 60.0
 CHECK_RETRY_DELAY_S: Final = 10.0
 CONCURRENT_CHECKS_MAX: Final = 4
@@ -111,7 +110,7 @@ class FenceChecks:
         self._leases = leases
         self._fencing = fencing
         self._fingerprints = fingerprints
-        self._window_s = MISSED_HEARTBEATS_MAX * leases.times.heartbeat_s
+        self._window_s = MISSED_HEARTBEATS * leases.times.heartbeat_s
         # Both count since the device last reported "on".
         self._failures: Counter[str] = Counter()
         self._off_reports: Counter[str] = Counter()

@@ -25,6 +25,7 @@ from contextlib import AbstractContextManager
 from typing import Final
 
 from pool_master.core.ha.fence_devices import needs_power_cut, needs_power_status
+from pool_master.core.leases.heartbeats import MISSED_HEARTBEATS
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log.events import Event
 from pool_master.core.reconciler.host_death import decide_fenced, decide_host_dead
@@ -32,7 +33,6 @@ from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.shell.hosts.fence_checks import (
-    MISSED_HEARTBEATS_MAX,
     TICK_S,
     FenceChecks,
     HostJob,
@@ -82,7 +82,7 @@ class PowerFencing:
         self._forget = forget
         self._refuse_leases = refuse_leases
         self._checks = FenceChecks(writer, leases, fencing, {})
-        self._window_s = MISSED_HEARTBEATS_MAX * leases.times.heartbeat_s
+        self._window_s = MISSED_HEARTBEATS * leases.times.heartbeat_s
         self._requested_at: dict[str, float] = {}
         self._cut_attempted_at: dict[str, float] = {}
 
