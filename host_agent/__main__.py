@@ -239,9 +239,6 @@ async def _answering(
     config: AgentConfig, bus: NatsBus, backends: Backends, agent: Agent
 ) -> AsyncIterator[Measuring]:
     """Answer masters that ask for consoles, disks, VTPMs or measurements, and yield the last."""
-    archive = MeasurementArchive(Path(config.data_dir) / "measurements.sqlite")
-    measuring = Measuring(backends.meter, archive, agent.report_free_memory)
-
     tls = _tls(config) if config.client_tls else TlsSettings()
     streaming = agent.transfers.streams.serving(
         config.peer_listen, config.transfer_port, advertised=config.address, tls=tls
@@ -251,8 +248,9 @@ async def _answering(
     certificate, commands = HostCertificate(config), OwnCommands()
     is_own = Path(config.data_dir) == INSTALLED
     orders = MachineOrders(agent.stop, RULES if is_own else None)
+    archive_file = Path(config.data_dir) / "measurements.sqlite"
     with (
-        contextlib.closing(archive),
+        contextlib.closing(MeasurementArchive(archive_file)) as archive,
         contextlib.closing(consoles),
         nbd_exports(
             backends.storage,
@@ -262,6 +260,7 @@ async def _answering(
             accepts_plain=not tls.certificate,
         ) as exports,
     ):
+        measuring = Measuring(backends.meter, archive, agent.report_free_memory)
         async with (
             streaming,
             answering(

@@ -173,8 +173,9 @@ async def _whole_log(
 
 async def _serve(config: MasterConfig, bus: NatsBus) -> None:
     topics = Topics(config.pool)
-    (event_log, waiting), replica = await _whole_log(config, bus, topics), await _open_copy(config)
+    event_log, waiting = await _whole_log(config, bus, topics)
     metrics, files, measurements = Metrics(), _certificate(config), HostMeasurements(bus, topics)
+    replica = await _open_copy(config)
     try:
         sessions, limits = _sessions(config), HttpLimits(body_bytes_max=config.body_bytes_max)
         calls = ShellCalls(sessions, audit := Audit(replica), measurements, _join_tokens(config))

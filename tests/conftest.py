@@ -3,6 +3,8 @@
 import gc
 import importlib
 import os
+import sqlite3
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -51,6 +53,35 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.set_threshold(200_000, 20, 100)  # as a master does
     gc.enable()
+
+
+@pytest.fixture(autouse=True)
+def fail_on_unclosed_database() -> Iterator[None]:
+    """Fail a test that leaves a SQLite connection open.
+
+    Python 3.13 reports such a leak only when the garbage collector finds it, which fails an
+    unrelated test. Older versions do not report it.
+    """
+    connect = sqlite3.connect
+    connections: list[tuple[object, sqlite3.Connection]] = []
+
+    def connect_and_record(database: Any, *args: Any, **options: Any) -> sqlite3.Connection:
+        connection: sqlite3.Connection = connect(database, *args, **options)
+        connections.append((database, connection))
+        return connection
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sqlite3, "connect", connect_and_record)
+        yield
+    leaked = [database for database, connection in connections if is_open(connection)]
+    assert not leaked, f"the test left SQLite connections open: {leaked}"
+
+
+def is_open(connection: sqlite3.Connection) -> bool:
+    try:
+        return connection.total_changes >= 0
+    except sqlite3.ProgrammingError:
+        return False
 
 
 def shared_by(nodeid: str) -> str:

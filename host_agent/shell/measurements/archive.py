@@ -49,15 +49,12 @@ class MeasurementArchive:
 
     def __init__(self, path: Path) -> None:
         try:
-            self._connection = _opened(path)
+            self._connection, self._last_s = _open_archive(path)
         except sqlite3.DatabaseError as error:
             log.warning("measurements.archive_reset", why=str(error))
             path.unlink(missing_ok=True)
-            self._connection = _opened(path)
+            self._connection, self._last_s = _open_archive(path)
         self._turn = threading.Lock()
-        (self._last_s,) = self._connection.execute(
-            "SELECT coalesce(max(at_s), 0) FROM rows WHERE step_s = ?", (SAMPLE_S,)
-        ).fetchone()
 
     def close(self) -> None:
         """Close the file."""
@@ -124,15 +121,19 @@ class MeasurementArchive:
             return _table(found, _PART_OF[request.consolidation])
 
 
-def _opened(path: Path) -> sqlite3.Connection:
+def _open_archive(path: Path) -> tuple[sqlite3.Connection, int]:
+    """Return a connection to the archive, and the time of its latest sample (0 if it is empty)."""
     connection = sqlite3.connect(path, check_same_thread=False)
     try:
         for statement in ("PRAGMA journal_mode = WAL", "PRAGMA synchronous = NORMAL", _SCHEMA):
             connection.execute(statement)
-    except sqlite3.DatabaseError:
+        (last_s,) = connection.execute(
+            "SELECT coalesce(max(at_s), 0) FROM rows WHERE step_s = ?", (SAMPLE_S,)
+        ).fetchone()
+    except BaseException:
         connection.close()
         raise
-    return connection
+    return connection, last_s
 
 
 def _table(found: Iterable[Sequence[Any]], part: int) -> Measurements:

@@ -22,6 +22,7 @@ from host_agent.core.control.journal_state import (
     JournalChange,
     JournalState,
 )
+from shared.process.sqlite import open_database
 from shared.protocol.codec import DecodeError, decode, encode
 
 SCHEMA_VERSION: Final = 1
@@ -65,7 +66,7 @@ async def open_journal(path: Path, *, commands_max: int, changes_max: int) -> "S
     Raises:
         JournalDamagedError: it is not a journal, or of a newer version.
     """
-    connection = await aiosqlite.connect(path, isolation_level=None)
+    connection = await open_database(path)
     try:
         state, count = await _read(connection, JournalState(commands_max=commands_max))
         journal = SqliteJournal(connection, state, stored=count, changes_max=changes_max)
@@ -73,7 +74,8 @@ async def open_journal(path: Path, *, commands_max: int, changes_max: int) -> "S
         await journal.write(started)
         await connection.execute("PRAGMA synchronous = NORMAL")
     except BaseException as error:
-        await connection.close()
+        with anyio.CancelScope(shield=True):
+            await connection.close()
         if isinstance(error, (aiosqlite.DatabaseError, DecodeError)):
             raise JournalDamagedError(f"the journal {path} cannot be read: {error}") from error
         raise

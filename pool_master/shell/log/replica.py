@@ -26,6 +26,7 @@ import aiosqlite
 from pool_master.shell.archive.records import ReplicaRecord, archived_record
 from pool_master.shell.archive.segments import Archive, ArchiveDamaged
 from shared.process.background import shielded
+from shared.process.sqlite import open_database
 
 SCHEMA_VERSION: Final = 2
 # Another process writes savepoints here, which may be large.
@@ -188,9 +189,7 @@ class LogReplica:
                 writing = _Writing(path)
                 opened.push_async_callback(writing.close)
                 await writing.run(partial(_prepare, is_flushed=is_flushed))
-                reading = await aiosqlite.connect(
-                    path, isolation_level=None, timeout=BUSY_WAIT_S_MAX
-                )
+                reading = await open_database(path, busy_timeout_s=BUSY_WAIT_S_MAX)
                 opened.push_async_callback(reading.close)
                 await reading.execute("PRAGMA query_only=ON")
             opened.pop_all()
@@ -198,9 +197,11 @@ class LogReplica:
         return cls(writing, reading, archive, is_flushed=is_flushed)
 
     async def close(self) -> None:
-        """Close the database."""
-        await self._reading.close()
-        await self._writing.close()
+        """Close both connections, even if the caller is cancelled."""
+        try:
+            await self._reading.close()
+        finally:
+            await self._writing.close()
 
     async def copy_to(self, path: Path) -> None:
         """Write everything as it is now to a new file, while a master may go on writing here.
@@ -470,8 +471,10 @@ class _Writing:
 
     async def close(self) -> None:
         """Close the connection, and end the thread."""
-        await self.run(sqlite3.Connection.close)
-        self._thread.shutdown()
+        try:
+            await self.run(sqlite3.Connection.close)
+        finally:
+            self._thread.shutdown()
 
 
 async def ended(work: asyncio.Future[T]) -> T:

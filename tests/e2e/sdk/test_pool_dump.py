@@ -4,6 +4,7 @@ import io
 import json
 import sqlite3
 import tarfile
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,6 @@ def test_the_pools_own_state_is_for_pool_admins_and_without_keys(
             assert content is not None
             (tmp_path / name).write_bytes(content.read())
     manifest = json.loads((tmp_path / "manifest.json").read_text())
-    with sqlite3.connect(tmp_path / "log.sqlite") as log:
+    with closing(sqlite3.connect(tmp_path / "log.sqlite")) as log:
         (tables,) = log.execute("SELECT count(*) FROM sqlite_master").fetchone()
     assert manifest["events"] > 0 < tables
