@@ -74,9 +74,9 @@ class NoteExchange:
         changed = {
             host: note
             for host, note in notes.items()
-            if note.question != self.seen.get(host, note.question)
+            if _is_newer(note.question, self.seen.setdefault(host, note.question))
         }
-        self.seen.update({host: note.question for host, note in notes.items()})
+        self.seen.update({host: note.question for host, note in changed.items()})
         return {host: note for host, note in changed.items() if note.promise_s > 0}
 
     def shortest_promise(
@@ -95,3 +95,13 @@ class NoteExchange:
         """Stop relying on earlier answers, and treat the peers' current questions as unseen."""
         self.asked.clear()
         self.seen.clear()
+
+
+def _is_newer(question: str, seen: str) -> bool:
+    """Return whether `question` was asked after `seen`. Storage may return an older version of a note.
+
+    Questions of different starts of an agent have no order, and count as newer.
+    """
+    (life, _, count), (seen_life, _, seen_count) = question.rpartition("/"), seen.rpartition("/")
+    # Compares decimal numbers without parsing them, because another host has written them.
+    return life != seen_life or (len(count), count) > (len(seen_count), seen_count)

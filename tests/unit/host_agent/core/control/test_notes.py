@@ -112,3 +112,14 @@ def test_nobody_can_start_the_guests_of_a_host_that_keeps_them(seed: int) -> Non
         for host in hosts.values():
             if host.is_given_up(now) and now < host.guard.kept_until + FENCE_S:
                 assert not any(x.guard.may_start(now) for x in hosts.values() if x is not host)
+
+
+def test_a_stale_read_is_not_mistaken_for_a_new_question() -> None:
+    asking, answering = NoteExchange("life of a"), NoteExchange("life of b")
+    notes = [asking.ask(10.0, 100.0) for _ in range(10)]
+    assert read("a", notes[8], answering) == [{}]
+    assert read("a", notes[9], answering) == [{"a": notes[9]}]
+    assert read("a", notes[8], answering) == [{}]
+    assert read("a", notes[9], answering) == [{}]
+    restarted = NoteExchange("next life of a").ask(10.0, 200.0)
+    assert read("a", restarted, answering) == [{"a": restarted}]
