@@ -53,6 +53,8 @@ from shared.protocol.peers import addresses_digest, peers_digest
 from shared.protocol.unbound import EVERY, NONE_UNBOUND, UnboundGuests
 
 LEASE_NOTE: Final = "lease"
+# The boot ID with which the host last received a lease.
+BOOT_NOTE: Final = "leased boot"
 PROMISES_NOTE: Final = "promises"
 # The key in that note under which the longest remaining time is stored; all other keys are peers.
 LONGEST_PROMISE: Final = ""
@@ -186,9 +188,11 @@ class LeaseKeeper:
             kept_until = deadline - self.guard.fence_s * 2 / 3
             # The previous agent may have obtained promises, and had no time to release them.
             self._expect_promises(now)
-        self.guard = replace(
-            self.guard, kept_until=kept_until, asks_from=kept_until - PROMISE_LEAD_S
-        )
+        # After a reboot no guest runs until the first lease. Promises would only block the peers' starts.
+        boot_id = self._machine.boot_id
+        has_rebooted = self._journal.state.notes.get(BOOT_NOTE, boot_id) != boot_id
+        asks_from = math.inf if has_rebooted else kept_until - PROMISE_LEAD_S
+        self.guard = replace(self.guard, kept_until=kept_until, asks_from=asks_from)
         await self._update_watchdog()
 
     async def run(self) -> None:
@@ -348,6 +352,8 @@ class LeaseKeeper:
         is_other = _persisted(self.guard) != _persisted(before)
         # First: from the next request, which lists the peers, the leader relies on this host to kill its guests.
         await self._update_watchdog()
+        if self._journal.state.notes.get(BOOT_NOTE) != self._machine.boot_id:
+            self._journal.write_behind(NoteKept(name=BOOT_NOTE, value=self._machine.boot_id))
         if is_other:
             peers = dict(self.guard.others or {})
             kept = structs.replace(
