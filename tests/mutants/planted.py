@@ -147,11 +147,11 @@ LEASES: Final = (
         tests=(f"{_HOST}/control/test_lease.py",),
     ),
     Mutant(
-        rule="guests that may run elsewhere are not kept while their host's agent is away",
-        file="host_agent/core/control/left_lease.py",
-        old="        case LeaseGranted() if guard.was_given_up(reply):\n",
-        new="        case LeaseGranted() if False:\n",
-        tests=(f"{_HOST}/control/test_left_lease.py",),
+        rule="a host keeps its guests during the grace period",
+        file="host_agent/core/control/lease.py",
+        old="            kept_until=max(kept_until, counted_until),\n",
+        new="            kept_until=max(kept_until, valid_until),\n",
+        tests=(f"{_HOST}/control/test_lease.py",),
     ),
     Mutant(
         rule="a host that has promised a peer to start nothing starts nothing",
@@ -163,15 +163,15 @@ LEASES: Final = (
     Mutant(
         rule="a silent host is dead only after the time that it has to kill its guests",
         file="pool_master/core/leases/lease.py",
-        old="        return self.lease_s + self.fence_s + self.margin_s\n",
-        new="        return self.lease_s + self.margin_s\n",
+        old="        return self.lease_s + grace_s * (1 + CLOCK_DRIFT) + self.fence_s + self.margin_s\n",
+        new="        return self.lease_s + grace_s * (1 + CLOCK_DRIFT) + self.margin_s\n",
         tests=(f"{_CORE}/leases/test_lease.py",),
     ),
     Mutant(
         rule="a new leader counts the leases that its predecessor may have granted",
         file="pool_master/core/leases/authority.py",
-        old="            return self.at_most_until + self.longer_s\n",
-        new="            return self.surely_until + self.longer_s\n",
+        old="            return self.at_most_until\n",
+        new="            return self.surely_until\n",
         tests=(f"{_CORE}/leases/test_authority.py",),
     ),
     Mutant(
