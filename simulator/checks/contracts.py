@@ -107,6 +107,8 @@ class Contracts:
         self._leaseless_since: dict[str, float] = {}
         self._published: dict[int, tuple[int, bytes, float]] = {}
         self._ends: dict[tuple[str, int], DomainChange] = {}
+        # Receives the host and the VM's uuid when a host that was not declared dead kills a guest.
+        self.on_self_fenced: Callable[[str, str], None] = lambda _host, _vm_uuid: None
         cluster.broker.on_key = self._key_seen
         cluster.broker.on_answer = self._answered
         cluster.network.on_lost = self._question_lost
@@ -226,6 +228,9 @@ class Contracts:
         known = self._pool.host_of_uuid(host.uuid)
         if known is None or known.lost_count > guard.host_epoch:
             return  # The host was given up meanwhile: its guests may run elsewhere.
+        # A real host admits a migration only with a lease, but its `MigrationProxy` is not simulated.
+        if self._granted.get(host.uuid, 0.0) >= host.booted_at:
+            self.on_self_fenced(name, domain.config.vm_uuid)
         who = f"{domain.config.vm_uuid} on {name}"
         if domain.config.vm_uuid in guard.unbound:
             self._fail(KILLS, f"{who} is killed, though nobody would start it elsewhere")

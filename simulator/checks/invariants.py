@@ -13,6 +13,7 @@ from pool_master.shell.archive.records import ReplicaRecord
 from shared.protocol.messages import DomainState
 from simulator.checks.contracts import Contracts, runs
 from simulator.checks.coverage import POOL, Observer
+from simulator.checks.fencing import FencingChecks
 from simulator.checks.log_checks import NOT_TWICE, ONCE, Guest, LogChecks
 from simulator.checks.replicas import Replicas
 from simulator.world.cluster import Cluster, MasterHost
@@ -29,7 +30,9 @@ class Checks(LogChecks):
         super().__init__(cluster.loop.time, cluster.history)
         self.starts: Counter[tuple[str, int]] = Counter()
         self.observer = Observer(cluster)
+        self.fencing = FencingChecks(cluster, self.pool, self.fail)
         self.contracts = Contracts(cluster, self.pool, self.fail)
+        self.contracts.on_self_fenced = self.fencing.check_kill
         self.listeners: list[Callable[[ev.Recorded], None]] = []
         self._cluster = cluster
         self._verified: dict[str, ReplicaRecord] = {}
@@ -89,6 +92,7 @@ class Checks(LogChecks):
     def _stored(self, subject: str, data: bytes) -> None:
         if subject == self._cluster.topics.log:
             self._replicas.touch(self.take(data))
+            self.fencing.record_timeout()
         else:
             self.contracts.stored(subject, data)
 

@@ -8,6 +8,7 @@ import random
 from collections.abc import Callable
 from typing import Any, Final
 
+from shared.protocol.ha_timeout import RECONNECT_S
 from simulator.faults.fault import Fault
 from simulator.faults.messaging import (
     STALLED,
@@ -25,6 +26,7 @@ from simulator.faults.schedule import (
     AgentPause,
     BadDirectLinks,
     BusOutage,
+    CableCut,
     ClientDrops,
     ClockDrift,
     ClockJump,
@@ -53,8 +55,10 @@ from simulator.faults.schedule import (
     Protection,
     SlowDisk,
     Split,
+    StorageStall,
     StorageTrouble,
     SwitchOutage,
+    TimeoutChanges,
     TransferTrouble,
 )
 from simulator.world.setting import (
@@ -63,6 +67,8 @@ from simulator.world.setting import (
     COPIES,
     DISK_MOVES,
     DISK_TRANSFERS,
+    INSTALLED_MACHINES,
+    INSTALLED_POOL,
     KINDS,
     LATER,
     MACHINE_COPIES,
@@ -70,12 +76,14 @@ from simulator.world.setting import (
     MERGES,
     NETWORK_AND_ADMINISTRATORS,
     OPERATOR_ACTIONS,
+    OUTAGES,
     PROTECTION,
     S_PER_HOUR,
     SCENARIO_S,
     SERVERS,
     SPLITS,
     STORAGE,
+    TIMEOUT_CHANGES,
     Setting,
 )
 
@@ -113,6 +121,10 @@ COPIES_SHARE: Final = 0.5
 LOST_AT: Final = (0.3, 0.4)
 # Some return before they are given up.
 LOST_S: Final = (8.0, 28.0)
+# In this share of the installed pools, only one in four faults of the groups below is injected. Otherwise faults overlap so
+# often that they justify almost any kill (I33).
+SPARSE_SHARE: Final = 0.5
+SPARSE_STEP: Final = 4
 MASTER_RATES: Final = (0.99, 1.01)
 ACTS: Final = ("power_off", "reboot", "crash")
 
@@ -136,6 +148,7 @@ def draw_faults(seed: int, setting: Setting) -> tuple[Fault, ...]:
     faults: list[Fault] = []
     for name, group, bounds in _GROUPS:
         faults += _Draw(random.Random(f"{name}/{seed}"), setting, seed).several(group, bounds)
+    faults = _add_outages(faults, seed, setting)
     moves = random.Random(f"disk moves/{seed}").random() < DISK_MOVES_SHARE
     moves &= DISK_MOVES[0] in setting.kinds_of(seed)
     transferring = random.Random(f"transfers/{seed}")
@@ -144,7 +157,7 @@ def draw_faults(seed: int, setting: Setting) -> tuple[Fault, ...]:
     if transfers:
         faults += _Draw(transferring, setting, seed).several(DISK_TRANSFERS[1:], (1, 5))
     if moves or transfers or "disks" in setting.kinds_of(seed):
-        use = DiskUse(at=0.0, lasts=setting.scenario_s, moves=moves, transfers=transfers)
+        use = DiskUse(at=0.0, lasts=setting.duration_s(seed), moves=moves, transfers=transfers)
         faults.append(use)
     faults += _copies(seed, setting)
     copying = random.Random(f"machine copies/{seed}")
@@ -154,14 +167,44 @@ def draw_faults(seed: int, setting: Setting) -> tuple[Fault, ...]:
         merging = random.Random(f"merges/{seed}")
         faults += _Draw(merging, setting, seed).several(MERGES, (0, 2))
     if setting.troubles:
-        wanted = round(setting.troubles * setting.scenario_s / S_PER_HOUR)
+        wanted = round(setting.troubles * setting.duration_s(seed) / S_PER_HOUR)
         draw = _Draw(random.Random(f"troubles/{seed}"), setting, seed)
         kinds = [x for x in setting.kinds_of(seed) if x not in MERGES or setting.kinds != KINDS]
-        faults = draw.so_many(tuple(kinds), wanted)
+        faults = draw.so_many(tuple(x for x in kinds if x not in INSTALLED_POOL), wanted)
+    if setting.is_installed(seed):
+        faults = [part for fault in faults for part in _on_whole_machines(fault, seed)]
     drawn = sorted(faults, key=lambda fault: fault.at)
     return tuple(
         x for number, x in enumerate(drawn, 1) if not setting.only or number in setting.only
     )
+
+
+def _add_outages(faults: list[Fault], seed: int, setting: Setting) -> list[Fault]:
+    """Return the faults together with those that test the HA timeout."""
+    chance, is_installed = random.Random(f"outages/{seed}"), setting.is_installed(seed)
+    if is_installed and chance.random() < SPARSE_SHARE:
+        faults = faults[::SPARSE_STEP]
+    draw = _Draw(chance, setting, seed)
+    faults = faults + draw.several(OUTAGES, (1, 3) if is_installed else (0, 1))
+    if setting.has_installed_times(seed):
+        faults += draw.so_many(TIMEOUT_CHANGES, chance.randint(0, 1))
+    return faults
+
+
+def _on_whole_machines(fault: Fault, seed: int) -> list[Fault]:
+    """Return what a fault means where host N, master N and nats-server N share a machine."""
+    when: dict[str, Any] = {"at": fault.at, "lasts": fault.lasts}
+    match fault:
+        case PowerCut(host=number):
+            return [fault, MasterCrash(master=number, **when), ServerCrash(server=number, **when)]
+        case HostPause(host=number):
+            return [fault, MasterPause(master=number, **when), ServerPause(server=number, **when)]
+        case SwitchOutage():
+            loses_storage = random.Random(f"switch/{seed}").random() < 0.5
+            numbers = range(1, INSTALLED_MACHINES + 1)
+            return [CableCut(host=x, loses_storage=loses_storage, **when) for x in numbers]
+        case _:
+            return [fault]
 
 
 def _copies(seed: int, setting: Setting) -> list[Fault]:
@@ -169,11 +212,12 @@ def _copies(seed: int, setting: Setting) -> list[Fault]:
     chance = random.Random(f"copies/{seed}")
     if chance.random() > COPIES_SHARE or COPIES[0] not in setting.kinds_of(seed):
         return []
-    faults: list[Fault] = [CopyUse(at=0.0, lasts=setting.scenario_s)]
-    span_s = min(setting.scenario_s, SCENARIO_S)
-    for number in range(max(1, int(setting.scenario_s / SCENARIO_S))):
+    duration_s, scale = setting.duration_s(seed), setting.time_scale(seed)
+    faults: list[Fault] = [CopyUse(at=0.0, lasts=duration_s)]
+    span_s = min(duration_s, SCENARIO_S * scale)
+    for number in range(max(1, int(duration_s / (SCENARIO_S * scale)))):
         at = round((number + chance.uniform(*LOST_AT)) * span_s, 3)
-        lasts = round(min(chance.uniform(*LOST_S), (number + 1) * span_s - at), 3)
+        lasts = round(min(chance.uniform(*LOST_S) * scale, (number + 1) * span_s - at), 3)
         faults.append(HomeLost(at=at, lasts=lasts, which=chance.randint(0, 99)))
     return faults + _Draw(chance, setting, seed).several(COPIES[1:], (0, 2))
 
@@ -181,7 +225,9 @@ def _copies(seed: int, setting: Setting) -> list[Fault]:
 class _Draw:
     def __init__(self, chance: random.Random, setting: Setting, seed: int) -> None:
         self.chance = chance
-        self.scenario_s = setting.scenario_s
+        self.scenario_s = setting.duration_s(seed)
+        self.time_scale = setting.time_scale(seed)
+        self.timeout_s = setting.ha_timeout_s(seed)
         self.hosts = setting.hosts
         self.masters = setting.masters_of(seed)
         self._kinds = setting.kinds_of(seed)
@@ -190,7 +236,9 @@ class _Draw:
 
     def several(self, kinds: tuple[str, ...], bounds: tuple[int, int]) -> list[Fault]:
         """Draw a random number of faults, in proportion to the scenario's length."""
-        count = self.chance.randint(*bounds) * max(self.scenario_s / SCENARIO_S, 1.0)
+        count = self.chance.randint(*bounds) * max(
+            self.scenario_s / (SCENARIO_S * self.time_scale), 1.0
+        )
         return self.so_many(kinds, round(count))
 
     def so_many(self, kinds: tuple[str, ...], count: int) -> list[Fault]:
@@ -201,7 +249,7 @@ class _Draw:
     def _one(self, kinds: list["Kind"]) -> Fault:
         chance = self.chance
         at = round(chance.uniform(0.0, self.scenario_s * 0.9), 3)
-        longest = chance.choice((0.5, 3.0, 12.0, 30.0))
+        longest = chance.choice((0.5, 3.0, 12.0, 30.0)) * self.time_scale
         lasts = round(min(chance.uniform(0.0, longest), self.scenario_s - at), 3)
         kind = chance.choices(kinds, [kind.weight for kind in kinds])[0]
         self.so_far = {"at": at, "lasts": lasts}
@@ -246,6 +294,24 @@ def _coin(draw: _Draw) -> bool:
 
 def _to_the_end(draw: _Draw) -> float:
     return draw.scenario_s - float(draw.so_far["at"])
+
+
+def _around_the_timeout(draw: _Draw) -> float:
+    """Return a duration that is well below the HA timeout, just below it, above it, or long enough for a failover."""
+    timeout_s = draw.timeout_s
+    fence_s = timeout_s + RECONNECT_S
+    ranges = (
+        (0.0, timeout_s),
+        (timeout_s - 2.0, timeout_s),
+        (timeout_s, fence_s + 5.0),
+        (fence_s + 5.0, fence_s + 25.0),
+    )
+    return round(min(draw.chance.uniform(*draw.chance.choice(ranges)), _to_the_end(draw)), 3)
+
+
+def _early(draw: _Draw) -> float:
+    """Return a start time that leaves room for a failover."""
+    return round(float(draw.so_far["at"]) * 0.6, 3)
 
 
 DRAWN: Final = {
@@ -319,4 +385,9 @@ DRAWN: Final = {
         loses_power=_coin,
     ),
     "machine-copy": Kind(1, MachineCopy, is_noticed=_coin, host=_host),
+    "cable-cut": Kind(
+        3, CableCut, at=_early, lasts=_around_the_timeout, loses_storage=_coin, host=_host
+    ),
+    "storage-stall": Kind(1, StorageStall, at=_early, lasts=_around_the_timeout, host=_host),
+    "timeout-changes": Kind(1, TimeoutChanges, at=_early, lasts=_to_the_end),
 }

@@ -1,4 +1,4 @@
-"""Faults of whole machines: frozen hosts, full disks, hanging hypervisors, drifting clocks.
+"""Faults of whole machines: frozen hosts, unplugged cables, full disks, hanging hypervisors, drifting clocks.
 
 Rule: each function begins a fault and returns the function that ends it.
 """
@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 
+from simulator.memory.servers import IsolatedMachine
 from simulator.world.cluster import Cluster, Host, MasterHost
 
 Undo = Callable[[], None]
@@ -35,6 +36,25 @@ def freeze(cluster: Cluster, host: Host) -> Undo | None:
         process.go_on()
 
     return thaw
+
+
+def unplug_cable(cluster: Cluster, host: Host, *, loses_storage: bool) -> Undo:
+    """Isolate a host together with the master and the nats-server of the same number, if they exist."""
+    index = host.number - 1
+    masters = [node.name for node in cluster.masters[index : index + 1]]
+    server = cluster.broker.nats[index] if index < len(cluster.broker.nats) else None
+    machine = IsolatedMachine(frozenset({host.name, *masters}), server)
+    cluster.broker.isolate_machine(machine)
+    cluster.isolated_peers.append(host.name)
+    end_stall = host.storage_stall.begin() if loses_storage else None
+
+    def plug_in() -> None:
+        cluster.broker.reconnect_machine(machine)
+        cluster.isolated_peers.remove(host.name)
+        if end_stall is not None:
+            end_stall()
+
+    return plug_in
 
 
 def hang(cluster: Cluster, host: Host) -> Undo:

@@ -11,6 +11,7 @@ from simulator.faults.fault import Fault
 from simulator.memory.broker import LEADER_READ
 from simulator.memory.servers import LAG_S, NatsServer
 from simulator.world.cluster import Cluster
+from simulator.world.disruptions import Disruption
 from simulator.world.ports import WorldBroker
 
 Undo = Callable[[], None]
@@ -96,6 +97,18 @@ def begin_at_messaging(cluster: Cluster, fault: MessagingFault) -> Undo | None:
             return _begin_at_server(cluster.broker, server, fault) if server.is_reachable else None
         case _:
             raise AssertionError(f"unknown fault {fault}")
+
+
+def messaging_disruption(fault: MessagingFault) -> Disruption | None:
+    """Return how a fault can prevent lease renewals, or None if it must not affect them (I33)."""
+    match fault:
+        case ServerCrash(storing="") | ServerPause():
+            return Disruption(servers=(f"nats{fault.server}",))
+        case ServerSlow() | LeaderChange() | StreamStall(stream="events" | "commands" | "reports"):
+            return None
+        case _:
+            # This includes ServerCut: clients stay connected to a server that is cut off.
+            return Disruption(affects_all_hosts=True)
 
 
 def _begin_at_server(

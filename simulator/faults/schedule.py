@@ -13,10 +13,11 @@ from itertools import zip_longest
 from host_agent.shell.simulated.fabric import ACTIVE_STATES
 from simulator.faults import machine as machine_faults
 from simulator.faults.fault import Fault
-from simulator.faults.messaging import MessagingFault, begin_at_messaging
+from simulator.faults.messaging import MessagingFault, begin_at_messaging, messaging_disruption
 from simulator.memory.broker import LinkFaults
 from simulator.world.cluster import Cluster, Host, MasterHost
 from simulator.world.direct_links import DirectLinks
+from simulator.world.disruptions import Disruption
 from simulator.world.ports import BadLink
 
 
@@ -120,6 +121,24 @@ class MachineCopy(Fault):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SwitchOutage(Fault):
     """No machine reaches any other; on each, a master and a host of the same number still reach each other."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CableCut(Fault):
+    """A machine loses its network. The host, master and nats-server of this number still reach each other.
+
+    With `loses_storage`, the host's storage is behind the same cable, and stalls.
+    """
+
+    host: int
+    loses_storage: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StorageStall(Fault):
+    """The storage heartbeat and the disk operations of one host block until the end."""
+
+    host: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -233,6 +252,11 @@ class Protection(Fault):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class TimeoutChanges(Fault):
+    """An operator raises and lowers the HA timeout while guests run."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DiskUse(Fault):
     """A client uses disks, and suspends and resumes VMs; if it `moves` disks, it does so with and without their VMs.
 
@@ -283,7 +307,7 @@ class TransferTrouble(HypervisorTrouble):
 # --- running the schedule
 
 # What needs to know the pool: the actions of people meanwhile, and a fault that waits for its moment.
-Action = Maintenance | Protection | DiskUse | CopyUse | MergeCrash
+Action = Maintenance | Protection | TimeoutChanges | DiskUse | CopyUse | MergeCrash
 RunAction = Callable[[Action], Coroutine[None, None, None]]
 
 
@@ -309,7 +333,63 @@ def no_undo() -> None:
 
 
 def begin(cluster: Cluster, fault: Fault) -> Callable[[], None]:
-    """Begin the fault; return the function that ends it."""
+    """Begin the fault, and record what it disrupts; return the function that ends it."""
+    undo = _inject(cluster, fault)
+    if undo is no_undo or (disruption := _disruption(cluster, fault)) is None:
+        return undo
+    disruption.began_at = cluster.loop.time()
+    cluster.disruptions.append(disruption)
+
+    def end() -> None:
+        disruption.ended_at = cluster.loop.time()
+        undo()
+
+    return end
+
+
+def _disruption(cluster: Cluster, fault: Fault) -> Disruption | None:
+    """Return how a fault can prevent lease renewals, or None if it must not affect them (I33)."""
+    match fault:
+        case MessagingFault():
+            return messaging_disruption(fault)
+        case BusOutage() | SwitchOutage():
+            return Disruption(affects_all_hosts=True)
+        case MasterCrash() | MasterStop() | MasterPause():
+            return Disruption(masters=(f"master{fault.master}",))
+        case Split():
+            host = cluster.hosts[fault.host - 1].name
+            return Disruption(hosts=(host,), masters=(f"master{fault.master}",))
+        case CableCut(host=number):
+            return Disruption(
+                hosts=(cluster.hosts[number - 1].name,),
+                masters=tuple(node.name for node in cluster.masters[number - 1 : number]),
+                servers=tuple(server.name for server in cluster.broker.nats[number - 1 : number]),
+            )
+        case AgentCrash() | AgentStop() | AgentPause() | HostPause() | PowerCut() | MachineStop():
+            return Disruption(hosts=(cluster.hosts[fault.host - 1].name,))
+        case HypervisorHang() | MachineCopy():
+            return Disruption(hosts=(cluster.hosts[fault.host - 1].name,))
+        case CutOff() | FlakyLink() | SlowDisk() | DiskFull():
+            return _link_or_disk_disruption(cluster, fault)
+        case _:
+            return None
+
+
+def _link_or_disk_disruption(
+    cluster: Cluster, fault: CutOff | FlakyLink | SlowDisk | DiskFull
+) -> Disruption:
+    delay_s = fault.flush_s if isinstance(fault, SlowDisk) else 0.0
+    if isinstance(fault, FlakyLink):
+        delay_s = fault.delay_s_max
+    if fault.who not in [node.name for node in cluster.masters]:
+        return Disruption(hosts=(fault.who,), delay_s=delay_s)
+    if isinstance(fault, CutOff):
+        return Disruption(masters=(fault.who,))
+    # A degraded master may remain the leader, or fail at any later moment.
+    return Disruption(masters=(fault.who,), affects_all_hosts=True, delay_s=delay_s)
+
+
+def _inject(cluster: Cluster, fault: Fault) -> Callable[[], None]:
     match fault:
         case CutOff() | FlakyLink():
             bad = _bad_link(fault)
@@ -345,7 +425,15 @@ def begin(cluster: Cluster, fault: Fault) -> Callable[[], None]:
             return lambda: setattr(cluster, "client_drops", 0.0)
         case ClockJump() | MasterDrift():
             return _set_clock(cluster.masters[fault.master - 1], fault)
-        case SlowDisk() | DiskFull() | HostPause() | HypervisorHang() | ClockDrift():
+        case (
+            SlowDisk()
+            | DiskFull()
+            | HostPause()
+            | HypervisorHang()
+            | ClockDrift()
+            | CableCut()
+            | StorageStall()
+        ):
             return _begin_at_machine(cluster, fault)
         case MessagingFault():
             return begin_at_messaging(cluster, fault) or no_undo
@@ -382,7 +470,7 @@ def _lose_home(cluster: Cluster, fault: HomeLost) -> Callable[[], None]:
     if not homes:
         return no_undo
     host = homes[fault.which % len(homes)]
-    return _begin_at_host(cluster, host, PowerCut(at=fault.at, host=host.number))
+    return begin(cluster, PowerCut(at=fault.at, host=host.number))
 
 
 def _worsen(links: DirectLinks, piece_s: float) -> Callable[[], None]:
@@ -427,7 +515,8 @@ def _set_clock(node: MasterHost, fault: ClockJump | MasterDrift) -> Callable[[],
 
 
 def _begin_at_machine(
-    cluster: Cluster, fault: SlowDisk | DiskFull | HostPause | HypervisorHang | ClockDrift
+    cluster: Cluster,
+    fault: SlowDisk | DiskFull | HostPause | HypervisorHang | ClockDrift | CableCut | StorageStall,
 ) -> Callable[[], None]:
     match fault:
         case SlowDisk():
@@ -440,6 +529,11 @@ def _begin_at_machine(
             return machine_faults.drift(cluster, cluster.hosts[fault.host - 1], fault.rate)
         case HypervisorHang():
             return machine_faults.hang(cluster, cluster.hosts[fault.host - 1])
+        case CableCut():
+            host = cluster.hosts[fault.host - 1]
+            return machine_faults.unplug_cable(cluster, host, loses_storage=fault.loses_storage)
+        case StorageStall():
+            return cluster.hosts[fault.host - 1].storage_stall.begin()
 
 
 def _slow(cluster: Cluster, fault: SlowDisk) -> Callable[[], None]:

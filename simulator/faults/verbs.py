@@ -24,6 +24,7 @@ from simulator.faults.schedule import (
     AgentPause,
     AgentStop,
     BusOutage,
+    CableCut,
     ClientDrops,
     ClockJump,
     CutOff,
@@ -40,6 +41,7 @@ from simulator.faults.schedule import (
     PowerCut,
     SlowDisk,
     Split,
+    StorageStall,
     SwitchOutage,
 )
 
@@ -140,6 +142,14 @@ FAULTS: Final[dict[str, Verb]] = {
     ),
     "bus-outage": Verb((), lambda: BusOutage(at=0.0)),
     "switch-outage": Verb((), lambda: SwitchOutage(at=0.0)),
+    "cable-cut": Verb(
+        ("host", "keeps-storage|loses-storage"),
+        lambda host, storage="": CableCut(
+            at=0.0, host=number_of(host), loses_storage=storage == "loses-storage"
+        ),
+        optional=1,
+    ),
+    "storage-stall": Verb(("host",), lambda host: StorageStall(at=0.0, host=number_of(host))),
     "stall": Verb(("|".join(STALLED),), lambda stream: StreamStall(at=0.0, stream=stream)),
     "server-kill": Verb(
         (ANY_SERVER,), lambda server: ServerCrash(at=0.0, server=number_of(server))

@@ -24,6 +24,7 @@ from host_agent.shell.simulated.storage import (
 from shared.protocol.codec import decode, encode
 from shared.protocol.storage import DiskOrder, StorageConfig
 from shared.protocol.transfer import CHUNK_BYTES_MAX
+from simulator.memory.stall import StorageStall
 
 PIECES: Final = 2
 DISK_BYTES: Final = PIECES * CHUNK_BYTES_MAX
@@ -70,7 +71,10 @@ class MemoryImage:
     size = DISK_BYTES
     path = ""
 
-    def __init__(self, disks: MutableMapping[str, bytes], key: str, faults: Faults) -> None:
+    def __init__(
+        self, disks: MutableMapping[str, bytes], key: str, faults: Faults, *, stall: StorageStall
+    ) -> None:
+        self._stall = stall
         self._disks = disks
         self._key = key
         self._faults = faults
@@ -97,6 +101,7 @@ class MemoryImage:
 
     async def _access(self, point: str) -> None:
         await asyncio.sleep(ACCESS_S)
+        await self._stall.wait()
         if error := self._faults(point):
             raise error
         if self._key not in self._disks:
@@ -106,7 +111,10 @@ class MemoryImage:
 class MemoryImages:
     """The images of one host."""
 
-    def __init__(self, disks: MutableMapping[str, bytes], faults: Faults) -> None:
+    def __init__(
+        self, disks: MutableMapping[str, bytes], faults: Faults, *, stall: StorageStall
+    ) -> None:
+        self._stall = stall
         self._disks = disks
         self._faults = faults
 
@@ -114,7 +122,7 @@ class MemoryImages:
     async def opened(self, place: ImagePlace, *, writes: bool) -> AsyncIterator[MemoryImage]:
         """Open an image."""
         del writes
-        yield MemoryImage(self._disks, place.options[_KEY], self._faults)
+        yield MemoryImage(self._disks, place.options[_KEY], self._faults, stall=self._stall)
 
     async def add_blocks(
         self,
@@ -139,7 +147,22 @@ class MemoryImages:
 
 
 class MemoryStorage(SimulatedStorage):
-    """Storage whose disks can be imported and exported."""
+    """Storage whose disks can be imported and exported, and which can stall."""
+
+    def __init__(
+        self,
+        disks: MutableMapping[str, bytes],
+        host_name: str,
+        *,
+        faults: Faults,
+        stall: StorageStall,
+    ) -> None:
+        super().__init__(disks, host_name, faults=faults)
+        self._stall = stall
+
+    async def _point(self, name: str) -> None:
+        await self._stall.wait()
+        await super()._point(name)
 
     async def image_of(
         self,

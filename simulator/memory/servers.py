@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from shared.messaging.bus import StoredMessage
 from shared.messaging.topics import Topics
@@ -47,7 +47,8 @@ class NatsServer:
     name: str
     is_up: bool = True
     is_stopped: bool = False
-    is_cut: bool = False
+    # The number of active faults that separate it from the other servers.
+    cuts: int = 0
     lag_s: float = LAG_S
     behind_until: float = 0.0
     last_known: dict[str, int] = field(default_factory=dict)
@@ -63,7 +64,14 @@ class NatsServer:
     @property
     def is_reachable(self) -> bool:
         """Whether the other servers can reach it."""
-        return self.is_running and not self.is_cut
+        return self.is_running and not self.cuts
+
+
+class IsolatedMachine(NamedTuple):
+    """The clients and the nats-server, if any, of a machine without a network."""
+
+    clients: frozenset[str]
+    server: NatsServer | None
 
 
 def _ignore(_situation: str) -> None:
@@ -90,6 +98,7 @@ class ReplicatedBroker(MemoryBroker):
         self._kill_on_store: dict[str, list[NatsServer]] = {}
         # Requests that wait for a stream's next leader.
         self._waiting_requests: dict[str, list[Callable[[], None]]] = {}
+        self._isolated: list[IsolatedMachine] = []
         self._is_healthy = True
 
     def ensure_streams(self, topics: Topics) -> None:
@@ -112,7 +121,8 @@ class ReplicatedBroker(MemoryBroker):
         """Send a message from the client to the broker; requests to a stream's leader wait until there is one."""
         if not self._is_healthy and subject.startswith(LEADER_READ):
             server, stream = self._server_of(client), self._stream_of(subject)
-            if server is not None and server.is_reachable and self.leaders[stream] is None:
+            can_wait = server is not None and server.is_reachable and self._can_use(client, server)
+            if can_wait and self.leaders[stream] is None:
                 question = partial(self.carry_up, client, subject, arrive, *args)
                 self._waiting_requests.setdefault(stream, []).append(question)
                 return
@@ -120,7 +130,7 @@ class ReplicatedBroker(MemoryBroker):
 
     def _is_unanswered(self, client: Client, subject: str) -> bool:
         server = self._server_of(client)
-        if server is None or not server.is_running:
+        if server is None or not self._can_use(client, server):
             return True
         stream = self._stream_of(subject)
         if not stream or subject.startswith(DIRECT_READ):
@@ -276,13 +286,33 @@ class ReplicatedBroker(MemoryBroker):
     def cut_server(self, server: NatsServer) -> None:
         """Cut a server off from the others, but not from its clients."""
         self._save_state(server)
-        server.is_cut = True
+        server.cuts += 1
         self._changed()
 
     def join_server(self, server: NatsServer) -> None:
         """Reconnect a server to the others."""
-        server.is_cut = False
+        server.cuts -= 1
         self._catch_up(server)
+
+    def isolate_machine(self, machine: IsolatedMachine) -> None:
+        """Disconnect a machine from the network; clients whose connection breaks look for another server."""
+        self._server_by_client = {x: self._server_of(x) for x in self.clients}
+        self._isolated.append(machine)
+        if machine.server is not None:
+            self.cut_server(machine.server)
+        self._update_health()
+        loop = asyncio.get_running_loop()
+        for client, server in self._server_by_client.items():
+            if server is not None and not self._can_use(client, server):
+                after = self._random_faults.uniform(*PINGS_UNANSWERED_S)
+                loop.call_later(after, self._connect, client, context=self.context)
+
+    def reconnect_machine(self, machine: IsolatedMachine) -> None:
+        """Connect an isolated machine to the network again."""
+        self._isolated.remove(machine)
+        if machine.server is not None:
+            self.join_server(machine.server)
+        self._update_health()
 
     def change_leader(self, stream: str, successor: NatsServer | None = None) -> bool:
         """Replace a stream's leader; return False if it has none."""
@@ -349,6 +379,7 @@ class ReplicatedBroker(MemoryBroker):
         now = asyncio.get_running_loop().time()
         self._is_healthy = (
             all(server.is_reachable and server.behind_until <= now for server in self.nats)
+            and not self._isolated
             and None not in self.leaders.values()
             and None not in self._server_by_client.values()
         )
@@ -358,13 +389,22 @@ class ReplicatedBroker(MemoryBroker):
     def _server_of(self, client: Client) -> NatsServer | None:
         if client not in self._server_by_client:
             self._server_by_client[client] = self._choose_server(client)
+            if self._isolated and self._server_by_client[client] is None:
+                self._connect(client)
         return self._server_by_client[client]
+
+    def _can_use(self, client: Client, server: NatsServer) -> bool:
+        """Return whether the server runs, and the network connects the client to it."""
+        return server.is_running and all(
+            (client.name in machine.clients) == (server is machine.server)
+            for machine in self._isolated
+        )
 
     def _choose_server(self, client: Client) -> NatsServer | None:
         wanted = self._wanted.get(client.name)
-        if wanted is not None and wanted.is_running:
+        if wanted is not None and self._can_use(client, wanted):
             return wanted
-        running = [server for server in self.nats if server.is_running]
+        running = [server for server in self.nats if self._can_use(client, server)]
         return self._random_faults.choice(running) if running else None
 
     def pin_client(self, name: str, server: NatsServer) -> None:
@@ -385,7 +425,7 @@ class ReplicatedBroker(MemoryBroker):
 
     def _connect(self, client: Client) -> None:
         home = self._server_by_client.get(client)
-        if client.is_closed or (home is not None and home.is_running):
+        if client.is_closed or (home is not None and self._can_use(client, home)):
             return
         self._server_by_client[client] = self._choose_server(client)
         self._update_health()

@@ -13,6 +13,7 @@ from simulator.checks.contracts import ENDS, JOURNAL, KILLS, LEASES, PUBLISHED
 from simulator.checks.copies import KEPT, SAID, WHOLE
 from simulator.checks.coverage import Situation
 from simulator.checks.disks import DISKS
+from simulator.checks.fencing import FENCING
 from simulator.runs.incident_run import run_seed
 from simulator.runs.simulation import OnProgress, Outcome, ignore_progress
 from simulator.world.setting import S_PER_HOUR, Setting
@@ -38,6 +39,7 @@ INVARIANTS: Final = (
     WHOLE,
     SAID,
     KEPT,
+    FENCING,
 )
 
 

@@ -40,6 +40,7 @@ from simulator.faults.schedule import (
     DiskUse,
     MergeCrash,
     Protection,
+    TimeoutChanges,
     run_schedule,
 )
 from simulator.world.candidacy import FIXED_TIMES, INSTALLED_TIMES
@@ -49,7 +50,7 @@ from simulator.world.processes import SimulationLoop, run_world
 from simulator.world.setting import S_PER_HOUR, Setting
 from simulator.world.timeline import Timeline
 
-# The time limit after the last fault until every operation has ended, and pool and hosts agree.
+# The time limit after the last fault until every operation has ended, and pool and hosts agree. See `recovery_timeout_s`.
 RECOVER_S_MAX: Final = 90.0
 QUIET_S: Final = 2.0
 START_S_MAX: Final = 10.0
@@ -128,6 +129,7 @@ class Simulation:
         self.seed = seed
         self.setting = setting
         self.began_at = loop.time()
+        self.duration_s = setting.duration_s(seed)
         self.faults = draw_faults(seed, setting)
         self.cluster = self.make_cluster()
         self.checks = Checks(self.cluster)
@@ -137,7 +139,8 @@ class Simulation:
             for n in range(CLIENTS)
         ]
         for client in self.clients:
-            if setting.is_protected:
+            client.pause_s *= setting.time_scale(seed)
+            if setting.starts_protected(seed):
                 client.priority = RESTART
             if setting.operations:
                 client.pause_s = S_PER_HOUR * CLIENTS / setting.operations
@@ -149,7 +152,7 @@ class Simulation:
         for client in self.clients[1:]:
             client.spared = self.copy_checks
         self.clients[0].spared = Snapshots(self.copy_checks, self.checks.pool)
-        self.operator = Operator(self.cluster, self.checks)
+        self.operator = Operator(self.cluster, self.checks, timeout_s=setting.ha_timeout_s(seed))
         self.watcher = Watcher(self.cluster, self.checks)
         self.recovered_s = 0.0
 
@@ -161,11 +164,12 @@ class Simulation:
     def make_cluster(self) -> Cluster:
         """Return a new cluster."""
         masters = self.setting.masters_of(self.seed)
-        times = INSTALLED_TIMES if self.seed % 16 >= 8 else FIXED_TIMES
+        times = INSTALLED_TIMES if self.setting.has_installed_times(self.seed) else FIXED_TIMES
         cluster = Cluster(
             self.loop, self.seed, hosts=self.setting.hosts, masters=masters, lease_times=times
         )
-        cluster.notes.is_there = self.seed % 16 >= 12
+        is_installed = self.setting.is_installed(self.seed)
+        cluster.notes.is_there = self.seed % 4 != 1 if is_installed else self.seed % 16 >= 12
         return cluster
 
     async def run(self, began: float) -> Outcome:
@@ -201,8 +205,8 @@ class Simulation:
         for host in self.cluster.hosts:
             await session.call("host.create", host.uuid, host.name)
         await until_ready(self.checks)
-        if self.setting.is_protected:
-            await session.call("pool.enable_ha", [], {})
+        if self.setting.starts_protected(self.seed):
+            await session.call("pool.enable_ha", [], self.operator.ha_configuration)
 
     async def _until_first_violation(self, life: Any) -> None:
         living = asyncio.ensure_future(life)
@@ -233,7 +237,7 @@ class Simulation:
             self.checks.fail("no defect", f"the simulation crashed: {first!r}\n{text}")
 
     def _report_progress(self) -> None:
-        self.on_progress(min((self.loop.time() - self.began_at) / self.setting.scenario_s, 1.0))
+        self.on_progress(min((self.loop.time() - self.began_at) / self.duration_s, 1.0))
 
     def _stop_if_violated(self) -> None:
         if self.checks.violations:
@@ -242,7 +246,7 @@ class Simulation:
     async def _run_phases(self) -> None:
         await self.make_pool()
         watching = asyncio.ensure_future(self.watcher.watch())
-        until = self.loop.time() + self.setting.scenario_s
+        until = self.operator.faults_end_at = self.loop.time() + self.duration_s
         self.checks.observer.timeline.mark(POOL, "faults begin")
         try:
             async with asyncio.TaskGroup() as group:
@@ -267,6 +271,8 @@ class Simulation:
             await crash_next_merge(self.cluster, lambda: self.checks.pool, action)
         elif isinstance(action, Protection):
             await self.operator.protect(action)
+        elif isinstance(action, TimeoutChanges):
+            await self.operator.change_timeout(action)
         else:
             await self.operator.maintain(action)
 
@@ -285,12 +291,13 @@ class Simulation:
     async def _wait_recovered(self, until: float, working: list[asyncio.Task[None]]) -> None:
         """Wait until the pool has recovered after the last fault (I5, I9)."""
         await asyncio.sleep(until - self.loop.time())
-        deadline = self.loop.time() + RECOVER_S_MAX
+        timeout_s = recovery_timeout_s(self.checks)
+        deadline = self.loop.time() + timeout_s
         well_since, merging = None, self.disk_checks.merges()
         while True:
             # A VM's images are merged one after another, so each merge gets that time.
             if (merges := self.disk_checks.merges()) - merging:
-                deadline = self.loop.time() + RECOVER_S_MAX
+                deadline = self.loop.time() + timeout_s
             merging = merges
             wrong = self.checks.unrecovered() + self.disk_checks.unrecovered()
             wrong += self.copy_checks.unrecovered()
@@ -306,9 +313,7 @@ class Simulation:
                 return
             if now > deadline:
                 for text in wrong:
-                    self.checks.fail(
-                        f"5, 9 recovered {RECOVER_S_MAX:.0f} s after the last fault", text
-                    )
+                    self.checks.fail(f"5, 9 recovered {timeout_s:.0f} s after the last fault", text)
                 for task in working:
                     task.cancel()
                 return
@@ -327,6 +332,11 @@ class Simulation:
                 await client.operate("VM.start", vm, False, False)
         except (Refused, ConnectionDropped, TimeoutError) as error:
             self.checks.fail("liveness", f"a new VM does not start: {error!r}")
+
+
+def recovery_timeout_s(checks: Checks) -> float:
+    """Return how long a pool may take to recover after the last fault, which depends on its HA timeout."""
+    return RECOVER_S_MAX + checks.fencing.longest_grace_period_s
 
 
 async def until_ready(checks: Checks) -> None:

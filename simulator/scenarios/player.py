@@ -22,7 +22,7 @@ from simulator.checks.invariants import Checks, Violation
 from simulator.checks.log_checks import LAST_EVENTS
 from simulator.clients.client import NEW_VM, Refused, Session, Watcher
 from simulator.faults.fault import Fault
-from simulator.runs.simulation import RECOVER_S_MAX, quiet, until_ready, watch_checks
+from simulator.runs.simulation import quiet, recovery_timeout_s, until_ready, watch_checks
 from simulator.scenarios.actions import ALL_FAULTS, ActionRunner, NoEffect
 from simulator.scenarios.calls import make_call
 from simulator.scenarios.expectations import Expectations, ReferenceNames
@@ -300,7 +300,7 @@ class _Play:
         """End all faults, and wait until all calls are answered and the pool has recovered."""
         self.runner.end(ALL_FAULTS)
         end = Step(number=len(self.scenario.steps) + 1, text="the end")
-        deadline = self.loop.time() + RECOVER_S_MAX
+        deadline = self.loop.time() + recovery_timeout_s(self.checks)
         while wrong := self._unrecovered():
             if self.loop.time() > deadline:
                 self._fail(end, wrong)

@@ -61,8 +61,10 @@ from simulator.memory.notes import MemoryNotes, SharedNotes
 from simulator.memory.peers import PeerNetwork
 from simulator.memory.received import MemoryReceivedFiles
 from simulator.memory.replica import MemoryLogReplica, MemoryReplicaDisk
+from simulator.memory.stall import StorageStall
 from simulator.world.candidacy import FIXED_TIMES, candidacy_of
 from simulator.world.direct_links import DirectLinks, MemoryStreamServer
+from simulator.world.disruptions import Disruption
 from simulator.world.history import History
 from simulator.world.host_bus import HostBus
 from simulator.world.port import ConnectionDropped
@@ -108,9 +110,11 @@ class Host:
     machine: SimulatedMachine = field(
         default_factory=lambda: SimulatedMachine(memory_total=HOST_MEMORY)
     )
+    storage_stall: StorageStall = field(default_factory=StorageStall)
     process: Process | None = None
     agent: Agent | None = None
     boots: int = 1
+    booted_at: float = 0.0
     is_shutting_down: bool = False
     # Whether its disk says that it is from another machine.
     is_copy: bool = False
@@ -208,6 +212,7 @@ class Cluster:
         self.notes = SharedNotes(random.Random(f"notes/{seed}"))
         self.beginning = BEGINNING
         self.defects: list[str] = []
+        self.disruptions: list[Disruption] = []
         self.password = ""
         self.history = History()
         self.trouble, self.client_drops = Trouble(), 0.0
@@ -370,14 +375,17 @@ class Cluster:
         if host.is_copy:
             request = LeaseRequest(host=host.uuid, machine=host.identity, is_copy=True)
             await tell_of_copy(bus, self.topics.lease(host.uuid), request)
-        images = MemoryImages(self.storage, host.trouble)
+        images = MemoryImages(self.storage, host.trouble, stall=host.storage_stall)
         agent = host.agent = Agent(
             config,
             bus=bus,
             journal=await open_memory_journal(host.disk),
             hypervisor=hypervisor,
             storage=MemoryStorage(
-                self.storage, host.name, faults=lambda point: host.trouble(f"storage.{point}")
+                self.storage,
+                host.name,
+                faults=lambda point: host.trouble(f"storage.{point}"),
+                stall=host.storage_stall,
             ),
             peers=ProcessPeers(self.network, host.name, process),
             watchdog=host.watchdog,
@@ -385,7 +393,7 @@ class Cluster:
             images=images,
             files=MemoryReceivedFiles(images),
             libraries=MemoryLibraries(),
-            notes=MemoryNotes(self.notes, host.uuid),
+            notes=MemoryNotes(self.notes, host.uuid, host.storage_stall),
             machine=host.identity,
             power=Power(
                 stop=partial(self._stop_in_order, host),
@@ -412,6 +420,7 @@ class Cluster:
             self.fabric,
             host.name,
             hanging=self.hanging,
+            stall=host.storage_stall,
             timings=self.timings,
             machine=replace(host.machine, boot_id=str(host.boots)),
             faults=host.trouble,
@@ -508,6 +517,7 @@ class Cluster:
 
     def restore_power(self, host: Host) -> None:
         host.boots += 1
+        host.booted_at = self.loop.time()
         host.is_shutting_down = False
         self.fabric.revive_host(host.name)
         self.start_agent(host)

@@ -29,6 +29,7 @@ from simulator.memory.bus import MemoryBus, MemoryService
 from simulator.memory.full_disk import JournalFull
 from simulator.memory.peers import MemoryPeers, PeerNetwork
 from simulator.memory.servers import CUT, ReplicatedBroker
+from simulator.memory.stall import StorageStall
 from simulator.memory.streams import Client, matches
 from simulator.memory.watchdog import MemoryWatchdog
 from simulator.world.processes import WORLD, Process
@@ -37,6 +38,8 @@ KILL_PAUSE_S: Final = 0.2
 # Topics of requests between clients, which need no stream.
 ASKED: Final = (".lease", ".commands", ".reports", ".witness", ".console")
 LEADER_KEY: Final = "leader"
+# The hypervisor calls that read or write disks.
+STORAGE_CALLS: Final = ("start", "suspend", "resume", "discard_image", "disk_job", "dump")
 
 
 class WorldBroker(ReplicatedBroker):
@@ -341,16 +344,20 @@ class WorldHypervisor(SimulatedHypervisor):
         host_name: str,
         *,
         hanging: dict[str, list[asyncio.Event]],
+        stall: StorageStall,
         timings: SimulatedTimings,
         machine: SimulatedMachine,
         faults: Faults,
     ) -> None:
         super().__init__(fabric, host_name, timings=timings, machine=machine, faults=faults)
         self._hanging = hanging
+        self._stall = stall
 
     async def _point(self, name: str, *, duration_s: float = 0.0) -> None:
         while waits := self._hanging.get(self._host):
             await waits[0].wait()
+        if name in STORAGE_CALLS:
+            await self._stall.wait()
         await super()._point(name, duration_s=duration_s)
 
 

@@ -5,6 +5,8 @@ import shlex
 from dataclasses import dataclass
 from typing import Final
 
+from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MIN
+
 SCENARIO_S: Final = 40.0
 S_PER_HOUR: Final = 3_600.0
 # Kinds of faults, in groups: new groups do not change what known seeds draw from the others.
@@ -49,6 +51,12 @@ COPIES: Final = ("copies", "direct-links")
 MERGES: Final = ("merge-crash",)
 # A machine with the disk of another one.
 MACHINE_COPIES: Final = ("machine-copy",)
+# A machine loses its network; the storage of one host stalls.
+OUTAGES: Final = ("cable-cut", "storage-stall")
+# Not a fault: an operator changes the HA timeout, half of the time.
+TIMEOUT_CHANGES: Final = ("timeout-changes",)
+# Not a fault: some seeds use the topology and the times of an installed pool.
+INSTALLED_POOL: Final = ("installed-pool",)
 # Half of all kinds, different for each seed: some bugs need several faults of one kind, which are rare among all kinds.
 SWARM: Final = "swarm"
 KINDS: Final = (
@@ -67,7 +75,13 @@ KINDS: Final = (
     *COPIES,
     *MERGES,
     *MACHINE_COPIES,
+    *OUTAGES,
+    *TIMEOUT_CHANGES,
+    *INSTALLED_POOL,
 )
+INSTALLED_MACHINES: Final = 3
+# By HA timeout, the factor by which scenario and faults of an installed pool are longer, so that failovers still happen.
+TIME_SCALES: Final = {TIMEOUT_S_MIN: 1.5, TIMEOUT_S_DEFAULT: 4.0}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,7 +115,40 @@ class Setting:
 
     def masters_of(self, seed: int) -> int:
         """Return the number of masters for a seed."""
+        if self.is_installed(seed):
+            return INSTALLED_MACHINES
         return self.masters or {0: 1, 4: 1, 7: 3}.get(seed % 8, 2)
+
+    def is_installed(self, seed: int) -> bool:
+        """Return whether a seed simulates three installed machines, each with a host, a master and a nats-server.
+
+        Two seeds in five do, unless the setting specifies another pool.
+        """
+        fits = self.hosts == INSTALLED_MACHINES and self.masters in {0, INSTALLED_MACHINES}
+        is_new = not (self.log or self.is_populated)
+        return fits and is_new and seed % 5 in {2, 4} and INSTALLED_POOL[0] in self.kinds_of(seed)
+
+    def has_installed_times(self, seed: int) -> bool:
+        """Return whether a seed's hosts obey the HA timeout; the others use compressed times."""
+        return self.is_installed(seed) or seed % 16 >= 8
+
+    def starts_protected(self, seed: int) -> bool:
+        """Return whether high availability protects every VM from the start, as in six of seven installed pools."""
+        return self.is_protected or (self.is_installed(seed) and seed % 7 != 5)
+
+    def ha_timeout_s(self, seed: int) -> int:
+        """Return the timeout with which HA is enabled: the default in a fifth of the installed pools, else the minimum."""
+        is_default = self.is_installed(seed) and seed % 25 in {4, 17}
+        return TIMEOUT_S_DEFAULT if is_default else TIMEOUT_S_MIN
+
+    def time_scale(self, seed: int) -> float:
+        """Return the factor by which a seed's faults are longer than usual."""
+        return TIME_SCALES[self.ha_timeout_s(seed)] if self.is_installed(seed) else 1.0
+
+    def duration_s(self, seed: int) -> float:
+        """Return how long a seed's scenario lasts. Only the default duration is scaled."""
+        is_default = self.scenario_s == SCENARIO_S
+        return self.scenario_s * self.time_scale(seed) if is_default else self.scenario_s
 
     def command(self, seed: int) -> str:
         """Return the command that repeats a seed with this setting."""

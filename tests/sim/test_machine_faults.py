@@ -6,16 +6,20 @@ from dataclasses import replace
 
 import pytest
 
+from simulator.faults.fault import Fault
 from simulator.faults.schedule import (
     AgentCrash,
     AgentStop,
+    CableCut,
     ClockDrift,
     CutOff,
     DiskFull,
     MachineStop,
     MasterDrift,
     PeersOneWay,
+    StorageStall,
 )
+from simulator.memory.notes import MemoryNotes
 from simulator.runs.stepped import SteppedWorld
 
 
@@ -150,3 +154,43 @@ def test_a_host_whose_disk_was_restored_from_a_backup_is_back_and_knows_that_it_
     pool = world.cluster.leader.pool
     assert [pool.is_reachable(each) for each in pool.hosts] == [True] * len(pool.hosts)
     assert not world.recover()
+
+
+def test_a_machine_without_its_cable_reaches_only_its_own_programs(world: SteppedWorld) -> None:
+    cluster, broker = world.cluster, world.cluster.broker
+    clients = {client.name: client for client in broker.clients}
+    broker.pin_client("host1", broker.nats[1])
+    broker.pin_client("host2", broker.nats[0])
+    world.begin(CableCut(at=0.0, host=1))
+    world.wait(2.0)
+    assert broker.are_together(clients["host1"], clients["master1"])
+    assert broker.are_together(clients["host2"], clients["master2"])
+    assert not broker.are_together(clients["host1"], clients["master2"])
+    assert not broker.are_together(clients["host2"], clients["master1"])
+    assert not cluster.network.reaches("host1", "host2")
+    world.wait(40.0)
+    assert cluster.leader is cluster.masters[1]
+    assert not world.recover()
+    assert not world.wrong()
+
+
+@pytest.mark.parametrize(
+    ("fault", "reaches_storage"),
+    [
+        (CableCut(at=0.0, host=1), True),
+        (CableCut(at=0.0, host=1, loses_storage=True), False),
+        (StorageStall(at=0.0, host=1), False),
+    ],
+)
+def test_a_storage_heartbeat_is_written_only_while_the_storage_responds(
+    world: SteppedWorld, fault: Fault, *, reaches_storage: bool
+) -> None:
+    shared, host = world.cluster.notes, world.cluster.hosts[0]
+    shared.is_there = True
+    notes = MemoryNotes(shared, "writer", host.storage_stall)
+    world.begin(fault)
+    world.loop.run_until_complete(notes.exchange(b"heartbeat", ()))
+    assert ("writer" in shared.written) == reaches_storage
+    world.mend()
+    world.wait(1.0)
+    assert shared.written["writer"] == [b"heartbeat"]

@@ -15,7 +15,15 @@ from simulator.checks.coverage import Situation
 from simulator.faults.draw import draw_faults
 from simulator.runs.campaign import Summary
 from simulator.runs.simulation import simulate
-from simulator.world.setting import CLASSIC, KINDS, Setting
+from simulator.world.setting import (
+    CLASSIC,
+    INSTALLED_POOL,
+    KINDS,
+    MERGES,
+    OUTAGES,
+    TIMEOUT_CHANGES,
+    Setting,
+)
 from tests.support.parallel import background_processes
 
 SEEDS: Final = int(os.environ.get("VMPOOL_SIM_SEEDS", "6"))
@@ -49,6 +57,8 @@ def run_batch(seeds: tuple[int, ...]) -> Summary:
     settings = [Setting()]
     if SEEDS >= ENOUGH and set(seeds) <= set(failed_before()):
         settings.append(Setting(kinds=CLASSIC))  # with the faults that there were then
+        newer = (*MERGES, *OUTAGES, *TIMEOUT_CHANGES, *INSTALLED_POOL)
+        settings.append(Setting(kinds=tuple(kind for kind in KINDS if kind not in newer)))
     for setting in settings:
         for seed in seeds:
             summary.add(simulate(seed, setting))

@@ -146,6 +146,15 @@ def kills_too_early(patch: Patch) -> None:
     patch.setattr(LeaseGuard, "watchdog_at", early)
 
 
+def ignores_the_grace_period(patch: Patch) -> None:
+    granted = LeaseGuard.granted
+
+    def without_grace(self: LeaseGuard, grant: LeaseGranted, **options: Any) -> LeaseGuard:
+        return granted(self, structs.replace(grant, extra_s=0.0), **options)
+
+    patch.setattr(LeaseGuard, "granted", without_grace)
+
+
 def fences_too_late(patch: Patch) -> None:
     late = property(lambda guard: guard.kept_until + guard.fence_s + 6.0)
     patch.setattr(LeaseGuard, "fence_at", late)

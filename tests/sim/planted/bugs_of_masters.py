@@ -179,7 +179,7 @@ def begins_from_a_snapshot_without_what_came_after(patch: Patch) -> None:
 
 
 def declares_hosts_lost_too_early(patch: Patch) -> None:
-    def surely_dead_at(self: LeaseTable, host_uuid: str) -> float:
+    def surely_dead_at(self: LeaseTable, host_uuid: str, **_: bool) -> float:
         return self.granted.get(host_uuid, self.since) + self.times.heartbeat_s * 3
 
     patch.setattr(LeaseTable, "surely_dead_at", surely_dead_at)
@@ -195,7 +195,7 @@ def grants_while_it_hears_nobody(patch: Patch) -> None:
 
 
 def waits_for_no_fence(patch: Patch) -> None:
-    patch.setattr(LeaseTimes, "dead_after_s", property(lambda times: times.lease_s))
+    patch.setattr(LeaseTimes, "dead_after_s", lambda times, grace_s=0.0: times.lease_s + grace_s)
 
 
 def gives_its_predecessor_no_grace(patch: Patch) -> None:
@@ -205,8 +205,31 @@ def gives_its_predecessor_no_grace(patch: Patch) -> None:
     patch.setattr(master, "LeaseTable", graceless)
 
 
+def applies_a_shorter_timeout_immediately(patch: Patch) -> None:
+    grant = LeaseTable.grant
+
+    def grant_and_recompute(
+        self: LeaseTable, host_uuid: str, now: float, grace_s: float = 0.0, promised_s: float = 0.0
+    ) -> None:
+        grant(self, host_uuid, now, grace_s, promised_s)
+        for host, granted_at in self.granted.items():
+            self.dead_at[host] = granted_at + self.times.dead_after_s(grace_s)
+
+    patch.setattr(LeaseTable, "grant", grant_and_recompute)
+
+
+def ignores_the_grace_period_of_its_predecessor(patch: Patch) -> None:
+    patch.setattr(authority.Inheritance, "dead_at", lambda *_: -math.inf)
+
+
 def takes_its_deafness_for_silence(patch: Patch) -> None:
     patch.setattr(LeaseTable, "is_nobody_heard", lambda *_: False)
+    # Without the requirement that another host holds a lease.
+    patch.setattr(
+        LeaseTable,
+        "is_surely_dead",
+        lambda self, host, now, **options: now >= self.surely_dead_at(host, **options),
+    )
 
 
 def grants_without_authority(patch: Patch) -> None:

@@ -45,7 +45,7 @@ BUGS: Final = (
     Bug(name="fences_too_late", seen_by="12 ", scenario="host-fences-itself-first"),
     Bug(name="sets_no_watchdog_deadline", seen_by="12 ", scenario="agent-freezes"),
     Bug(name="never_leaves_failsafe", seen_by=("liveness", "5")),
-    Bug(name="takes_every_migration_for_done", seen_by="1 ", kinds=("migration-trouble",)),
+    Bug(name="takes_every_migration_for_done", seen_by="1 ", first=6, kinds=("migration-trouble",)),
     Bug(
         name="lets_guests_run_where_they_arrive",
         seen_by="1 ",
@@ -84,7 +84,7 @@ BUGS: Final = (
     Bug(name="declares_hosts_lost_too_early", seen_by="12 ", scenario="host-fences-itself-first"),
     Bug(name="resets_without_proof", seen_by=("1 ", "12 ")),
     Bug(name="sends_nothing_twice", seen_by="step", scenario="commands-and-reports-stall"),
-    Bug(name="accepts_the_word_of_a_former_domain", seen_by=("1 ", "12 "), first=16),
+    Bug(name="accepts_the_word_of_a_former_domain", seen_by=("1 ", "12 "), first=20),
     Bug(name="takes_reports_again", seen_by=("5", "liveness")),
     Bug(name="ends_a_task_with_every_answer", seen_by="5 exactly one end"),
     Bug(
@@ -95,7 +95,7 @@ BUGS: Final = (
     Bug(
         name="loses_waiting_calls_with_its_predecessor",
         seen_by="5",
-        first=17,
+        first=20,
         kinds=("master-crash", "master-stop"),
     ),
     Bug(name="leaks_reservations", seen_by="8 ", first=2),
@@ -145,8 +145,8 @@ BUGS: Final = (
     Bug(
         name="prefers_a_copy_to_a_host_that_returns",
         seen_by="25 ",
-        first=10,
-        kinds=("copies",),
+        first=12,
+        kinds=("copies", "guest-acts"),
         is_protected=True,
     ),
     Bug(
@@ -175,6 +175,23 @@ BUGS: Final = (
         name="gives_its_predecessor_no_grace",
         seen_by="12 ",
         scenario="leader-and-host-are-split-off",
+    ),
+    Bug(
+        name="ignores_the_grace_period",
+        seen_by="33 ",
+        first=2,
+        within=8,
+        kinds=("installed-pool", "cable-cut"),
+    ),
+    Bug(
+        name="applies_a_shorter_timeout_immediately",
+        seen_by="12 ",
+        scenario="timeout-lowered-during-an-outage",
+    ),
+    Bug(
+        name="ignores_the_grace_period_of_its_predecessor",
+        seen_by="12 ",
+        scenario="cable-cut-of-the-leaders-machine",
     ),
     Bug(name="grants_without_authority", seen_by="12 ", scenario="leader-frozen"),
     Bug(
