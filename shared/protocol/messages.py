@@ -524,7 +524,7 @@ class LeaseRefused(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     - no_authority: this master may not grant a lease now.
     - not_known_to_all: the host has just joined, and some hosts do not know yet that they must ask it before they keep
       guests without a lease.
-    - not_noted: the log does not say yet that the host has no watchdog.
+    - not_noted: the log does not say yet that the host has no watchdog, or that it has booted.
     - not_heard: no answer has reached the host for the duration of a lease, so it has none, whatever was granted.
     - old_journal: the host's disk is as it was before, as from a backup: its agent does not know what it has done since.
     - other_boot: an earlier boot of the host's machine, or the machine whose place this one takes, may still have a lease.

@@ -12,6 +12,7 @@ from pool_master.core.log.ha_events import (
     FenceDeviceVerified,
     HaPaused,
     HaTimeoutSet,
+    HostBootAccepted,
     HostsAwaited,
 )
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap
@@ -95,6 +96,12 @@ def _put(pool: Pool, ref: PoolRef, **values: object) -> Touched:
     """Change the settings and the plan of high availability in the pool's record."""
     record = pool.pools.get(ref)
     return [] if record is None else pool.put(changed(record, **values))
+
+
+@applies_shapeless
+def _(pool: Pool, event: HostBootAccepted, _recorded: ev.Recorded, host: Host) -> Touched:
+    pool.put(changed(host, machine=event.machine))
+    return []
 
 
 @applies_shapeless

@@ -7,8 +7,12 @@ Different hardware is accepted only after an operator has confirmed the replacem
 of the previous machine have certainly stopped.
 """
 
+from pool_master.core.log.events import Event
+from pool_master.core.log.ha_events import HostBootAccepted
+from pool_master.core.state.pool import Pool
 from shared.protocol.machine import Machine
 from shared.protocol.messages import OTHER_BOOT, OTHER_MACHINE, LeaseRequest
+from shared.xenapi.refs import HostRef
 
 
 def why_not(known: Machine, request: LeaseRequest, *, is_active: bool, is_dead: bool) -> str:
@@ -27,3 +31,15 @@ def why_not(known: Machine, request: LeaseRequest, *, is_active: bool, is_dead: 
     if asking.confirmed_s <= known.confirmed_s:
         return OTHER_MACHINE
     return "" if is_dead else OTHER_BOOT
+
+
+def decide_boot_accepted(pool: Pool, ref: HostRef, machine: Machine) -> list[Event]:
+    """Return the event that records a host's new boot, unless the log has that boot already.
+
+    The event must be in the log before the boot gets a lease. Otherwise the next leader would take the
+    running boot for a clone, and refuse it leases until it self-fences.
+    """
+    host = pool.hosts.get(ref)
+    if host is None or host.machine.is_same_boot(machine.boot_id):
+        return []
+    return [HostBootAccepted(host=ref, machine=machine)]

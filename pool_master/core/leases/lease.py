@@ -187,8 +187,7 @@ class LeaseTable:
 
     def is_heard(self, host_uuid: str, now: float) -> bool:
         """Whether the host has just asked for a lease, or this leader is too new to know."""
-        asked_at = self.granted.get(host_uuid, -math.inf)
-        return now < max(asked_at + self.times.heard_after_s, self._all_heard_at)
+        return now < max(self.last_request_at(host_uuid), self.since) + self.times.heard_after_s
 
     def left_s(self, host_uuids: Iterable[str], now: float) -> float:
         """Return for how many seconds all of these hosts certainly hold leases; 0 if one holds none."""

@@ -4,6 +4,7 @@ from msgspec import field
 
 from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.schema.event import Event
+from shared.protocol.machine import Machine
 from shared.xenapi.refs import NULL_HOST, HostRef, PoolRef, TaskRef, VmRef
 
 
@@ -91,6 +92,13 @@ class HostWatchdogSeen(Event, frozen=True, kw_only=True):
 
     host: HostRef
     has_watchdog: bool
+
+
+class HostBootAccepted(Event, frozen=True, kw_only=True):
+    """The host has a new boot ID. From now on, only `machine` gets the host's leases."""
+
+    host: HostRef
+    machine: Machine
 
 
 class FenceDeviceVerified(Event, frozen=True, kw_only=True):

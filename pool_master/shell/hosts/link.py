@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from pool_master.core.ha.bindings import has_bound_guests
 from pool_master.core.hosts.copied import alert_of_copy
 from pool_master.core.hosts.ejection import has_void_keys
-from pool_master.core.leases.copied_machine import why_not
+from pool_master.core.leases.copied_machine import decide_boot_accepted, why_not
 from pool_master.core.leases.first_lease import may_have_first_lease
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log import events as ev
@@ -105,7 +105,7 @@ class HostLink:
         )
         self._metrics = metrics
         self._commands = CommandSender(bus, topics, writer, leases, metrics)
-        # The machines that had the hosts' last leases, and copies of their disks of which people know.
+        # The machines whose lease requests were accepted last, and copies of their disks of which people know.
         self._machines: dict[str, Machine] = {}
         self._copies: dict[str, set[str]] = {}
         # Hosts whose reports are being decided.
@@ -187,7 +187,7 @@ class HostLink:
         return batch
 
     def _machine_of(self, host_uuid: str) -> Machine:
-        """Return the machine that speaks for a host: the one that had its last lease."""
+        """Return the machine that speaks for a host: the one whose lease request was accepted last."""
         host = self._pool.host_of_uuid(host_uuid)
         return self._machines.get(host_uuid, Machine() if host is None else host.machine)
 
@@ -312,6 +312,11 @@ class HostLink:
         if reason := reason or self._objection(host, request, now):
             return LeaseRefused(term=term, reason=reason)
         self._machines[request.host] = request.machine
+        if not host.machine.is_same_boot(request.machine.boot_id):
+            self._write(
+                lambda pool: decide_boot_accepted(pool, host.ref, request.machine), host, "boot"
+            )
+            return LeaseRefused(term=term, reason="not_noted")
         wanted_s = self._configured_grace_s()
         grace_s = self._grant_grace(max(wanted_s, PLANNED_RESTART_S if request.returns else 0.0))
         self._granted_grace_s[request.host] = grace_s

@@ -14,6 +14,7 @@ from pool_master.core.leases.authority import Predecessor
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.log.ha_events import HostBootAccepted
 from pool_master.core.log.hash_chain import Tail
 from pool_master.core.state.ejection import VOID
 from pool_master.core.state.pool import Pool
@@ -25,6 +26,7 @@ from pool_master.shell.process.metrics import Metrics
 from shared.messaging.topics import Topics
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import decode, encode, moment_from_us
+from shared.protocol.machine import Machine
 from shared.protocol.messages import (
     Arrival,
     CommandBatch,
@@ -117,6 +119,7 @@ class Stage:
         addresses: str = "",
         has_watchdog: bool = True,
         arriving: str = "",
+        boot_id: str = "",
     ) -> LeaseReply:
         known = peers_digest(map(host_uuid, knows))
         self.heard += 1
@@ -130,6 +133,7 @@ class Stage:
             answers_heard=self.heard,
             has_watchdog=has_watchdog,
             arriving=arriving,
+            machine=Machine(boot_id),
         )
         subject = self.topics.lease(host_uuid(number))
         reply = await self.bus.request(subject, encode(request), timeout_s=1.0)
@@ -539,3 +543,16 @@ async def test_guests_become_bound_only_together_with_the_full_grace_period() ->
         granted = await pool.asks_for_a_lease(1)
         assert granted.extra_s == 67.0
         assert granted.unbound is not None
+
+
+@virtual
+async def test_a_new_boot_gets_a_lease_only_after_the_log_has_recorded_it() -> None:
+    """Otherwise the next leader would take it for a clone, and refuse it until it self-fences."""
+    first = HostBootAccepted(host=host_ref(1), machine=Machine("first"))
+    async with stage(*a_pool(1), first) as pool:
+        await asyncio.sleep(TIMES.heard_after_s)
+        assert await pool.asks(1, boot_id="second") == LeaseRefused(term=1, reason="not_noted")
+        assert await pool.asks(1, boot_id="first") == LeaseRefused(term=1, reason="other_boot")
+        await asyncio.sleep(0.1)
+        assert pool.writer.pool.hosts[host_ref(1)].machine.boot_id == "second"
+        assert isinstance(await pool.asks(1, boot_id="second"), LeaseGranted)
