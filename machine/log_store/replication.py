@@ -89,7 +89,7 @@ async def _voters(system: NatsBus) -> list[Voter]:
 async def _streams(streams: JetStream) -> list[dict[str, Any]]:
     # Null where there are none: before the first master has started, or after the log was lost.
     names = (await streams.api("STREAM.NAMES", {}, timeout_s=ANSWER_S_MAX))["streams"] or []
-    return [await streams.api(f"STREAM.INFO.{name}", {}, timeout_s=ANSWER_S_MAX) for name in names]
+    return [await streams.info(name, timeout_s=ANSWER_S_MAX) for name in names]
 
 
 def _is_only_at(stream: dict[str, Any], voter: Voter) -> bool:

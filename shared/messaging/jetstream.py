@@ -4,6 +4,9 @@
   request is repeated until the deadline. After any other missing answer the outcome is unknown, and the caller must find
   out.
 - The end of a stream is read from the stream's leader; batch reads may be answered by any replica.
+- A request can be lost without an error: NATS routes batch reads to a failed replica until its
+  route times out, and drops requests to a stream that has no leader. Reads are therefore resent
+  every `RESEND_INTERVAL_S` until a response begins.
 - Never send Nats-Expected-Last-Msg-Id: a mismatch blocks a replicated stream permanently.
 """
 
@@ -34,6 +37,7 @@ PUBLISHES_MAX: Final = 1_000
 SENT_AT_ONCE: Final = 50
 READ_BYTES_MAX: Final = 16 * 1024 * 1024
 NOT_READY_PAUSE_S: Final = 0.05
+RESEND_INTERVAL_S: Final = 0.25
 
 NO_RESPONDERS: Final = "503"
 END_OF_BATCH: Final = "204"
@@ -166,7 +170,7 @@ class JetStream:
         subject = f"$JS.API.DIRECT.GET.{stream}"
         while True:
             *messages, end = await self._link.ask_until(
-                subject, query, deadline=deadline, is_last=_has_status
+                subject, query, deadline=deadline, is_last=_has_status, resend_s=RESEND_INTERVAL_S
             )
             if status_of(end) != NO_RESPONDERS:
                 break
@@ -191,25 +195,43 @@ class JetStream:
             MessageLost: the stream counts the message but does not return it.
             BusUnavailable: no answer in time.
         """
-        reply = await self.api(f"STREAM.INFO.{stream}", {}, timeout_s=timeout_s)
-        state = reply["state"]
+        state = (await self.info(stream, timeout_s=timeout_s))["state"]
         last = state["last_seq"]
         if not state["messages"]:
             return None
-        message = await self._get(stream, {"seq": last}, timeout_s=timeout_s)
+        message = await self._get(
+            stream, {"seq": last}, timeout_s=timeout_s, resend_s=RESEND_INTERVAL_S
+        )
         if message is None:
             raise MessageLost(stream, last)
         return message
 
     async def last_of(self, stream: str, subject: str, *, timeout_s: float) -> StoredMessage | None:
-        """Return the last message on `subject` (wildcards allowed) from the stream's leader, None if there is none."""
+        """Return the last message on `subject` (wildcards allowed) from the stream's leader, None if there is none.
+
+        The request is not resent: a standby polls the leader key, and must notice each outage of
+        the stream, because the leader cannot renew the key during one.
+        """
         return await self._get(stream, {"last_by_subj": subject}, timeout_s=timeout_s)
 
+    async def info(self, stream: str, *, timeout_s: float) -> dict[str, Any]:
+        """Return the configuration and the state of a stream from the stream's leader.
+
+        Raises:
+            StreamRefused: the stream does not exist.
+            BusUnavailable: no answer in time.
+        """
+        return await self.api(
+            f"STREAM.INFO.{stream}", {}, timeout_s=timeout_s, resend_s=RESEND_INTERVAL_S
+        )
+
     async def _get(
-        self, stream: str, query: dict[str, Any], *, timeout_s: float
+        self, stream: str, query: dict[str, Any], *, timeout_s: float, resend_s: float | None = None
     ) -> StoredMessage | None:
         try:
-            reply = await self.api(f"STREAM.MSG.GET.{stream}", query, timeout_s=timeout_s)
+            reply = await self.api(
+                f"STREAM.MSG.GET.{stream}", query, timeout_s=timeout_s, resend_s=resend_s
+            )
         except StreamRefused as refusal:
             if refusal.code == NO_MESSAGE_FOUND:
                 return None
@@ -218,8 +240,10 @@ class JetStream:
         data = base64.b64decode(message.get("data", ""))
         return StoredMessage(message["seq"], message["subject"], data)
 
-    async def api(self, name: str, body: dict[str, Any], *, timeout_s: float) -> dict[str, Any]:
-        """Call the management API, and return its answer.
+    async def api(
+        self, name: str, body: dict[str, Any], *, timeout_s: float, resend_s: float | None = None
+    ) -> dict[str, Any]:
+        """Call the management API, and return its answer. Pass `resend_s` only for read-only calls.
 
         Raises:
             StreamRefused: the answer is an error.
@@ -228,7 +252,7 @@ class JetStream:
         deadline = asyncio.get_running_loop().time() + timeout_s
         while True:
             answer = await self._ask(
-                f"$JS.API.{name}", msgspec.json.encode(body), deadline=deadline
+                f"$JS.API.{name}", msgspec.json.encode(body), deadline=deadline, resend_s=resend_s
             )
             reply: dict[str, Any] = msgspec.json.decode(answer.data)
             if not (error := reply.get("error")):
@@ -239,11 +263,22 @@ class JetStream:
             await _pause(deadline, str(refusal))
 
     async def _ask(
-        self, subject: str, data: bytes, *, headers: dict[str, str] | None = None, deadline: float
+        self,
+        subject: str,
+        data: bytes,
+        *,
+        headers: dict[str, str] | None = None,
+        deadline: float,
+        resend_s: float | None = None,
     ) -> Message:
         while True:
             answers = await self._link.ask_until(
-                subject, data, headers=headers, deadline=deadline, is_last=_any_answer
+                subject,
+                data,
+                headers=headers,
+                deadline=deadline,
+                is_last=_any_answer,
+                resend_s=resend_s,
             )
             if status_of(answers[0]) != NO_RESPONDERS:
                 return answers[0]

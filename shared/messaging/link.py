@@ -55,8 +55,14 @@ class Link(Protocol):
         headers: dict[str, str] | None = None,
         deadline: float,
         is_last: Callable[[Message], bool],
+        resend_s: float | None = None,
     ) -> list[Message]:
-        """Send a request, and return all answers up to the one for which `is_last` is true; `deadline` is in loop time."""
+        """Send a request, and return all answers up to the one for which `is_last` is true.
+
+        `deadline` is in loop time. With `resend_s`, the request is sent again at that interval
+        until a response begins, so it must be idempotent. Earlier attempts remain valid, and only
+        the response that begins first is returned.
+        """
         ...
 
 

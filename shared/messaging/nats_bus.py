@@ -9,6 +9,7 @@ Each of these rules follows from an observed failure:
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import random
 import ssl
@@ -375,8 +376,9 @@ class NatsBus:
         headers: dict[str, str] | None = None,
         deadline: float,
         is_last: Callable[[Message], bool],
+        resend_s: float | None = None,
     ) -> list[Message]:
-        """Send a request, and return all answers up to the last."""
+        """Send a request, again every `resend_s` until a response begins, and return that response."""
         await self._wait_up(deadline)
         self._question_count += 1
         token = str(self._question_count)
@@ -384,8 +386,14 @@ class NatsBus:
         loop = asyncio.get_running_loop()
         timer = loop.call_at(deadline, question.fail, f"no answer on {subject} in time")
         try:
-            inbox = self._inbox + token
-            await self.send(subject, data, reply=inbox, headers=headers)
+            for attempt in itertools.count():  # The timer ends the loop at the deadline.
+                inbox = f"{self._inbox}{token}-{attempt}"
+                await self.send(subject, data, reply=inbox, headers=headers)
+                if resend_s is None:
+                    break
+                await asyncio.wait({question.done}, timeout=resend_s)
+                if question.answers or question.done.done():
+                    break
             await question.done
         finally:
             timer.cancel()
@@ -407,7 +415,8 @@ class NatsBus:
             raise BusUnavailable(f"not connected: {self.last_error}") from error
 
     async def _on_answer(self, answer: Message) -> None:
-        question = self._questions.get(answer.subject[len(self._inbox) :])
+        token, _, _attempt = answer.subject[len(self._inbox) :].partition("-")
+        question = self._questions.get(token)
         if question is not None:  # otherwise the answer is too late
             question.take(answer)
 
@@ -484,6 +493,8 @@ class _Question:
         self.is_last = is_last
 
     def take(self, answer: Message) -> None:
+        if self.answers and answer.subject != self.answers[0].subject:
+            return  # This message responds to another attempt.
         self.answers.append(answer)
         if self.is_last(answer) and not self.done.done():
             self.done.set_result(None)

@@ -82,7 +82,7 @@ async def begin_log_after(
         BusUnavailable: no answer in time.
     """
     name = topics.log_stream
-    info = await streams.api(f"STREAM.INFO.{name}", {}, timeout_s=ASK_S_MAX)
+    info = await streams.info(name, timeout_s=ASK_S_MAX)
     if info["state"]["last_seq"]:
         raise WrongStream(f"stream {name} has {info['state']['messages']} records")
     await streams.api(f"STREAM.DELETE.{name}", {}, timeout_s=ASK_S_MAX)
@@ -104,7 +104,7 @@ async def _made_by(deadline: float, streams: JetStream, wanted: _Wanted) -> dict
 
 async def _made(streams: JetStream, wanted: _Wanted, *, timeout_s: float) -> dict[str, Any]:
     try:
-        return await streams.api(f"STREAM.INFO.{wanted.name}", {}, timeout_s=timeout_s)
+        return await streams.info(wanted.name, timeout_s=timeout_s)
     except StreamRefused as refusal:
         if refusal.code != STREAM_NOT_FOUND:
             raise

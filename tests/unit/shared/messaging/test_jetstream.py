@@ -52,8 +52,10 @@ class LossyLink:
         headers: dict[str, str],
         deadline: float,
         is_last: Callable[[Any], bool],
+        resend_s: float | None,
     ) -> list[Answer]:
         del deadline, is_last
+        assert resend_s is None, "a write must not be resent"
         self.answered += 1
         return [Answer(msgspec.json.encode(self._store(headers)))]
 
