@@ -47,6 +47,10 @@ _CLUSTER: Final = """
 cluster {{
   name: {pool}
   listen: "{listen}:{port}"
+  # Close a route after 8 to 10 s without a response; a new one is tried every 1 to 2 s. With the default of 60 to 90 s, an
+  # outage lasts until TCP retransmits, which is up to twice as long. Shorter times close routes during mere packet loss.
+  ping_interval: "2s"
+  ping_max: 4
   # Whoever is let in here is in all accounts at once.
   authorization {{ user: {server}, password: {password} }}
 {tls}{unseen}  routes: [{routes}]

@@ -1,4 +1,4 @@
-"""Reads of a replicated stream succeed although a failed nats-server swallows requests."""
+"""A failed nats-server swallows requests: reads succeed anyway, and its routes are soon closed."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -8,8 +8,11 @@ from typing import Final
 
 import pytest
 
+from machine.config.nats_config import LISTENER, MASTER, SERVER, Seat, nats_config
+from shared.messaging.bus import BusUnavailable
 from shared.messaging.jetstream import RESEND_INTERVAL_S, JetStream
 from shared.messaging.link import Message
+from shared.messaging.nats_bus import NatsBus
 from shared.messaging.topics import Topics
 from tests.support.http import eventually
 from tests.support.nats import ANSWER_S_MAX, RunningNats, connected, frozen, running_nats
@@ -19,7 +22,9 @@ pytestmark = pytest.mark.nats
 
 TOPICS: Final = Topics("lost")
 # NATS picks one of three replicas at random, so some of these reads go to the frozen one.
-READS: Final = 20
+READS: Final = 40
+# With its default settings, nats-server keeps an unresponsive route for at least 60 s.
+ROUTE_CLOSED_TIMEOUT_S: Final = 45.0
 
 
 @asynccontextmanager
@@ -46,15 +51,14 @@ async def test_reads_succeed_while_the_streams_leader_is_frozen(tmp_path: Path) 
 
         async with connected(servers.popitem()[1]) as bus, frozen(leader.pid):
             # The first request is sent to the frozen leader, and only its successor can respond.
-            last, *batches = await asyncio.gather(
-                bus.last(TOPICS.log_stream),
-                *(bus.read(TOPICS.log_stream, after=1, limit=10) for _ in range(READS)),
+            reads = (bus.read(TOPICS.log_stream, after=1, limit=10) for _ in range(READS))
+            last, batches = await asyncio.gather(
+                bus.last(TOPICS.log_stream), asyncio.gather(*reads)
             )
-            batches += [await bus.read(TOPICS.log_stream, after=1, limit=10) for _ in range(READS)]
 
     assert last is not None
     assert last.data == b"record"
-    assert batches == [[]] * 2 * READS
+    assert batches == [[]] * READS
 
 
 async def test_a_slow_batch_is_not_requested_again_or_mixed_with_another(tmp_path: Path) -> None:
@@ -85,3 +89,41 @@ async def test_a_slow_batch_is_not_requested_again_or_mixed_with_another(tmp_pat
 
         assert [message.sequence for message in await reading] == [1, 2]
         assert len(inboxes) == attempts
+
+
+async def test_an_installed_server_closes_an_unresponsive_route(tmp_path: Path) -> None:
+    """A route that stays open resumes only when TCP retransmits, long after an outage has ended."""
+    addresses, port = ("127.0.0.1", "127.0.0.2"), free_port()
+
+    def settings(address: str) -> str:
+        seat = Seat(name=address.replace(".", "-"), listen=address, cluster_port=port)
+        logins = {user: ["secret"] for user in (MASTER, LISTENER, SERVER)}
+        config = nats_config("lost", seat, addresses, {}, logins)
+        cluster = config[config.index("\ncluster {") : config.index("\naccounts {")]
+        return f"server_name: n{seat.name}{cluster}"
+
+    async with (
+        running_nats(tmp_path / "near", settings(addresses[0])) as near,
+        running_nats(tmp_path / "far", settings(addresses[1])) as far,
+        connected(near) as client,
+        connected(far) as service,
+    ):
+        await service.serve("echo", lambda _, data: data)
+        async with asyncio.timeout(ANSWER_S_MAX):
+            await wait_for_outcome(client, "echo", "response")
+
+        async with frozen(far.pid), asyncio.timeout(ROUTE_CLOSED_TIMEOUT_S):
+            await wait_for_outcome(client, "echo", "nobody serves echo")
+
+
+async def wait_for_outcome(bus: NatsBus, subject: str, expected: str) -> None:
+    """Send requests until one fails with the message `expected`, or succeeds if that is "response"."""
+    while True:
+        outcome = "response"
+        try:
+            await bus.request(subject, b"", timeout_s=1.0)
+        except BusUnavailable as error:
+            outcome = str(error)
+        if outcome == expected:
+            return
+        await asyncio.sleep(0.1)
