@@ -3,8 +3,8 @@
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -35,6 +35,8 @@ class CleanMachine:
     """A machine that is in no pool, with the programs of this project's environment."""
 
     program = f"{sys.prefix}/bin/vmpool"
+    # Additional environment variables for the processes that `start` runs.
+    environment: Mapping[str, str] = {}
 
     def __init__(self, folder: Path, network: LabNetwork, number: int) -> None:
         self.name = f"n{number}"
@@ -82,7 +84,7 @@ class CleanMachine:
         with (self.folder / "output").open("ab") as output:
             process = subprocess.Popen(
                 self.argv(self.program, *arguments),
-                env={**os.environ, "VMPOOL_AGENT_HYPERVISOR_URI": uri},
+                env={**os.environ, **self.environment, "VMPOOL_AGENT_HYPERVISOR_URI": uri},
                 stdout=output,
                 stderr=output,
                 preexec_fn=die_with_parent,
@@ -103,6 +105,31 @@ class CleanMachine:
         """Plug in its network cable, or pull it."""
         state = "up" if is_plugged else "down"
         subprocess.run(["ip", "link", "set", self._cable, state], check=True)
+
+    def set_port(self, *, is_forwarding: bool) -> None:
+        """Unblock or block the machine's switch port. The link stays up."""
+        state = "3" if is_forwarding else "0"  # BR_STATE_FORWARDING, BR_STATE_DISABLED
+        subprocess.run(["bridge", "link", "set", "dev", self._cable, "state", state], check=True)
+
+    def pids(self, pattern: str = "") -> list[int]:
+        """Return the IDs of the machine's processes whose command line contains `pattern`.
+
+        Arguments in a command line are separated by NUL characters.
+        """
+        namespace, found = self._netns.stat(), []
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):  # The process has exited.
+                is_here = os.path.samestat((process / "ns/net").stat(), namespace)
+                if is_here and pattern.encode() in (process / "cmdline").read_bytes():
+                    found.append(int(process.name))
+        return sorted(found)
+
+    def in_network(self, *command: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
+        """Run a program of the test machine in this machine's network namespace."""
+        argv = ["nsenter", f"--net={self._netns}", *command]
+        return subprocess.run(
+            argv, input=stdin, capture_output=True, text=True, check=False, timeout=COMMAND_S_MAX
+        )
 
     def bytes_sent(self) -> int:
         """Return how much it has sent to others."""

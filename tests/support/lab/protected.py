@@ -2,27 +2,35 @@
 
 import json
 import subprocess
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from client.errors import CliError
+from host_agent.shell.simulated.fabric import RunningGuest, SimulatedFabric
+from host_agent.shell.simulated.fabric_store import FolderStore
 from shared.process.programs import die_with_parent
+from shared.protocol.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_DEFAULT
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, is_replicated, joins, live
 from tests.support.lab.machines import CleanMachine, clean_machines
+from tests.support.lab.outages import METRICS_ENVIRONMENT, wait_for_leases
 from tests.support.pool import until
 from tests.support.vms import vm_record
 
-# By then what was granted while masters were missing has ended, and they are witnesses of the leader.
-SETTLE_S: Final = 25.0
+
+class MonitoredMachine(CleanMachine):
+    """A machine whose agent serves metrics, so that tests can observe its lease."""
+
+    environment = METRICS_ENVIRONMENT
 
 
 @contextmanager
-def protected_pool(folder: Path, name: str, *, masters: int) -> Iterator[list[CleanMachine]]:
-    """Run it during the block; each guest has the name of its first host."""
-    with clean_machines(folder, name, 3, CleanMachine) as machines:
+def protected_pool(
+    folder: Path, name: str, *, masters: int, timeout_s: int = TIMEOUT_S_DEFAULT
+) -> Iterator[Sequence[CleanMachine]]:
+    """Run the pool with the HA timeout `timeout_s`. Each VM is named after its first host."""
+    with clean_machines(folder, name, 3, MonitoredMachine) as machines:
         first = machines[0]
         first.vmpool("pool", "init", "--name", first.name, "--masters", str(masters))
         first.start("pool", "run")
@@ -32,14 +40,32 @@ def protected_pool(folder: Path, name: str, *, masters: int) -> Iterator[list[Cl
         if masters > 1:
             until(lambda: is_replicated(first), what="three copies", seconds_max=START_S_MAX)
         until(lambda: live(machines) == 3, what="all hosts live", seconds_max=START_S_MAX)
-        first.vmpool("pool", "enable-ha", "--tolerate", "1")
-        for machine in machines:
-            with client_of(machines) as client:
-                client.call("VM.create", vm_record(machine.name))
-            first.vmpool("vm", "start", machine.name, "--on", machine.name)
-            first.vmpool("vm", "protect", machine.name)
-        time.sleep(SETTLE_S)
+        enable_ha(machines, timeout_s=timeout_s)
+        _start_protected_vms(machines)
+        wait_for_leases(machines)
         yield machines
+
+
+def enable_ha(machines: Sequence[CleanMachine], *, timeout_s: int) -> None:
+    """Enable high availability for one host failure."""
+    with client_of(machines) as client:
+        (pool,) = client.call("pool.get_all")
+        client.call("pool.enable_ha", [], {TIMEOUT_KEY: str(timeout_s)})
+        client.call("pool.set_ha_host_failures_to_tolerate", pool, 1)
+
+
+def _start_protected_vms(machines: Sequence[CleanMachine]) -> None:
+    with client_of(machines) as client:
+        for machine in machines:
+            (host,) = client.call("host.get_by_name_label", machine.name)
+            vm = client.call("VM.create", vm_record(machine.name))
+            client.call("VM.start_on", vm, host, False, False)
+            client.call("VM.set_ha_restart_priority", vm, "restart")
+
+
+def simulated_guests(machines: Sequence[CleanMachine]) -> set[RunningGuest]:
+    """Return the guests that the simulated hypervisors run, whatever the pool reports."""
+    return {*SimulatedFabric(FolderStore(machines[0].fabric)).running()}
 
 
 def leader_of(machines: Sequence[CleanMachine]) -> CleanMachine | None:
@@ -50,6 +76,13 @@ def leader_of(machines: Sequence[CleanMachine]) -> CleanMachine | None:
     except CliError:
         return None
     return next((x for x in machines if masters.get(x.name, {}).get("state") == "leads"), None)
+
+
+def wait_for_leader(machines: Sequence[CleanMachine]) -> CleanMachine:
+    """Wait until a master leads, and return its machine."""
+    leader = until(lambda: leader_of(machines), what="a master leads", seconds_max=START_S_MAX)
+    assert leader is not None
+    return leader
 
 
 def events_of(machine: CleanMachine) -> list[dict[str, Any]]:

@@ -1,0 +1,162 @@
+"""No guest is lost in an outage that is shorter than the HA timeout.
+
+`make test` runs a short form with simulated guests and the minimum timeout. `make nightly` runs all
+cases on machines that are installed from the package, with QEMU guests and default settings. With
+`-s`, each case prints how long the hosts needed after the outage to hold leases again.
+"""
+
+import shutil
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+from typing import Final
+
+import pytest
+from shared.protocol.ha_timeout import TIMEOUT_S_MIN
+
+from deploy.lab.preflight import lab_unavailable_reason
+from tests.e2e.lab.test_first_night import installs, pool_with_guests
+from tests.e2e.lab.test_joining import client_of
+from tests.support.lab.booted import HAS_SYSTEMD, BootedMachine
+from tests.support.lab.machines import CleanMachine
+from tests.support.lab.outages import (
+    METRICS_ENVIRONMENT,
+    Outage,
+    blocked_port,
+    frozen_storage,
+    link_down,
+    own_file_system,
+    packet_loss,
+    stall,
+    wait_for_leases,
+)
+from tests.support.lab.protected import protected_pool, simulated_guests, wait_for_leader
+
+pytestmark = [
+    pytest.mark.lab,
+    pytest.mark.skipif(bool(lab_unavailable_reason()), reason="needs root and namespaces"),
+]
+
+# Longer than a lease plus the time to self-fence, so that guests survive only by the HA timeout.
+SHORT_OUTAGE_S: Final = 7
+OUTAGES_S: Final = (2, 5, 15, 35, 55)
+PACKET_LOSS_PERCENT: Final = 30
+# Longer than the HA timeout: leases must be renewed during the packet loss.
+PACKET_LOSS_S: Final = 120
+SWITCH_OUTAGE_S: Final = 300
+ROLES: Final = ("follower", "leader")
+
+
+@pytest.mark.nats
+def test_guests_survive_outages_shorter_than_the_minimum_timeout(tmp_path: Path) -> None:
+    cases = ((blocked_port, "follower"), (stall, "leader"), (link_down, "leader"))
+    with protected_pool(tmp_path, "outage", masters=3, timeout_s=TIMEOUT_S_MIN) as machines:
+        guests = simulated_guests(machines)
+        assert len(guests) == len(machines)
+        for outage, role in cases:
+            run_outage(machines, outage([machine_with_role(machines, role)]), SHORT_OUTAGE_S)
+            assert simulated_guests(machines) == guests, f"{outage.__name__} on the {role}"
+        assert count_hosts_declared_dead(machines) == 0
+
+
+class MonitoredBootedMachine(BootedMachine):
+    """A machine with default settings, except that its agent serves metrics."""
+
+    def prepare(self) -> None:
+        """Mount its root, and add a drop-in for the agent's unit."""
+        super().prepare()
+        drop_in = self.folder / "etc/systemd/system/vmpool-agent.service.d/metrics.conf"
+        drop_in.parent.mkdir(parents=True)
+        lines = [f"Environment={name}={value}\n" for name, value in METRICS_ENVIRONMENT.items()]
+        drop_in.write_text("".join(["[Service]\n", *lines]))
+
+
+@pytest.fixture(scope="module")
+def machines(
+    package: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[list[BootedMachine]]:
+    """Three installed machines with a protected QEMU guest each, and storage that can be frozen."""
+    folder = tmp_path_factory.mktemp("outages")
+    with (
+        own_file_system(folder / "shared"),
+        pool_with_guests(folder, "outages", installs(package), MonitoredBootedMachine) as pool,
+    ):
+        yield pool
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(3600)  # The first test also builds the package and installs the machines.
+@pytest.mark.skipif(shutil.which("debootstrap") is None, reason="needs debootstrap")
+@HAS_SYSTEMD
+class TestQemuGuestsSurvive:
+    """All cases with default settings, which take about 45 minutes."""
+
+    @pytest.mark.parametrize("seconds", OUTAGES_S)
+    @pytest.mark.parametrize("role", ROLES)
+    @pytest.mark.parametrize("outage", [blocked_port, link_down, stall])
+    def test_an_outage_of_one_machine(
+        self, machines: list[BootedMachine], outage: Outage, role: str, seconds: int
+    ) -> None:
+        with no_guest_restarts(machines):
+            run_outage(machines, outage([machine_with_role(machines, role)]), seconds)
+
+    @pytest.mark.parametrize("role", ROLES)
+    def test_packet_loss(self, machines: list[BootedMachine], role: str) -> None:
+        with no_guest_restarts(machines):
+            victim = machine_with_role(machines, role)
+            loss = packet_loss(machines, victim, percent=PACKET_LOSS_PERCENT)
+            run_outage(machines, loss, PACKET_LOSS_S)
+
+    def test_a_long_outage_of_the_switch(self, machines: list[BootedMachine]) -> None:
+        """The hosts still exchange storage heartbeats."""
+        with no_guest_restarts(machines):
+            run_outage(machines, link_down(machines), SWITCH_OUTAGE_S)
+
+    def test_an_outage_of_the_switch_and_the_storage(self, machines: list[BootedMachine]) -> None:
+        @contextmanager
+        def outage() -> Iterator[None]:
+            with frozen_storage(machines[0].shared), link_down(machines):
+                yield
+
+        with no_guest_restarts(machines):
+            run_outage(machines, outage(), max(OUTAGES_S))
+
+
+def run_outage(
+    machines: Sequence[CleanMachine], outage: AbstractContextManager[None], seconds: float
+) -> None:
+    """Apply an outage for `seconds`, and wait until all hosts hold leases again."""
+    with outage:
+        time.sleep(seconds)
+    reconnect_s = wait_for_leases(machines)
+    print(f"all hosts held leases {reconnect_s:.1f} s after the outage")  # noqa: T201
+
+
+@contextmanager
+def no_guest_restarts(machines: Sequence[CleanMachine]) -> Iterator[None]:
+    """Assert that the block ends with the same QEMU processes, and no host is declared dead."""
+    wait_for_leases(machines)
+    before, declared_dead = qemu_pids(machines), count_hosts_declared_dead(machines)
+    assert all(before.values()), f"each machine needs a guest: {before}"
+    yield
+    assert qemu_pids(machines) == before
+    assert count_hosts_declared_dead(machines) == declared_dead
+
+
+def qemu_pids(machines: Sequence[CleanMachine]) -> dict[str, list[int]]:
+    """Return the process IDs of the guests, by machine name."""
+    return {machine.name: machine.pids("\0-name\0guest=") for machine in machines}
+
+
+def machine_with_role(machines: Sequence[CleanMachine], role: str) -> CleanMachine:
+    """Return the leader's machine, or a follower's."""
+    leader = wait_for_leader(machines)
+    return leader if role == "leader" else next(x for x in machines if x is not leader)
+
+
+def count_hosts_declared_dead(machines: Sequence[CleanMachine]) -> int:
+    """Return how often the pool has declared a host dead."""
+    wait_for_leader(machines)
+    with client_of(machines) as client:
+        return len(client.call("event.get_log", {"type": "HostLost"}))
