@@ -53,7 +53,7 @@ def main() -> None:
         console.print("migrations…")
         figures += migrations.migrations(data / "m")
         console.print("hosts that are cut off…")
-        figures += restarts.restarts(data / "r")
+        figures += restarts.restarts(data / "r", leader_cuts=1)
         console.print("memory of hosts…")
         figures += agents.agents(data / "a")
         console.print("make run…")

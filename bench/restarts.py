@@ -1,72 +1,211 @@
-"""Measures how soon a protected VM runs again after its host's cable is pulled: `python -m bench.restarts`.
+"""Measures how soon a protected VM restarts after its host fails: `python -m bench.restarts`.
 
-Pools are installed ones of three machines, with simulated guests: a real start adds what libvirt needs for it. With one
-master the times are those of `vmpool up` and `make run`.
+Each pool has three installed machines with simulated guests; a real start adds the time that
+libvirt needs. With one master, the times are those of `vmpool up`.
 """
 
+import argparse
+import os
+import signal
 import tempfile
 import time
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from rich.console import Console
+from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT
 
-from bench.figures import Figure, table
+from bench.figures import Figure, median, table
 from client.errors import CliError
 from deploy.lab.preflight import lab_unavailable_reason
-from tests.e2e.lab.test_joining import client_of
+from shared.protocol.messages import DomainState
+from tests.e2e.lab.test_first_night import are_complete
+from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
 from tests.support.lab.machines import CleanMachine
-from tests.support.lab.protected import leader_of, protected_pool
+from tests.support.lab.outages import link_down, wait_for_leases
+from tests.support.lab.protected import protected_pool, simulated_guests, wait_for_leader
 from tests.support.pool import until
 
-# By default vSphere HA begins to restart VMs so long after a host has failed. Not measured here.
+LEADER_CUTS: Final = 20
+# Without a fence agent, a VM must restart within the HA timeout plus this margin.
+MARGIN_S: Final = 20.0
+FENCE_AGENT_GOAL_S: Final = 6.0
+# By default, vSphere HA begins to restart VMs this long after a host has failed. Not measured here.
 VSPHERE_S: Final = 15.0
-ROWS: Final = (("three masters", 3, 6.0), ("one master", 1, 7.0))
+MASTER_PROCESS: Final = "vmpool-master\0--config"
+# The file that the parameter `plug` names holds the power state. PLUG.queried records a query.
+FENCE_AGENT: Final = """\
+#!/bin/sh
+while IFS== read -r key value; do
+    case $key in action) action=$value ;; plug) plug=$value ;; esac
+done
+[ "$action" = status ] || exit 1
+read -r state <"$plug"
+: >"$plug.queried"
+echo "Status: $state"
+[ "$state" = ON ] || exit 2
+"""
 
 
-def restarts(data: Path) -> list[Figure]:
-    """Cut off a host that does not lead, in a new pool each: one that has been cut off has longer leases for minutes."""
+def restarts(
+    data: Path, *, leader_cuts: int = LEADER_CUTS, timeout_s: int = TIMEOUT_S_DEFAULT
+) -> list[Figure]:
+    """Disconnect a follower and, `leader_cuts` times in a row, the leader; power off a follower."""
     if reason := lab_unavailable_reason():
-        print(f"no host is cut off: {reason}")
+        print(f"restarts are not measured: {reason}")
         return []
-    figures = []
-    for name, masters, goal in ROWS:
-        with protected_pool(data / str(masters), f"again{masters}", masters=masters) as machines:
-            took_s = _cut(machines)
-        figures.append(
-            Figure(
-                name=f"protected VM runs again, {name}",
-                value=took_s,
-                unit="s",
-                floor_name="vSphere's known figure",
-                floor=VSPHERE_S,
-                goal=goal,
-            )
+    with protected_pool(data / "3", "again3", masters=3, timeout_s=timeout_s) as machines:
+        follower_s = _disconnect(machines, _follower(machines))
+        leader_s = [_disconnect(machines, wait_for_leader(machines)) for _ in range(leader_cuts)]
+        powered_off_s = _power_off_follower(machines, data / "3/fence")
+    with protected_pool(data / "1", "again1", masters=1, timeout_s=timeout_s) as machines:
+        one_master_s = _disconnect(machines, _follower(machines))
+    rows = {
+        "follower disconnected": follower_s,
+        f"leader disconnected, median of {leader_cuts}": median(leader_s),
+        f"leader disconnected, slowest of {leader_cuts}": max(leader_s),
+        "host disconnected, one master": one_master_s,
+    }
+    return [
+        *(
+            _figure(name, seconds, ("the HA timeout", timeout_s), goal=timeout_s + MARGIN_S)
+            for name, seconds in rows.items()
+        ),
+        _figure(
+            'fence agent reports "off" for a follower',
+            powered_off_s,
+            ("vSphere's known figure", VSPHERE_S),
+            goal=FENCE_AGENT_GOAL_S,
+        ),
+    ]
+
+
+def _figure(name: str, seconds: float, floor: tuple[str, float], *, goal: float) -> Figure:
+    return Figure(
+        name=f"protected VM restarts, {name}",
+        value=seconds,
+        unit="s",
+        floor_name=floor[0],
+        floor=floor[1],
+        goal=goal,
+    )
+
+
+def _follower(machines: Sequence[CleanMachine]) -> CleanMachine:
+    leader = wait_for_leader(machines)
+    return next(machine for machine in reversed(machines) if machine is not leader)
+
+
+def _disconnect(machines: Sequence[CleanMachine], victim: CleanMachine) -> float:
+    """Return the seconds from a link failure until the restart, and then restore the pool."""
+    vm_uuid = _vm_uuid(machines, victim)
+    with link_down([victim]):
+        seconds = _wait_for_restart(machines, victim, vm_uuid)
+    until(lambda: _fail_back(machines, victim), what="the VM is back", seconds_max=START_S_MAX)
+    wait_for_leases(machines)
+    return seconds
+
+
+def _power_off_follower(machines: Sequence[CleanMachine], directory: Path) -> float:
+    """Return the seconds from a power failure, which a fence agent reports, until the restart."""
+    _configure_fence_agent(machines, directory)
+    victim = _follower(machines)
+    vm_uuid = _vm_uuid(machines, victim)
+    # The leader trusts "off" only from a device that has reported "on".
+    queried = directory / f"{victim.name}.queried"
+    until(queried.exists, what="the leader checks the fence device", seconds_max=START_S_MAX)
+    wait_for_leases(machines)
+    pids = victim.pids()
+    victim.wire(is_plugged=False)
+    _kill(pids)
+    (directory / victim.name).write_text("OFF\n")
+    return _wait_for_restart(machines, victim, vm_uuid)
+
+
+def _configure_fence_agent(machines: Sequence[CleanMachine], directory: Path) -> None:
+    """Give each host a fence device that reports "on", and restart the masters."""
+    directory.mkdir()
+    agent, devices = directory / "fence_file", directory / "fence.toml"
+    agent.write_text(FENCE_AGENT)
+    agent.chmod(0o755)
+    devices.touch(mode=0o600)
+    with client_of(machines) as client, devices.open("w") as file:
+        for host in client.call("host.get_all_records").values():
+            plug = directory / host["name_label"]
+            plug.write_text("ON\n")
+            file.write(f'["{host["uuid"]}"]\nagent = "{agent}"\nplug = "{plug}"\n')
+    for machine in machines:
+        config = machine.folder / "etc/vmpool/master.toml"
+        config.write_text(f'fence_file = "{devices}"\n{config.read_text()}')
+        _kill(machine.pids(MASTER_PROCESS))
+    until(lambda: _is_healthy(machines), what="all masters are back", seconds_max=START_S_MAX)
+
+
+def _kill(pids: Sequence[int]) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
+def _vm_uuid(machines: Sequence[CleanMachine], machine: CleanMachine) -> str:
+    (uuid,) = (guest.vm_uuid for guest in simulated_guests(machines) if guest.host == machine.name)
+    return uuid
+
+
+def _wait_for_restart(
+    machines: Sequence[CleanMachine], victim: CleanMachine, vm_uuid: str
+) -> float:
+    def runs_elsewhere() -> bool:
+        return any(
+            (guest.vm_uuid, guest.state) == (vm_uuid, DomainState.RUNNING)
+            for guest in simulated_guests(machines)
+            if guest.host != victim.name
         )
-    return figures
+
+    began = time.perf_counter()
+    until(runs_elsewhere, what="the VM restarts", seconds_max=2 * START_S_MAX)
+    seconds = time.perf_counter() - began
+    print(f"the VM of {victim.name} restarted after {seconds:.1f} s", flush=True)
+    return seconds
 
 
-def _cut(machines: list[CleanMachine]) -> float:
-    leader = leader_of(machines)
-    assert leader is not None
-    lost = next(each for each in reversed(machines) if each is not leader)
-    with client_of([leader]) as client:
-        (vm,) = client.call("VM.get_by_name_label", lost.name)
-        before = client.call("VM.get_resident_on", vm)
+def _is_healthy(machines: Sequence[CleanMachine]) -> bool:
+    """Return whether all hosts are live, and all masters run and have a complete log."""
+    with suppress(CliError), client_of(machines) as client:
+        masters = client.call("pool.get_masters").values()
+        are_running = all(master["state"] in {"leads", "follows"} for master in masters)
+        is_replicated = len(masters) == 1 or are_complete(machines)
+        return are_running and is_replicated and live(machines) == len(machines)
+    return False
 
-        def runs_elsewhere() -> bool:
-            try:
-                record = client.call("VM.get_record", vm)
-            except CliError:
-                return False
-            return bool(record["power_state"] == "Running" and record["resident_on"] != before)
 
-        lost.wire(is_plugged=False)
-        began = time.perf_counter()
-        until(runs_elsewhere, what="the VM runs again")
-        return time.perf_counter() - began
+def _fail_back(machines: Sequence[CleanMachine], machine: CleanMachine) -> bool:
+    """Migrate a machine's VM back to it once the pool is healthy; return whether it is there."""
+    if not _is_healthy(machines):
+        return False
+    with suppress(CliError), client_of(machines) as client:
+        (host,) = client.call("host.get_by_name_label", machine.name)
+        (vm,) = client.call("VM.get_by_name_label", machine.name)
+        if client.call("VM.get_resident_on", vm) != host:
+            client.call("host.enable", host)
+            client.call("VM.pool_migrate", vm, host, {})
+        return True
+    return False
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.restarts", description=__doc__)
+    parser.add_argument("--leader-cuts", type=int, default=LEADER_CUTS, metavar="COUNT")
+    parser.add_argument("--timeout", type=int, default=TIMEOUT_S_DEFAULT, metavar="SECONDS")
+    arguments = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="v") as temporary:
+        figures = restarts(
+            Path(temporary), leader_cuts=arguments.leader_cuts, timeout_s=arguments.timeout
+        )
+    Console().print(table(figures))
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory(prefix="v") as temporary:
-        Console().print(table(restarts(Path(temporary))))
+    main()
