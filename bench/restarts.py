@@ -15,13 +15,12 @@ from pathlib import Path
 from typing import Final
 
 from rich.console import Console
-from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT
 
 from bench.figures import Figure, median, table
 from client.errors import CliError
 from deploy.lab.preflight import lab_unavailable_reason
+from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT
 from shared.protocol.messages import DomainState
-from tests.e2e.lab.test_first_night import are_complete
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
 from tests.support.lab.machines import CleanMachine
 from tests.support.lab.outages import link_down, wait_for_leases
@@ -176,7 +175,7 @@ def _is_healthy(machines: Sequence[CleanMachine]) -> bool:
     with suppress(CliError), client_of(machines) as client:
         masters = client.call("pool.get_masters").values()
         are_running = all(master["state"] in {"leads", "follows"} for master in masters)
-        is_replicated = len(masters) == 1 or are_complete(machines)
+        is_replicated = len(masters) == 1 or all(x["log_copy"] == "complete" for x in masters)
         return are_running and is_replicated and live(machines) == len(machines)
     return False
 

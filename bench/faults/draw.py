@@ -13,6 +13,7 @@ from typing import Final
 from bench.faults.damages import DAMAGES
 from bench.faults.own_faults import VERBS
 from pool_master.core.leases.lease import LeaseTimes
+from shared.protocol.ha_timeout import TIMEOUT_S_MIN
 from simulator.faults.draw import draw_faults
 from simulator.faults.fault import Fault
 from simulator.faults.verbs import LEADER, LOG_LEADER, STANDBY, Action
@@ -23,9 +24,10 @@ Kinds = Mapping[str, int]
 HOST: Final = "host"  # the one with most protected guests
 SOURCE, DESTINATION = "source", "destination"  # of the guest that migrates
 ROLES: Final = (LEADER, STANDBY, LOG_LEADER, "log-follower", HOST, SOURCE, DESTINATION)
-# When a punctual host is given up, and one that has been late.
-GIVEN_UP_S: Final = LeaseTimes().dead_after_s
-GIVEN_UP_S_MAX: Final = GIVEN_UP_S + LeaseTimes().unheld_s
+# The minimum HA timeout keeps runs short, and leaves the pool the least time to recover.
+HA_TIMEOUT_S: Final = TIMEOUT_S_MIN
+# How long after its last lease a host is declared dead.
+DECLARED_DEAD_S: Final = LeaseTimes().dead_after_s(LeaseTimes().grace_s(HA_TIMEOUT_S))
 # The weights of single faults.
 KINDS: Final[Kinds] = {
     "kill leader": 5,
@@ -120,7 +122,7 @@ OF_SEEDS: Final = Setting(
 )
 # Around the time after which a host is given up.
 FENCED: Final = frozenset({HOST, SOURCE, DESTINATION})
-LONG_S: Final = (GIVEN_UP_S - 5.0, GIVEN_UP_S + 5.0)
+LONG_S: Final = (DECLARED_DEAD_S - 5.0, DECLARED_DEAD_S + 5.0)
 LONG_SHARE: Final = 0.55
 _WRITTEN: Final = re.compile(
     rf"(?P<words>[^=@]+?)(?: (?P<moment>{'|'.join(MOMENTS)}))?"

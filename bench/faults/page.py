@@ -6,7 +6,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from bench.faults.draw import BOTH_DIE, GIVEN_UP_S_MAX, KILL, POWER_CUT, WORST
+from bench.faults.draw import BOTH_DIE, DECLARED_DEAD_S, KILL, POWER_CUT, WORST
 from bench.faults.results import Results
 from bench.faults.run import DAMAGE, Row
 from bench.faults.table import HEADER, spread_of, summary
@@ -116,7 +116,7 @@ def _promises(rows: Sequence[Row]) -> list[tuple[str, str]]:
             times(lambda row: row.name.startswith(DAMAGE), lambda row: row.recovered_s),
         ),
         (
-            f"a protected guest's restart begins within {GIVEN_UP_S_MAX + 2:.0f} s of its host's death",
+            f"a protected guest's restart begins within {DECLARED_DEAD_S + 2:.0f} s of its host's death",
             times(lambda r: r.name == POWER_CUT and not r.is_early, lambda row: row.detected_s),
         ),
         (

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from bench.faults.belongings import back_up, equip
 from bench.faults.checks import ProcessChecks
 from bench.faults.clients import Clients
+from bench.faults.draw import HA_TIMEOUT_S
 from bench.faults.hypervisors import Hypervisors, LabHosts, SimulatedHosts
 from bench.faults.machines import Machines, machine_of, number_of
 from bench.faults.migration import MigratingGuest
@@ -26,6 +27,7 @@ from bench.faults.world import ProcessWorld
 from pool_master.core.ha.planner import RESTART
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.topics import Topics
+from shared.protocol.ha_timeout import TIMEOUT_KEY
 from simulator.clients.client import Refused
 from tests.support.cluster import HOST, Loopback, RunningCluster
 from tests.support.pool import processes_naming, until
@@ -116,7 +118,7 @@ class PoolUnderTest:
                 until(partial(self._starts, vm, host), what="its host takes it")
                 backups += back_up(call, vm)
                 self.protected[call("VM.get_uuid", vm)] = vm
-        call("pool.enable_ha", [], {})
+        call("pool.enable_ha", [], {TIMEOUT_KEY: str(HA_TIMEOUT_S)})
         return backups
 
     def _starts(self, vm: str, host: str) -> bool:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import pytest
 
-from bench.faults.draw import GIVEN_UP_S_MAX
+from bench.faults.draw import DECLARED_DEAD_S
 from bench.faults.run import KNOWN_S
 from bench.faults.sandbox import unavailable_reason
 from pool_master.shell.election.leadership import CLOCKS_DIFFER, SILENCE_S
@@ -24,8 +24,7 @@ pytestmark = [
 # What is promised for a quiet machine may take this much longer on another.
 BUSY: Final = 1.5
 # Within which a host is given up by a leader that was steady, and by one that counts its predecessor's authority first.
-# The faults before have made it late; how soon a punctual one is given up, the scenarios `installed-*` say.
-STEADY_S, NEW_S = GIVEN_UP_S_MAX + 2.0, GIVEN_UP_S_MAX + 2.0 + KNOWN_S
+STEADY_S, NEW_S = DECLARED_DEAD_S + 2.0, DECLARED_DEAD_S + 2.0 + KNOWN_S
 FAULTS: Final = (
     "kill leader=3",
     "stop leader=2",

@@ -8,6 +8,7 @@ from typing import Any, Final
 import pytest
 import XenAPI
 
+from shared.protocol.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_MIN
 from tests.e2e.cluster.checks import create, cut_power, homes
 from tests.e2e.sdk.test_sdk_life_cycle import DEAF
 from tests.support.cluster import RunningCluster, hosts_live
@@ -31,7 +32,7 @@ def started(cluster: RunningCluster, count: int = VMS, *, is_protected: bool = F
                 xenapi.VM.set_ha_restart_priority(vm, "restart")
             xenapi.VM.start_on(vm, host, False, False)
         if is_protected:
-            xenapi.pool.enable_ha([], {})
+            xenapi.pool.enable_ha([], {TIMEOUT_KEY: str(TIMEOUT_S_MIN)})
         return [xenapi.VM.get_uuid(vm) for vm in vms]
 
     uuids: list[str] = cluster.calling(make)

@@ -17,9 +17,11 @@ from typing import Any, Final
 import pytest
 import XenAPI
 
-from machine.config.machine_files import AUTHORITY_S, LEASE_S
+from machine.config.machine_files import AUTHORITY_S
+from pool_master.core.leases.lease import LeaseTimes
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.topics import Topics
+from shared.protocol.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_MIN
 from tests.e2e.cluster.checks import assert_one_history, create, followers, guests, running_vm
 from tests.support.cli import vmpool_on
 from tests.support.cluster import HOST, PASSWORD, USER, RunningCluster, hosts_live
@@ -30,7 +32,7 @@ from tests.support.pool import WAIT_S_MAX, refusal, until
 pytestmark = pytest.mark.nats
 
 # A host's lease, the time in which its guests are killed without one, and some more.
-LEASE_AND_FENCE_S: Final = LEASE_S + 6.0
+LEASE_AND_FENCE_S: Final = LeaseTimes().dead_after_s() + 6.0
 TOPICS: Final = Topics("pool")
 FOREIGN: Final = b'{"type":"io.nats.jetstream.api.v1.stream_info_response"}'
 
@@ -295,7 +297,7 @@ def test_a_leader_that_steps_down_is_followed_by_whom_it_names(cluster: RunningC
         xenapi.pool.designate_new_master(host)
         assert xenapi.pool.recover_slaves() == []
         xenapi.pool.emergency_transition_to_master()
-        xenapi.pool.enable_ha([], {})
+        xenapi.pool.enable_ha([], {TIMEOUT_KEY: str(TIMEOUT_S_MIN)})
         assert refusal(xenapi.pool.designate_new_master, host) == ["HA_IS_ENABLED"]
     assert_one_history(cluster)
 

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from shared.protocol.ha_timeout import RECONNECT_S, TIMEOUT_S_DEFAULT
 from tests.e2e.lab.test_backup_schedules import leader_of
 from tests.e2e.lab.test_first_night import installs, pool_with_guests
 from tests.e2e.lab.test_joining import START_S_MAX, live
@@ -12,15 +13,14 @@ from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.pool import until
 
 pytestmark = BOOTED
-# How long the switch is off (seconds), and whether it was the leader's master that was restarted just before. Without an
-# answer hosts end their guests after 7 s, or after 21 s if not all masters have been there for a while.
-OUTAGES: Final = ((15.0, True), (60.0, False), (60.0, True))
+# Longer than the HA timeout, so that only the storage heartbeats keep the guests running.
+OUTAGE_S: Final = TIMEOUT_S_DEFAULT + RECONNECT_S + 20
 
 
 def test_protected_guests_outlive_the_network_between_hosts(package: Path, tmp_path: Path) -> None:
     with pool_with_guests(tmp_path, "cut", installs(package)) as machines:
         began = processes_of_guests(machines)
-        for seconds, is_leader in OUTAGES:
+        for is_leader in (False, True):
             leader = leader_of(machines)
             restarted = next(x for x in machines if (x is leader) == is_leader)
             restarted.command("systemctl", "restart", "vmpool-master")
@@ -28,7 +28,7 @@ def test_protected_guests_outlive_the_network_between_hosts(package: Path, tmp_p
 
             for machine in machines:
                 machine.wire(is_plugged=False)
-            time.sleep(seconds)
+            time.sleep(OUTAGE_S)
             for machine in machines:
                 machine.wire(is_plugged=True)
             until(lambda: live(machines) == 3, what="they are back", seconds_max=START_S_MAX)

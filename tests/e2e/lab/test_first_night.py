@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from client.errors import CliError
-from machine.config.machine_files import LEASE_S
+from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT
 from tests.e2e.lab.test_joining import (
     START_S_MAX,
     client_of,
@@ -30,7 +30,6 @@ from tests.support.lab.roots import ARCHIVES
 from tests.support.pool import until
 
 pytestmark = BOOTED
-LEASES_AWAY = 3
 INSTALL = ("vm", "install", "--iso", "tiny.iso", "--disk", "16MiB", "--memory", "64MiB")
 
 # What the system's own updates do for some minutes at some time of the night.
@@ -119,9 +118,8 @@ def test_two_machines_are_shut_down_in_order_and_all_guests_run_on_at_the_third(
     began, (last, *others) = starts(machines), machines
     for machine in others:
         machine.shut_down()
-    for _ in range(LEASES_AWAY):
-        assert len(last.command("virsh", "list", "--name").split()) == len(machines)
-        time.sleep(LEASE_S)
+    time.sleep(2 * TIMEOUT_S_DEFAULT)
+    assert len(last.command("virsh", "list", "--name").split()) == len(machines)
     for machine in others:
         machine.boot()
     until(lambda: live(machines) == 3, what="all hosts live", seconds_max=START_S_MAX)

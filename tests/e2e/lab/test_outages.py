@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from shared.protocol.ha_timeout import TIMEOUT_S_MIN
 
 from deploy.lab.preflight import lab_unavailable_reason
+from shared.protocol.ha_timeout import TIMEOUT_S_MIN
 from tests.e2e.lab.test_first_night import installs, pool_with_guests
 from tests.e2e.lab.test_joining import client_of
 from tests.support.lab.booted import HAS_SYSTEMD, BootedMachine

@@ -12,6 +12,7 @@ from client.errors import CliError
 from deploy.lab.network import LabNetwork
 from deploy.package.fresh import built_package, fresh_clone, package_of
 from deploy.package.signing import signing_key
+from shared.protocol.ha_timeout import TIMEOUT_S_MIN
 from tests.e2e.lab.test_first_night import INSTALL, are_complete, starts, versions
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, is_replicated, live
 from tests.e2e.lab.test_page_tasks import UPDATE_S_MAX, Pool, has_ended
@@ -22,6 +23,7 @@ from tests.support.lab.booted import HAS_SYSTEMD, BootedMachine
 from tests.support.lab.machines import clean_machines
 from tests.support.lab.networks import own_network
 from tests.support.lab.next_version import next_version
+from tests.support.lab.protected import enable_ha
 from tests.support.lab.roots import ARCHIVES, ROOTS
 from tests.support.nfs import serve_what_is_common
 from tests.support.pool import until
@@ -206,7 +208,7 @@ def a_guest_starts_migrates_and_goes_on_elsewhere(machines: list[BootedMachine])
     first.vmpool(*INSTALL, "--name", "db")
     first.vmpool("vm", "migrate", "db", "--to", second.name)
     first.vmpool("vm", "protect", "db")
-    first.vmpool("pool", "enable-ha", "--tolerate", "1")
+    enable_ha(machines, timeout_s=TIMEOUT_S_MIN)
     second.stop()
     others = [first, third]
     until(

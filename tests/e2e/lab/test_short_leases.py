@@ -1,14 +1,16 @@
-"""Short leases cost no healthy guest: not on busy machines, not when leaders change, not when the only master restarts."""
+"""With the minimum HA timeout, guests survive high load, leader changes and master restarts."""
 
 import os
 import signal
 import time
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
 import pytest
 
 from deploy.lab.preflight import lab_unavailable_reason
+from shared.protocol.ha_timeout import TIMEOUT_S_MIN
 from tests.e2e.lab.test_joining import client_of, live
 from tests.support.lab.machines import CleanMachine
 from tests.support.lab.protected import busy, events_of, leader_of, protected_pool
@@ -29,8 +31,7 @@ RESTARTS = 10
 def test_no_guest_ends_under_a_sudden_load_nor_at_a_hundred_changes_of_leader(
     tmp_path: Path,
 ) -> None:
-    with protected_pool(tmp_path, "short", masters=3) as machines:
-        # First: a load would make leases longer for minutes.
+    with protected_pool(tmp_path, "short", masters=3, timeout_s=TIMEOUT_S_MIN) as machines:
         for number in range(CHANGES):
             change_leader(machines, is_killed=number % 4 == 0)
         with busy(LOAD):
@@ -41,7 +42,7 @@ def test_no_guest_ends_under_a_sudden_load_nor_at_a_hundred_changes_of_leader(
 
 
 def test_no_guest_ends_when_the_only_master_restarts(tmp_path: Path) -> None:
-    with protected_pool(tmp_path, "alone", masters=1) as machines:
+    with protected_pool(tmp_path, "alone", masters=1, timeout_s=TIMEOUT_S_MIN) as machines:
         for load in (0, LOAD):
             with busy(load):
                 for number in range(RESTARTS // 2):
@@ -49,7 +50,7 @@ def test_no_guest_ends_when_the_only_master_restarts(tmp_path: Path) -> None:
         assert_no_guest_has_ended(machines, elections=RESTARTS)
 
 
-def change_leader(machines: list[CleanMachine], *, is_killed: bool) -> None:
+def change_leader(machines: Sequence[CleanMachine], *, is_killed: bool) -> None:
     leader = until(partial(leader_of, machines), what="a master leads")
     assert leader is not None
     master = master_of(leader)
@@ -66,7 +67,7 @@ def change_leader(machines: list[CleanMachine], *, is_killed: bool) -> None:
     until(partial(are_all_masters_there, machines), what="all masters are there")
 
 
-def restart_master(machines: list[CleanMachine], *, stands_still_s: float) -> None:
+def restart_master(machines: Sequence[CleanMachine], *, stands_still_s: float) -> None:
     os.kill(master := master_of(machines[0]), signal.SIGSTOP)
     time.sleep(stands_still_s)
     os.kill(master, signal.SIGKILL)
@@ -74,7 +75,7 @@ def restart_master(machines: list[CleanMachine], *, stands_still_s: float) -> No
     time.sleep(3.0)
 
 
-def are_all_masters_there(machines: list[CleanMachine]) -> bool:
+def are_all_masters_there(machines: Sequence[CleanMachine]) -> bool:
     with client_of(machines) as client:
         states = [master["state"] for master in client.call("pool.get_masters").values()]
     return sorted(states) == ["follows", "follows", "leads"]
@@ -82,18 +83,10 @@ def are_all_masters_there(machines: list[CleanMachine]) -> bool:
 
 def master_of(machine: CleanMachine) -> int:
     """Return the process of the master that has this machine's network."""
-    network = machine.command("readlink", "/proc/self/ns/net").strip()
-    for process in Path("/proc").glob("[0-9]*"):
-        try:
-            is_master = b"vmpool-master\0--config" in (process / "cmdline").read_bytes()
-            if is_master and str((process / "ns/net").readlink()) == network:
-                return int(process.name)
-        except OSError:
-            continue
-    raise AssertionError(f"{machine.name} has no master")
+    return machine.pids("vmpool-master\0--config")[0]
 
 
-def assert_no_guest_has_ended(machines: list[CleanMachine], *, elections: int) -> None:
+def assert_no_guest_has_ended(machines: Sequence[CleanMachine], *, elections: int) -> None:
     until(lambda: live(machines) == 3, what="all hosts live")
     time.sleep(5.0)  # For the report of a guest that has just ended.
     events = events_of(machines[0])
