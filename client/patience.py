@@ -7,10 +7,11 @@ from typing import Any, Final, TypeVar
 from client.errors import CliError, Failed, Refused, Unreachable
 from client.pool_client import PoolClient, logged_in
 from client.settings import Target
+from shared.protocol.ha_timeout import TIMEOUT_S_MAX
 
 LOOK_S: Final = 1.0
-# Above all that a host's lease can last.
-LEASE_S_MAX: Final = 120.0
+# Longer than a lease with the grace period of the longest HA timeout.
+LEASE_S_MAX: Final = TIMEOUT_S_MAX + 120.0
 AWAY_S_MAX: Final = 60.0
 AWAY_PAUSE_S: Final = 0.5
 AWAY_CODES: Final = ("HOST_STILL_BOOTING", "HOST_IS_SLAVE")

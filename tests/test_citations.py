@@ -103,5 +103,5 @@ def test_every_invariant_names_the_code_that_keeps_it_and_what_watches_it() -> N
 
 def test_the_simulator_numbers_its_checks_as_the_invariants() -> None:
     printed = [int(text.split(" ", 1)[0]) for text in INVARIANTS]
-    # As ARCHITECTURE.md says: the first seventeen, and those of copies.
-    assert printed == [*range(1, 18), 25, 26, 27]
+    # As ARCHITECTURE.md says: the first seventeen, those of copies, and that of the HA timeout.
+    assert printed == [*range(1, 18), 25, 26, 27, 33]

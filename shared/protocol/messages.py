@@ -465,6 +465,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     `host_epoch` is that of the last grant, and `unbound_known` the version of the list of unbound guests by which the host
     acts. `returns`: this agent ends now, and the next one comes soon.
     `promised_s`: for so long the host starts nothing, as it has promised its peers while it had no lease (seconds).
+    `promised_to` are the uuids of these peers.
     `keeps_s_min`: the lease plus grace period that the host needs from a leader of version 0.1.0 (seconds); later
     leaders ignore it and apply the HA timeout.
     `machine` is who asks. `is_copy`: its disk is from another one, so it only wants people to know.
@@ -486,6 +487,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     machine: Machine = Machine()
     is_copy: bool = False
     promised_s: float = 0.0
+    promised_to: tuple[str, ...] = ()
 
 
 class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -495,7 +497,7 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     already. `wants_inventory` requests an inventory, because this leader has none yet. For `host_epoch` see HostCommand.
     `arrivals` answers `arriving`: empty if no such VM may come. `extra_s` is the grace period: for so long after
     the lease the host may keep its guests, but start none. `unbound` are the guests that need not be stopped at all,
-    None if the host knows that already.
+    None if the host knows that already. `dead_peers` are the peers in `promised_to` that were declared dead.
     """
 
     term: int
@@ -508,6 +510,7 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     arrivals: tuple[Arrival, ...] = ()
     extra_s: float = 0.0
     unbound: UnboundGuests | None = None
+    dead_peers: tuple[str, ...] = ()
 
 
 # Reasons to refuse a lease that the agent or its machine is to know.

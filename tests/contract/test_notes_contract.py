@@ -10,6 +10,7 @@ import pytest
 from host_agent.shell.lease.notes import FolderNotes, Notes
 from simulator.memory import notes as memory
 from simulator.memory.notes import MemoryNotes, SharedNotes
+from simulator.memory.stall import StorageStall
 
 Make = Callable[[str], Notes]
 
@@ -20,7 +21,7 @@ def notes_of(
 ) -> Make:
     monkeypatch.setattr(memory, "STALE_SHARE", 0.0)
     if request.param == "memory":
-        return partial(MemoryNotes, SharedNotes(Random(1), is_there=True))
+        return partial(MemoryNotes, SharedNotes(Random(1), is_there=True), stall=StorageStall())
     return partial(FolderNotes, tmp_path / "hosts")
 
 

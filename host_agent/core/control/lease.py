@@ -20,7 +20,8 @@ Safety:
   period from the time of the question. One missing answer, or one peer with a lease, extends nothing.
 - Guests that are not bound to the lease (`unbound`) are never killed, because the pool does not
   restart them automatically. If a peer with a lease does not know this host, the pool has removed
-  the host or was restored from an older backup. It may then start any guest, so all are bound.
+  the host or was restored from an older backup. It may then start any guest without waiting for the
+  grace period, so the host kills all its guests immediately.
 - The only host of a pool needs no promises. A host that does not know its peers is not alone.
 - A host that the pool has forgotten kills its guests, alone or not.
 - `losses` counts how often the leader may have declared this host dead. A command that was waiting
@@ -164,12 +165,11 @@ class LeaseGuard:
         The device is fed only while it would still reset the machine before the guests must have
         stopped. The timeout leaves room for a renewal that takes a third of the lease, and for one
         second in which the watchdog process is not scheduled. A host that never has to self-fence
-        uses the default HA timeout.
+        uses at least the default HA timeout.
         """
-        if self.is_alone or EVERY in self.unbound.vms:
-            return TIMEOUT_S_DEFAULT + RECONNECT_S
         timeout_s = math.floor(self.lease_s * 2 / 3 + self.grace_s + self.fence_s - 1.0)
-        return max(TIMEOUT_S_MIN, timeout_s)
+        never_fences = self.is_alone or EVERY in self.unbound.vms
+        return max(timeout_s, TIMEOUT_S_DEFAULT + RECONNECT_S if never_fences else TIMEOUT_S_MIN)
 
     @property
     def _promise_margin_s(self) -> float:
@@ -341,13 +341,32 @@ class LeaseGuard:
     ) -> "LeaseGuard":
         """Return the state after asking all peers at `asked_at` for a promise of `promise_s`; None is no answer."""
         if any(x is not None and x.has_lease and not x.knows_asker for x in answers.values()):
-            return replace(self, unbound=structs.replace(self.unbound, vms=()))
+            return self._disowned(asked_at)
         for uuid in self.others or ():
             answer = answers.get(uuid)
             if answer is None or answer.host != uuid or answer.has_lease:
                 return self
             promise_s = min(promise_s, answer.promise_s_max)
         return self.with_promises(promise_s, asked_at=asked_at)
+
+    def _disowned(self, asked_at: float) -> "LeaseGuard":
+        """Return the state after a peer with a lease has answered that this host is not in its pool."""
+        ends_at = max(asked_at, self.valid_until)
+        return replace(
+            self,
+            kept_until=min(self.kept_until, ends_at),
+            counted_until=min(self.counted_until, ends_at),
+            unbound=structs.replace(self.unbound, vms=()),
+        )
+
+    def without_promises_to(self, dead: Mapping[str, float]) -> "LeaseGuard":
+        """Return the state without the promises to dead peers.
+
+        `dead` maps their uuids to the end of each promise when the lease was requested. A promise
+        that was renewed since stays, because the peer may have returned.
+        """
+        kept = {peer: until for peer, until in self.promises.items() if dead.get(peer) != until}
+        return replace(self, promises=kept)
 
     def answer_peer(self, question: PeerQuestion, now: float) -> tuple[PeerAnswer, "LeaseGuard"]:
         """Return the answer to a peer and the state after it: "no lease" is a promise."""

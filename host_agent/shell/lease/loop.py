@@ -55,6 +55,8 @@ from shared.protocol.unbound import EVERY, NONE_UNBOUND, UnboundGuests
 LEASE_NOTE: Final = "lease"
 # The boot ID with which the host last received a lease.
 BOOT_NOTE: Final = "leased boot"
+# Not empty if the log is known to say that this host has no watchdog.
+NO_WATCHDOG_NOTE: Final = "no watchdog"
 PROMISES_NOTE: Final = "promises"
 # The key in that note under which the longest remaining time is stored; all other keys are peers.
 LONGEST_PROMISE: Final = ""
@@ -68,6 +70,9 @@ TIME_S_MAX: Final = 4.0
 NOTES_PAUSE_S: Final = 0.2
 # A peer connects by TLS, and writes its promise to disk.
 PEER_S_MIN: Final = 0.5
+# How often a host in its grace period checks that its peers still know it. A restored pool waits
+# several times as long before it starts a VM.
+MEMBERSHIP_CHECK_INTERVAL_S: Final = 2.0
 LEASE_REPLY: Final = cast("type[LeaseReply]", LeaseReply)
 
 log = structlog.get_logger(__name__)
@@ -181,9 +186,10 @@ class LeaseKeeper:
             longest_s = promises.pop(LONGEST_PROMISE, UNSTATED_PROMISE_S_MAX)
             capped = {asker: min(until, now + longest_s) for asker, until in promises.items()}
             self.guard = replace(self.guard, promises=capped)
+        grace_s = await self._grace_without_watchdog_s()
         deadline = await self._watchdog.start()
         if deadline is None or math.isinf(deadline):
-            kept_until = now + self.guard.lease_s
+            kept_until = now + self.guard.lease_s + grace_s
         else:
             kept_until = deadline - self.guard.fence_s * 2 / 3
             # The previous agent may have obtained promises, and had no time to release them.
@@ -194,6 +200,19 @@ class LeaseKeeper:
         asks_from = math.inf if has_rebooted else kept_until - PROMISE_LEAD_S
         self.guard = replace(self.guard, kept_until=kept_until, asks_from=asks_from)
         await self._update_watchdog()
+
+    async def _grace_without_watchdog_s(self) -> float:
+        """Return the grace period that a new agent may count from its own start.
+
+        A watchdog carries the deadline from one agent to the next. Without one the deadline is lost,
+        but the leader then never declares the host dead by timeout, so a new grace period is safe.
+        """
+        if not self._journal.state.notes.get(NO_WATCHDOG_NOTE):
+            return 0.0
+        if not self._watchdog.is_enabled:
+            return self.guard.grace_s
+        await self._journal.write(NoteKept(name=NO_WATCHDOG_NOTE, value=""))
+        return 0.0
 
     async def run(self) -> None:
         """Keep the lease until cancelled."""
@@ -281,7 +300,7 @@ class LeaseKeeper:
     ) -> LeaseReply | None:
         if self._known_peers.others is not self.guard.others:
             self._known_peers = _KnownPeers.of(self._host, self._peers.address, self.guard.others)
-        known = self._known_peers
+        known, promises = self._known_peers, self.guard.promises
         request = structs.replace(
             self._request(),
             answers_heard=self._answers_received,
@@ -301,6 +320,9 @@ class LeaseKeeper:
             return None
         async with self._reply_lock:
             await self._handle_reply(reply, sent_at, known)
+        if isinstance(reply, LeaseGranted) and reply.dead_peers:
+            dead = {peer: until for peer, until in promises.items() if peer in reply.dead_peers}
+            await self._keep_promises(self.guard.without_promises_to(dead))
         return reply
 
     def _request(self) -> LeaseRequest:
@@ -317,6 +339,7 @@ class LeaseKeeper:
             keeps_s_min=float(TIMEOUT_S_MIN + RECONNECT_S),
             machine=self._machine,
             promised_s=max(0.0, self.guard.promised_until - self._clock()),
+            promised_to=tuple(self.guard.promises),
         )
 
     async def _handle_reply(self, reply: LeaseReply, sent_at: float, known: _KnownPeers) -> None:
@@ -352,8 +375,10 @@ class LeaseKeeper:
         is_other = _persisted(self.guard) != _persisted(before)
         # First: from the next request, which lists the peers, the leader relies on this host to kill its guests.
         await self._update_watchdog()
-        if self._journal.state.notes.get(BOOT_NOTE) != self._machine.boot_id:
-            self._journal.write_behind(NoteKept(name=BOOT_NOTE, value=self._machine.boot_id))
+        no_watchdog = "" if self._watchdog.is_enabled else "yes"
+        for name, value in ((BOOT_NOTE, self._machine.boot_id), (NO_WATCHDOG_NOTE, no_watchdog)):
+            if self._journal.state.notes.get(name, "") != value:
+                self._journal.write_behind(NoteKept(name=name, value=value))
         if is_other:
             peers = dict(self.guard.others or {})
             kept = structs.replace(
@@ -362,6 +387,7 @@ class LeaseKeeper:
                 keeps_peers=False,
                 wants_inventory=False,
                 arrivals=(),
+                dead_peers=(),
                 unbound=self.guard.unbound,
             )
             await self._journal.write(NoteKept(name=LEASE_NOTE, value=encode(kept).hex()))
@@ -383,13 +409,18 @@ class LeaseKeeper:
 
         One task does both, so that no answer counts after its promise was released.
         """
+        checked_at = -math.inf
         while True:
             now = self._clock()
+            is_check_due = now >= max(
+                self.guard.valid_until, checked_at + MEMBERSHIP_CHECK_INTERVAL_S
+            )
             if self.guard.promises and now >= self.guard.promised_until:
                 # An expired promise left in the journal would block starts after the next reboot.
                 await self._keep_promises(replace(self.guard, promises={}))
             # Also after self-fencing: the other guests must stop, too, if the pool does not know this host.
-            elif self.guard.needs_peers(now) and self.guard.others:
+            elif (is_check_due or self.guard.needs_peers(now)) and self.guard.others:
+                checked_at = now
                 await self._request_promises(self.guard.others, now)
                 await anyio.sleep(max(0.0, now + self._heartbeat_s / 2 - self._clock()))
             elif now < self.guard.late_at and (bound := self._bound_peers(now)):

@@ -259,7 +259,7 @@ class Leadership:
         """Return until when earlier leaders may grant leases, None if the key may not be taken yet."""
         leader, now = self.leader, asyncio.get_running_loop().time()
         if leader is None:
-            dead_after_s = self._times.dead_after_s(self.longest_grace_s())
+            dead_after_s = self._unknown_dead_after_s()
             return Inheritance(surely_until=now, at_most_until=now, dead_after_s=dead_after_s)
         if leader.released:
             # If the designated successor does not take the key, any master may after the usual silence.
@@ -288,10 +288,14 @@ class Leadership:
             surely_until=until,
             at_most_until=until,
             # The key that a store repair writes in place of a lost one has no value here.
-            dead_after_s=leader.dead_after_s or self._times.dead_after_s(self.longest_grace_s()),
+            dead_after_s=leader.dead_after_s or self._unknown_dead_after_s(),
             earlier_dead_at=earlier_dead_at,
             last_seen_at=seen_at,
         )
+
+    def _unknown_dead_after_s(self) -> float:
+        """Return the `dead_after_s` to assume for a previous leader whose key was lost."""
+        return self._times.dead_after_s(max(self.longest_grace_s(), self.configured_grace_s()))
 
     def _is_transfer_target(self, leader: LeaderKey) -> bool:
         if leader.transfer_target == ANYBODY_ELSE:

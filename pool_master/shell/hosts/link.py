@@ -6,6 +6,7 @@ master has the authority to do so. failure_detector.py decides which hosts have 
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import structlog
@@ -308,15 +309,11 @@ class HostLink:
             reason = "forgotten" if is_forgotten else "unknown_host"
             return LeaseRefused(term=term, reason=reason)
         self.failure_detector.power.note_request(request.host)
-        reason = self._objection_to_machine(host, request, now)
-        if reason := reason or self._objection(host, request, now):
+        if reason := self._objection_to_machine(host, request, now):
             return LeaseRefused(term=term, reason=reason)
         self._machines[request.host] = request.machine
-        if not host.machine.is_same_boot(request.machine.boot_id):
-            self._write(
-                lambda pool: decide_boot_accepted(pool, host.ref, request.machine), host, "boot"
-            )
-            return LeaseRefused(term=term, reason="not_noted")
+        if reason := self._objection(host, request, now):
+            return LeaseRefused(term=term, reason=reason)
         wanted_s = self._configured_grace_s()
         grace_s = self._grant_grace(max(wanted_s, PLANNED_RESTART_S if request.returns else 0.0))
         self._granted_grace_s[request.host] = grace_s
@@ -348,7 +345,14 @@ class HostLink:
             extra_s=grace_s,
             arrivals=arriving,
             unbound=unbound,
+            dead_peers=tuple(filter(self._is_dead_peer, request.promised_to)),
         )
+
+    def _is_dead_peer(self, host_uuid: str) -> bool:
+        """Return whether a host has stopped its protected guests, so that promises to it are void."""
+        host = self._pool.host_of_uuid(host_uuid)
+        # A leader that may have a successor cannot know that the host has not returned.
+        return host is not None and self._pool.is_lost(host.ref) and self._writer.is_current()
 
     def _objection_to_machine(self, host: Host, request: LeaseRequest, now: float) -> str:
         """Return why this machine may not speak for the host, or not yet; "" if it may. People are told of a copy."""
@@ -391,15 +395,24 @@ class HostLink:
         if not self._pool.is_lost(host.ref) and self.failure_detector.is_proven_dead(host):
             # The host is about to be declared lost, and then its guests may start elsewhere.
             return "no_authority"
-        if request.has_watchdog != host.has_watchdog:
-            self._note_watchdog(host, has_watchdog=request.has_watchdog)
-            if not request.has_watchdog:
-                # The log must say so first: without a watchdog an expired lease does not prove that the guests stopped.
-                return "not_noted"
+        if not self._record_changes(host, request):
+            return "not_noted"
         content = request.journal, request.epoch, request.answers_heard
         if request.answers_heard >= 0 and self._leases.hears_nothing(request.host, content, now):
             return "not_heard"
         return ""
+
+    def _record_changes(self, host: Host, request: LeaseRequest) -> bool:
+        """Log a new boot or a change of the watchdog; return whether a lease is safe before that is stored."""
+        if not host.machine.is_same_boot(request.machine.boot_id):
+            decide = partial(decide_boot_accepted, ref=host.ref, machine=request.machine)
+            self._write(decide, host, "boot")
+            return False
+        if request.has_watchdog == host.has_watchdog:
+            return True
+        self._note_watchdog(host, has_watchdog=request.has_watchdog)
+        # Without a watchdog an expired lease does not prove that the guests stopped, so the log must say so first.
+        return request.has_watchdog
 
     def _note_knowledge(self, request: LeaseRequest) -> None:
         """Record the request's digest if the host knows all other hosts, otherwise that it does not."""

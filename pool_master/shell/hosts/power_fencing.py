@@ -51,6 +51,8 @@ CONCURRENT_POLLS_MAX: Final = 16
 # Counted from the end of an attempt, so that the host can get a lease between two attempts.
 POWER_CUT_RETRY_DELAY_S: Final = 10.0
 CONCURRENT_POWER_CUTS_MAX: Final = 8
+# How long a host that sends heartbeats may take to get a lease after its HA timeout.
+REJOIN_TIMEOUT_S: Final = 15.0
 
 
 class PowerFencing:
@@ -173,10 +175,10 @@ class PowerFencing:
         return (
             self._is_leaseless(host)
             and leases.must_self_fence(host.uuid, now)
-            # A host that has rebooted gets its lease at `surely_dead_at`, so wait for that.
+            # A host that has rebooted gets its lease soon after `surely_dead_at`, so wait for that.
             and (
                 self._is_unresponsive(host)
-                or now >= leases.surely_dead_at(host.uuid) + self._window_s
+                or now >= leases.surely_dead_at(host.uuid) + REJOIN_TIMEOUT_S
             )
             and self._checks.is_trusted(host)
             and needs_power_cut(self._writer.pool, host)

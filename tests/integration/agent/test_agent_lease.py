@@ -7,6 +7,7 @@ import anyio
 from host_agent.core.control.journal_state import NoteKept
 from host_agent.shell.lease.loop import LONGEST_PROMISE, PROMISES_NOTE
 from host_agent.shell.simulated.machine import SimulatedTimings
+from pool_master.core.leases.lease import LeaseTimes
 from shared.protocol.codec import encode
 from shared.protocol.messages import (
     CommandFailed,
@@ -443,3 +444,15 @@ async def test_a_promise_from_before_a_reboot_blocks_starts_only_for_its_own_len
         async with pool.agent() as agent:
             await anyio.sleep(2.0)
             assert agent.lease.may_start(), "the expired promise was removed from the journal"
+
+
+@virtual
+async def test_a_host_that_a_restored_pool_does_not_know_self_fences_within_seconds() -> None:
+    async with pool_of(3) as pool:
+        pool.leader.extra_s = 600.0
+        await anyio.sleep(2.0)
+        pool.leader.is_silent = True
+        await anyio.sleep(20.0)
+        del pool.leader.peers[HOST]
+        pool.leader.is_silent, pool.leader.refused = False, {HOST}
+        assert await fenced_after(pool) < LeaseTimes().promised_dead_after_s

@@ -282,3 +282,19 @@ def test_being_declared_dead_during_the_grace_period_counts_as_a_loss() -> None:
     guard = leased().granted(replace(GRANT, extra_s=64.0), sent_at=1.0)
     assert guard.granted(GRANT, sent_at=30.0).losses == guard.losses
     assert guard.granted(replace(GRANT, host_epoch=1), sent_at=30.0).losses == guard.losses + 1
+
+
+def test_a_host_that_its_pool_does_not_know_has_no_grace_period() -> None:
+    """A pool that was restored from an older backup cannot know this host's timeout."""
+    guard = leased().granted(replace(GRANT, extra_s=604.0), sent_at=1.0)
+    answers = {**NOBODY, "b": PeerAnswer(host="b", has_lease=True, knows_asker=False)}
+    disowned = guard.with_peer_answers(answers, 0.0, asked_at=20.0)
+    assert disowned.watchdog_at < 20.0 + FENCE_S
+
+
+def test_a_promise_to_a_dead_peer_is_void_unless_it_was_renewed_meanwhile() -> None:
+    guard = leased().promising("b", 70.0, 100.0).promising("c", 70.0, 100.0)
+    dead = {"b": guard.promises["b"]}
+    assert [*guard.without_promises_to(dead).promises] == ["c"]
+    renewed = guard.promising("b", 70.0, 101.0)
+    assert renewed.without_promises_to(dead) == renewed

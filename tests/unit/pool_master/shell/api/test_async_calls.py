@@ -46,6 +46,7 @@ async def leading(pool: Pool, answer: Callable[..., Any] | None = None) -> Async
     sessions = Sessions({"root": User.with_password("root", "secret")})
     api = Api(sessions, cast("Any", SimpleNamespace(answer=answer)))
     services = SimpleNamespace(writer=writer, changes=changes, now=EPOCH, is_current=lambda: True)
+    services.heartbeats = SimpleNamespace(wait_for_first_heartbeats=lambda: asyncio.sleep(0))
     api.leader.services = cast("Any", services)
     writing = asyncio.create_task(writer.run())
     session = await sessions.login("root", "secret", "", peer=PEER, writer=writer)
