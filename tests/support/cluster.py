@@ -180,6 +180,8 @@ class RunningCluster:
     def _write_plan(self, masters: int) -> None:
         """Begin with secrets that all tests know."""
         plan = replace(new_plan(POOL, masters), authority=authority(), password=PASSWORD)
+        # Hosts reject each other's certificates if another authority has signed the revocation list.
+        plan = replace(plan, revocations=plan.authority.revocations([]))
         write_private(self.data / PLAN, msgspec.json.encode(plan))
 
     def _api_address(self, machine: Machine) -> str:
