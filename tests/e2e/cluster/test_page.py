@@ -5,6 +5,7 @@ import shutil
 from typing import Any, Final
 
 import pytest
+from playwright.sync_api import Page
 
 from tests.e2e.cluster.checks import running_vm
 from tests.support.browser import CUT_OFF, needs_browser, running_browser, signed_in
@@ -39,6 +40,7 @@ def test_the_page_goes_on_with_the_next_leader_and_tells_every_event_once(
         panel.get_by_role("link", name="History").click()
         page.get_by_role("searchbox").fill("watch")
 
+        wait_for_master_list(page)
         cluster.parts[first].kill()
 
         cluster.calling(lambda xenapi: xenapi.VM.pause(vm))
@@ -55,6 +57,12 @@ def test_the_page_goes_on_with_the_next_leader_and_tells_every_event_once(
     assert sorted(shown, key=int) == told
 
 
+def wait_for_master_list(page: Page) -> None:
+    """Wait until the web UI has the addresses of all masters, which it requests after the login."""
+    count = "JSON.parse(sessionStorage.getItem('vmpool.masters')).length"
+    until(lambda: page.evaluate(count) > 1, what="the web UI knows the masters")
+
+
 def test_who_trusts_no_other_master_is_led_to_them(cluster: RunningCluster) -> None:
     """Browsers refuse to ask a master whose certificate is its own before somebody has opened its page."""
     first = cluster.awaited_leader()
@@ -67,6 +75,7 @@ def test_who_trusts_no_other_master_is_led_to_them(cluster: RunningCluster) -> N
         for address in others:
             page.route(f"https://{address}/**", lambda route: route.abort())
 
+        wait_for_master_list(page)
         cluster.parts[first].kill()
 
         for address in others:
@@ -83,6 +92,7 @@ def test_a_reload_after_a_change_of_the_leader_asks_for_no_password(
         running_browser() as browser,
         signed_in(browser, server, USER, PASSWORD, tolerated=CUT_OFF) as page,
     ):
+        wait_for_master_list(page)
         cluster.parts[first].kill()
         until(
             lambda: page.evaluate("sessionStorage.getItem('vmpool.server') !== location.origin"),
