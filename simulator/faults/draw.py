@@ -192,7 +192,7 @@ def _add_outages(faults: list[Fault], seed: int, setting: Setting) -> list[Fault
 
 
 def _on_whole_machines(fault: Fault, seed: int) -> list[Fault]:
-    """Return what a fault means where host N, master N and nats-server N share a machine."""
+    """Return the effect of a fault when host N, master N and nats-server N share a machine."""
     when: dict[str, Any] = {"at": fault.at, "lasts": fault.lasts}
     match fault:
         case PowerCut(host=number):

@@ -25,7 +25,7 @@ QUESTIONS_MAX: Final = 5_000
 
 
 class HostNote(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a host writes: its `question`, to start nothing for `promise_s`, and whose questions it has answered.
+    """One host's storage heartbeat: its request for a promise of `promise_s`, and its answers to peers.
 
     Each answer is a promise that lasts for `promise_s_max` at most.
     """

@@ -209,7 +209,7 @@ class Predecessor:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Inheritance:
-    """What the leader key says about the grants of earlier leaders, at the time of a takeover.
+    """The limits on earlier leaders' grants, as read from the leader key at a takeover.
 
     Attributes:
         witnesses: the previous leader's witnesses.

@@ -277,7 +277,7 @@ class Leadership:
         return replace(owed, witnesses=leader.witnesses, surely_until=surely_until)
 
     def _owed(self, leader: LeaderKey, seen_at: float, *, stopped_at: float) -> Inheritance:
-        """Return what the key says about earlier grants, if `leader` grants until `stopped_at`."""
+        """Return the limits on earlier leaders' grants, if `leader` grants until `stopped_at`."""
         grants_s, earlier_dead_at = leader.grants_s, seen_at + leader.grace_s
         if grants_s is None:
             # Masters of version 0.1.0 may have extended leases until now, by at most this time.

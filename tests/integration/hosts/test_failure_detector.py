@@ -1,4 +1,4 @@
-"""A host is given up on a proof alone: its lease and fence time, or an operator's recorded word."""
+"""A host is declared dead only on proof: its timeout has expired, or an operator has confirmed it."""
 
 import asyncio
 from collections.abc import AsyncIterator
