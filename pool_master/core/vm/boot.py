@@ -10,7 +10,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.balloons import balloon_target, is_dynamic, share_on
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.compatibility import common_cpu, common_version
-from pool_master.core.rules.disks import attach_error, media_error
+from pool_master.core.rules.disks import attach_error, disks_of, media_error, reaches, vdi_in
 from pool_master.core.rules.domains import domain_left
 from pool_master.core.rules.placement import boot_error, choose_host
 from pool_master.core.rules.usb import usb_devices_of, usb_error
@@ -29,6 +29,7 @@ from pool_master.core.vm.saga import Saga, failed_with_host
 from pool_master.core.vm.shutdown import SHUTDOWN_TIMEOUT_S
 from shared.protocol.messages import DomainConfig, RestartDomain, StartDomain
 from shared.xenapi.enums import OnNormalExit, Role, VmOperation
+from shared.xenapi.errors import VmRequiresSr
 from shared.xenapi.refs import HostRef
 from shared.xenapi.virtual_hardware import GENERIC_BIOS_STRINGS
 
@@ -125,6 +126,9 @@ def _reboot(pool: Pool, vm: Vm, kind: VmOperation, context: Context) -> list[ev.
         or usb_error(pool, vm, host)
     ):
         raise error
+    for vbd in disks_of(pool, vm):
+        if not reaches(pool, host, sr := vdi_in(pool, vbd).config.SR):
+            raise VmRequiresSr(vm.ref, sr)
     accepted = accept(vm, kind, context, host=host, incarnation=vm.last_incarnation + 1)
     return [*cancel_overtaken(pool, vm, kind), accepted]
 

@@ -207,7 +207,7 @@ def _sent(pool: Pool, operation: Operation, vm: Vm, answer: Answer) -> list[ev.E
     if not pool.may_run(vm.ref, operation.destination):
         # The source has given the guest up, and the destination was lost with all its guests.
         lost = disks_moved(pool, operation, is_lost=True)
-        return [*_migrated_nowhere(pool, operation, vm), *lost]
+        return [*_migrated_nowhere(pool, operation, vm, have_disks_moved=True), *lost]
     return [advanced(operation, operation.destination)]
 
 
@@ -246,7 +246,7 @@ def _settled(pool: Pool, operation: Operation, vm: Vm, answer: Answer) -> list[e
         # A guest that has run there, and ended, has written to the disks there.
         has_run = seen is not None
         disks = disks_moved(pool, operation) if has_run else _disks_kept(pool, operation)
-        return [*_migrated_nowhere(pool, operation, vm), *disks]
+        return [*_migrated_nowhere(pool, operation, vm, have_disks_moved=has_run), *disks]
     media = left_media(pool, vm.ref, [operation.destination])
     migrated = ev.VmMigrated(
         vm=vm.ref,
@@ -280,7 +280,9 @@ def _result(operation: Operation) -> str:
             return ""
 
 
-def _migrated_nowhere(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event]:
+def _migrated_nowhere(
+    pool: Pool, operation: Operation, vm: Vm, *, have_disks_moved: bool
+) -> list[ev.Event]:
     """Return the events for a guest that is lost: its source has given it up, and it is not at the destination."""
     error = VmMigrateFailed(
         vm.ref, vm.resident_on, operation.destination, "the guest did not arrive"
@@ -289,7 +291,9 @@ def _migrated_nowhere(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event
     # Where only a disk moved, its host may still have the definition of the domain.
     left = operation.incarnation if vm.resident_on == operation.destination else 0
     halted = ev.VmHalted(vm=vm.ref, reason="lost in migration", incarnation_left=left)
-    released = release_waiting(pool, operation, vm, vm.resident_on, is_gone=True)
+    released = release_waiting(
+        pool, operation, vm, vm.resident_on, is_gone=True, have_disks_moved=have_disks_moved
+    )
     return [halted, failed, *released, *copy_left(pool, operation, vm)]
 
 
@@ -307,7 +311,9 @@ def _host_lost(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event]:
         return [failed, *left]
     # The source has given the guest up already: it was on the lost host.
     halted = ev.VmHalted(vm=vm.ref, reason="lost in migration")
-    released = release_waiting(pool, operation, vm, vm.resident_on, is_gone=True)
+    released = release_waiting(
+        pool, operation, vm, vm.resident_on, is_gone=True, have_disks_moved=True
+    )
     return [halted, failed, *left, *released, *copy_left(pool, operation, vm)]
 
 

@@ -9,13 +9,14 @@ beside VM.migrate_send, which they do not cancel, and wait for it for the same r
 from typing import Final
 
 from pool_master.core.log import events as ev
+from pool_master.core.rules.disks import copies_of, reaches
 from pool_master.core.rules.vm_traits import Trait, those
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.operations import advanced
 from shared.xenapi.enums import VmOperation
-from shared.xenapi.errors import HostOffline
+from shared.xenapi.errors import HostOffline, VmRequiresSr
 from shared.xenapi.refs import HostRef
 
 # Operations after which the guest has another host or incarnation.
@@ -43,12 +44,22 @@ def _waits_for(pool: Pool, operation: Operation, vm: Vm) -> list[Operation]:
 
 
 def release_waiting(
-    pool: Pool, ended: Operation, vm: Vm, home: HostRef, *, is_gone: bool = False
+    pool: Pool,
+    ended: Operation,
+    vm: Vm,
+    home: HostRef,
+    *,
+    is_gone: bool = False,
+    have_disks_moved: bool = False,
 ) -> list[ev.Event]:
     """Return the events for operations that waited only for `ended`: they go to `home`, where the guest is or last was.
 
     `is_gone`: no guest is left, so that a shutdown succeeds at once; a reboot still starts the VM.
+    `have_disks_moved`: the VM gets the new disks of the migration `ended`. A reboot fails if `home` cannot reach them.
     """
+    new_disks = copies_of(ended) if have_disks_moved else ()
+    srs = (pool.vdis[vdi].config.SR for vdi in new_disks if vdi in pool.vdis)
+    unreachable_sr = next((sr for sr in srs if not reaches(pool, home, sr)), None)
     released: list[ev.Event] = []
     for waiting in pool.operations_of(vm):
         if _waits_for(pool, waiting, vm) != [ended]:
@@ -57,6 +68,9 @@ def release_waiting(
             released.append(ev.TaskSucceeded(task=waiting.task))
         elif not pool.may_run(vm.ref, home):
             error = tuple(HostOffline(home).description)
+            released.append(ev.TaskFailed(task=waiting.task, error_info=error))
+        elif unreachable_sr is not None:
+            error = tuple(VmRequiresSr(vm.ref, unreachable_sr).description)
             released.append(ev.TaskFailed(task=waiting.task, error_info=error))
         else:
             released.append(advanced(waiting, home))

@@ -316,3 +316,52 @@ def test_the_guest_may_have_its_disks_at_the_destination_only_as_they_are_there(
     (arrival,) = arrivals(pool, HOST_2, pool.vms[VM].uuid)
     (file,) = arrival.files
     assert file.startswith("/srv/there/")
+
+
+def with_waiting_reboot(example: Example) -> Example:
+    """Request a hard reboot, which has task 101 and waits for the migration."""
+    return example.skip_commands(100).when_called("VM.hard_reboot", VM).then_so()
+
+
+def assert_reboot_failed_for_the_new_sr(example: Example) -> None:
+    assert disk_of(example) == NEW
+    assert example.pool.tasks[task(101)].error_info == ("VM_REQUIRES_SR", VM, THERE)
+
+
+def test_a_waiting_reboot_fails_if_the_destination_with_the_disks_is_lost() -> None:
+    example = with_waiting_reboot(settling()).when_lost(HOST_2).then_so()
+
+    assert_reboot_failed_for_the_new_sr(example)
+
+
+def test_a_waiting_reboot_fails_if_the_source_sent_the_guest_to_a_lost_destination() -> None:
+    example = with_waiting_reboot(moving()).when_lost(HOST_2).then_so()
+
+    assert_reboot_failed_for_the_new_sr(example.when_done(1).then_so())
+
+
+def test_a_waiting_reboot_fails_if_the_guest_stopped_on_its_new_disks() -> None:
+    example = with_waiting_reboot(settling())
+
+    example.when_done(1, seen(DomainState.SHUTOFF), number=2).then_so()
+
+    assert_reboot_failed_for_the_new_sr(example)
+
+
+def test_a_waiting_reboot_starts_the_vm_at_the_source_if_its_disks_have_stayed() -> None:
+    example = with_waiting_reboot(settling())
+
+    example.when_done(1, number=2).then_so()
+
+    assert [host for host, _ in plan(example.pool, [task(101)])] == [HOST]
+
+
+@pytest.mark.parametrize("method", ["VM.hard_reboot", "VM.clean_reboot"])
+def test_a_reboot_is_refused_if_the_host_cannot_reach_a_disk_added_since_the_start(
+    method: str,
+) -> None:
+    example = apart(
+        vdi_created(OTHER_VDI, SR=THERE), vbd_created(SECOND, vdi=OTHER_VDI, userdevice="1")
+    )
+
+    example.when_called(method, VM).then_refused("VM_REQUIRES_SR", VM, THERE)
