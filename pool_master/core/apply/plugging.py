@@ -3,6 +3,8 @@
 Rules: as in apply.py. The same events change the medium of a drive that no running guest has.
 """
 
+from collections.abc import Iterable
+
 from pool_master.core.apply.applies import applies
 from pool_master.core.apply.begun_task import begin_task
 from pool_master.core.log import storage_events as sev
@@ -18,8 +20,8 @@ from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.storage import Vbd
 from pool_master.core.state.task import DeviceOperation
 from shared.protocol.fields import made_of
-from shared.xenapi.enums import HostOperation, VbdMode
-from shared.xenapi.refs import NULL_VDI, NULL_VM, HostRef, VbdRef, VdiRef
+from shared.xenapi.enums import HostOperation, VbdMode, VbdType
+from shared.xenapi.refs import NULL_HOST, NULL_VDI, NULL_VM, HostRef, VbdRef, VdiRef
 
 UNDER_WAY = "device.operations"
 # The drives into which a disk is being inserted.
@@ -103,6 +105,21 @@ def touched_by_disk(pool: Pool, vdi: VdiRef) -> Touched:
     if vdi not in pool.vdis:
         return []
     return [("VDI", vdi), *(("VBD", vbd.ref) for vbd in vbds_of_vdi(pool, vdi))]
+
+
+def pluggable_vbds(pool: Pool, refs: Iterable[str]) -> Touched:
+    """Return the unplugged disk VBDs among `refs` whose VM resides on a host.
+
+    Their `allowed_operations` contain `plug` depending on the state of the VDI and of the host's PBD.
+    """
+    touched: Touched = []
+    for ref in refs:
+        vbd = pool.vbds[VbdRef(ref)]
+        vm = pool.vms.get(vbd.config.VM)
+        is_unplugged = not vbd.currently_attached and vbd.config.type is not VbdType.CD
+        if is_unplugged and vm is not None and vm.resident_on != NULL_HOST:
+            touched.append(("VBD", ref))
+    return touched
 
 
 @applies

@@ -4,7 +4,12 @@ from typing import Final
 
 from pool_master.core.apply.alerts import NO_STORAGE, OVERCOMMITTED, works_now
 from pool_master.core.apply.applies import applies
-from pool_master.core.apply.plugging import hand_over_snapshots, touched_by_disk, write_to
+from pool_master.core.apply.plugging import (
+    hand_over_snapshots,
+    pluggable_vbds,
+    touched_by_disk,
+    write_to,
+)
 from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import Recorded
 from pool_master.core.rules.alerts import alerts_of
@@ -85,6 +90,8 @@ def _(pool: Pool, event: ev.PbdAttached | ev.PbdDetached, _recorded: Recorded, p
     touched = pool.put(changed(pbd, currently_attached=is_attached))
     if is_attached and (sr := pool.srs.get(pbd.SR)):
         touched += works_now(pool, pbd.host, NO_STORAGE, sr.uuid, sr.name_label)
+    for vm in pool.residents_of(pbd.host):
+        touched += pluggable_vbds(pool, pool.linked("VM.VBDs", vm))
     return touched
 
 

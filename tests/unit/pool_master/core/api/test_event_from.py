@@ -17,6 +17,7 @@ from pool_master.core.api.event_from import (
 from pool_master.core.apply.record import apply_record
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
+from pool_master.core.log import storage_events as sev
 from pool_master.core.log.ha_events import HostSilent
 from pool_master.core.state import pool as pool_module
 from pool_master.core.state.network import NetworkConfig, VifConfig
@@ -39,7 +40,15 @@ from tests.support.facts import (
     vm_started,
 )
 from tests.support.spec import Example, given
-from tests.support.storage import a_disk
+from tests.support.storage import (
+    OTHER_VDI,
+    SECOND,
+    a_disk,
+    pbd_ref,
+    record,
+    vbd_created,
+    vdi_created,
+)
 
 ADD, MOD, DEL = EventOperation.ADD, EventOperation.MOD, EventOperation.DEL
 EVERYTHING: Final = ["*"]
@@ -198,6 +207,28 @@ def test_a_host_that_comes_or_goes_is_news_of_what_only_it_could_do() -> None:
         changed = {key for key in after if after[key] != before.get(key)}
         assert {"SR", "VBD", "VIF", "VM"} <= {name for name, _ in changed}
         assert changed <= {(name, ref) for name, _, ref in heard(example, since)}
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        sev.PbdDetached(pbd=pbd_ref(1)),
+        sev.VdiMeasured(vdi=OTHER_VDI, virtual_size=1, physical_utilisation=0, missing=True),
+        ev.FieldSet(object_class="VDI", ref=OTHER_VDI, field="read_only", value=True),
+        ev.FieldSet(object_class="VDI", ref=OTHER_VDI, field="on_boot", value="reset"),
+    ],
+    ids=["PBD unplugged", "missing", "read-only", "reset on boot"],
+)
+def test_an_unplugged_vbd_is_reported_when_it_can_no_longer_be_plugged(event: ev.Event) -> None:
+    unplugged = vbd_created(SECOND, vdi=OTHER_VDI, userdevice="1")
+    example = a_disk(vdi_created(OTHER_VDI), vm_started(), unplugged)
+    since = example.pool.sequence
+    assert record(example, "VBD", SECOND)["allowed_operations"] == ["plug"]
+
+    example.and_given(event)
+
+    assert record(example, "VBD", SECOND)["allowed_operations"] == []
+    assert ("VBD", MOD, SECOND) in heard(example, since)
 
 
 def test_clients_can_see_what_they_missed_by_counts() -> None:
