@@ -228,8 +228,9 @@ def _roles(message: Message) -> str:
 
 def _field_row(field: Field) -> tuple[str, ...]:
     qualifier = f"{field.qualifier}, deprecated" if field.is_deprecated else field.qualifier.value
+    doc = f"{field.doc}; range: {field.range}" if field.range else field.doc
     default = "computed" if field.derive else _value(field.default)
-    return (f"`{field.name}`", f"`{_type(field.type)}`", qualifier, default, field.doc)
+    return (f"`{field.name}`", f"`{_type(field.type)}`", qualifier, default, doc)
 
 
 def _message_section(method: str, message: Message) -> str:
@@ -258,6 +259,8 @@ def _signature(parameters: tuple[Parameter, ...]) -> str:
 
 def _parameter(parameter: Parameter) -> str:
     text = f"`{parameter.name}`: `{_type(parameter.type)}`"
+    if parameter.range:
+        text += f" ({parameter.range})"
     return text if parameter.default is MANDATORY else f"{text} = {_value(parameter.default)}"
 
 

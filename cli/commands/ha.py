@@ -15,6 +15,7 @@ from client.output.render import Terminal, styled, table
 from client.output.sizes import parse_moment
 from client.pool_client import PoolClient
 from shared.protocol.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
+from shared.protocol.ranges import DELAY_RANGE
 
 app = typer.Typer(no_args_is_help=True, help="High availability: the failover plan, and pauses.")
 pool_app = typer.Typer(
@@ -192,7 +193,8 @@ def protect(
         int | None, typer.Option(help="Lower ones start first, negative ones last.")
     ] = None,
     start_delay: Annotated[
-        int | None, typer.Option(help="Seconds before the next order begins.", min=0)
+        int | None,
+        typer.Option(help="Seconds before the next order begins.", min=0, max=DELAY_RANGE.maximum),
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:

@@ -16,6 +16,7 @@ from client.errors import CliError, Failed, Interrupted
 from client.output.progress import carry_out
 from client.pool_client import PoolClient
 from client.reports import why
+from shared.protocol.ranges import DELAY_RANGE
 from shared.xenapi.vm_keys import REPLICA_OF, SITE_WANTED
 from shared.xenapi.work import PLANNED_FAILOVER, TEST_FAILOVER, UNPLANNED_FAILOVER, FailoverWork
 
@@ -30,7 +31,7 @@ def in_order_of_start(found: list[tuple[str, Record]]) -> Iterator[tuple[str, Re
     before: Record | None = None
     for ref, record in sorted(found, key=lambda x: (int(x[1]["order"]) < 0, int(x[1]["order"]))):
         if before is not None and before["order"] != record["order"]:
-            time.sleep(int(before["start_delay"]))
+            time.sleep(DELAY_RANGE.clamp(int(before["start_delay"])))
         before = record
         yield ref, record
 

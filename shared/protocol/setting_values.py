@@ -11,6 +11,7 @@ from datetime import datetime, time
 from difflib import get_close_matches
 from typing import Final, Generic, TypeVar
 
+from shared.protocol.ranges import Range
 from shared.protocol.recurrence import read_recurrence
 
 DIGITS_MAX: Final = 6
@@ -24,13 +25,14 @@ T_co = TypeVar("T_co", covariant=True)
 class Values(Generic[T_co]):
     """What a text can stand for: `read` returns that, or raises ValueError; `takes` tells people. `choices` are all, if few.
 
-    `can_be` is for what is refused, but has to be understood where it is there nevertheless.
+    `can_be` is for what is refused, but has to be understood where it is there nevertheless. `range` limits a number.
     """
 
     takes: str
     read: Callable[[str], T_co]
     choices: tuple[str, ...] = ()
     can_be: Callable[[str], bool] = bool
+    range: Range | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +86,23 @@ def whole(unit: str) -> Values[int]:
 
 
 def _whole(text: str) -> int:
-    if not (text.isascii() and text.isdecimal() and len(text) <= DIGITS_MAX):
+    if len(text) > DIGITS_MAX:
+        raise ValueError(text)
+    return _natural(text)
+
+
+def whole_in(valid: Range) -> Values[int]:
+    """Return the values of an integer setting. A stored value outside the range is clamped."""
+    return Values(
+        str(valid),
+        lambda text: valid.clamp(_natural(text)),
+        can_be=lambda text: int(text) in valid,
+        range=valid,
+    )
+
+
+def _natural(text: str) -> int:
+    if not (text.isascii() and text.isdecimal()):
         raise ValueError(text)
     return int(text)
 
@@ -115,7 +133,7 @@ def _share(text: str) -> float:
     share = float(text)
     if not (math.isfinite(share) and share >= 0):
         raise ValueError(text)
-    return share
+    return _SHARE_RANGE.clamp(share)
 
 
 def _window(text: str) -> tuple[datetime, datetime]:
@@ -125,7 +143,13 @@ def _window(text: str) -> tuple[datetime, datetime]:
     return begin, end
 
 
-SHARE: Final = Values("a share, as 0.5", _share)
+_SHARE_RANGE: Final = Range(0, 1)
+SHARE: Final = Values(
+    f"a share from {_SHARE_RANGE}, as 0.5",
+    _share,
+    can_be=lambda text: float(text) in _SHARE_RANGE,
+    range=_SHARE_RANGE,
+)
 WINDOW: Final = Values("START/END in ISO 8601, as 2026-12-24T22:00Z/2026-12-25T02:00Z", _window)
 TIME: Final = Values("a time, as 06:00", time.fromisoformat)
 RECURRENCE: Final = Values(

@@ -8,6 +8,7 @@ for copies in other pools are still keys of their own, in shared/xenapi/vm_keys.
 from typing import Final
 
 from shared.protocol.names import is_guest_address, is_mail_address, is_server, is_uuid
+from shared.protocol.ranges import PORT_RANGE, POSTPONEMENT_RANGE, READY_WAIT_RANGE
 from shared.protocol.setting_values import (
     RECURRENCE,
     SHARE,
@@ -18,10 +19,10 @@ from shared.protocol.setting_values import (
     one_of,
     text_that,
     whole,
+    whole_in,
 )
 from shared.xenapi.vm_keys import BACKUP_CHECK, REPLICATES, STANDS_FOR
 
-PORT_MAX: Final = 65_535
 NEEDS_MAX: Final = 16
 # Each is a process on the leader's machine.
 PARALLEL_COPIES_MAX: Final = 16
@@ -39,7 +40,7 @@ def _addresses(text: str) -> tuple[str, ...]:
 
 
 def _port(text: str) -> int:
-    if not 0 < int(text) <= PORT_MAX:
+    if int(text) not in PORT_RANGE:
         raise ValueError(text)
     return int(text)
 
@@ -62,7 +63,7 @@ _TEXT: Final = text_that(str.isprintable, "a text")
 
 RETURN_AFTER: Final = Setting(
     key="return-after-s",
-    values=whole("seconds"),
+    values=whole_in(POSTPONEMENT_RANGE),
     default=600,
     doc="how long a host must have been well, and a VM where it is, before that moves to where it belongs; 0: it stays",
 )
@@ -123,7 +124,7 @@ NEEDS: Final = Setting(
 READY_PORT: Final[Setting[int | None]] = Setting(
     key="ready-port",
     classes=("VM",),
-    values=Values("the number of a port", _port),
+    values=Values(f"a port number from {PORT_RANGE}", _port, range=PORT_RANGE),
     default=None,
     doc="where it accepts connections when it has booted; else `needs` waits for its agent, and backups try 22 and 3389",
 )
@@ -137,7 +138,7 @@ READY_ADDRESS: Final = Setting(
 READY_WAIT: Final = Setting(
     key="ready-wait-s",
     classes=("VM",),
-    values=whole("seconds"),
+    values=whole_in(READY_WAIT_RANGE),
     default=300,
     doc="how long after its start VMs that need it wait for its answer",
 )

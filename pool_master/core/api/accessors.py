@@ -35,6 +35,7 @@ from pool_master.core.schema.marshal import (
     to_wire,
 )
 from pool_master.core.schema.query_language import parse_query, text_of
+from pool_master.core.schema.ranges import with_ranges
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.table import Records, Table
 from shared.protocol.setting_values import meant_by
@@ -66,7 +67,7 @@ def class_model(
     model = ClassModel(name=name, doc=doc, fields=fields, **row)
     names = {message.name for message in messages}
     implied = (message for message in _implied_messages(model) if message.name not in names)
-    return replace(model, messages=(*messages, *implied))
+    return replace(model, messages=tuple(with_ranges(x, fields) for x in (*messages, *implied)))
 
 
 def _implied_messages(model: ClassModel) -> list[Message]:

@@ -29,6 +29,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.vm.replication import shown_time
 from pool_master.core.vm.site_replicas import failover_ended, replica_failed, replicas_wanted
 from shared.protocol.codec import EPOCH
+from shared.protocol.ranges import DELAY_RANGE
 from shared.protocol.settings import PARALLEL_COPIES
 from shared.xenapi.enums import PowerState, Role
 from shared.xenapi.errors import OperationNotAllowed
@@ -158,7 +159,7 @@ def _failovers(pool: Pool) -> Entries:
             vm=vm.ref,
             action=action,
             made=made,
-            delay_s=0 if is_last else vm.config.start_delay,
+            delay_s=0 if is_last else DELAY_RANGE.clamp(vm.config.start_delay),
         )
         yield work, 1
 

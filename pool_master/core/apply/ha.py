@@ -14,6 +14,7 @@ from pool_master.core.log.ha_events import (
     HaTimeoutSet,
     HostBootAccepted,
     HostsAwaited,
+    VmRestartWaitLimited,
 )
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap
 from pool_master.core.state.changed import changed
@@ -145,6 +146,13 @@ def _(pool: Pool, event: ev.VmRestartTried, recorded: ev.Recorded) -> Touched:
             tried_at=moment_from_us(recorded.time_us),
             task=event.task,
         )
+    return []
+
+
+@applies_shapeless
+def _(pool: Pool, event: VmRestartWaitLimited, _recorded: ev.Recorded) -> Touched:
+    if (due := pool.restarts.get(event.vm)) is not None:
+        pool.restarts[event.vm] = changed(due, waits_until=moment_from_us(event.until_us))
     return []
 
 

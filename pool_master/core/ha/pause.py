@@ -5,7 +5,7 @@ that its host is dead. A VM that stops on a live host starts again as ever. The 
 """
 
 from datetime import timedelta
-from typing import Final
+from typing import Annotated, Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -14,25 +14,24 @@ from pool_master.core.rules.calls import call
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.pool import Pool
 from shared.protocol.codec import EPOCH, moment_to_us
+from shared.protocol.ranges import POSTPONEMENT_RANGE
 from shared.xenapi.enums import Role
-from shared.xenapi.errors import HaNotEnabled, InvalidValue
+from shared.xenapi.errors import HaNotEnabled
 
-# A longer time is refused as a mistake.
-PAUSE_S_MAX: Final = 7 * 24 * 3600
 # So long before its end there is an alert.
 ENDING_S: Final = 600.0
 
 
 @call(command, role=Role.POOL_OPERATOR, reaches_hosts=True)
-def pause_ha(pool: Pool, context: Context, seconds: int) -> list[ev.Event]:
+def pause_ha(
+    pool: Pool, context: Context, seconds: Annotated[int, POSTPONEMENT_RANGE]
+) -> list[ev.Event]:
     """vmpool's own: let all VMs run on without the pool for so long, and start none elsewhere; 0 ends that.
 
     XenAPI reference 6.4.
     """
     if not pool.record.ha_enabled:
         raise HaNotEnabled()
-    if not 0 <= seconds <= PAUSE_S_MAX:
-        raise InvalidValue("seconds", seconds)
     if not seconds:
         return [HaPaused(pool=pool.record.ref)] if is_paused(pool) else []
     until_us = max(moment_to_us(context.now), pool.time_us) + seconds * 1_000_000

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import combinations
-from math import comb
+from math import comb, factorial
 from typing import Final
 
 from pool_master.core.rules.affinity import members_of
@@ -198,6 +198,9 @@ def _has_slots(layout: Layout, failures: int) -> bool:
 
 
 def _is_small(layout: Layout, failures: int) -> bool:
+    # A lower bound of the number of cases. Counting them exactly takes exponential time.
+    if factorial(failures) > PLAY_STEPS_MAX:
+        return False
     guests = sum(len(own) for own in layout.guests.values())
     return _plays(len(layout.guests), failures) * guests <= PLAY_STEPS_MAX
 

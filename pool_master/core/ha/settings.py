@@ -1,6 +1,6 @@
 """Messages of high availability: settings of the pool and of each VM."""
 
-from typing import Final
+from typing import Annotated
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.desired_state import STOPPING
@@ -22,6 +22,7 @@ from shared.protocol.ha_timeout import (
     parse_timeout,
     timeout_of,
 )
+from shared.protocol.ranges import POSTPONEMENT_RANGE
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     HaIsEnabled,
@@ -32,9 +33,6 @@ from shared.xenapi.errors import (
     VmHasVusbs,
 )
 from shared.xenapi.refs import SrRef
-
-# A longer time is refused as a mistake.
-HOLD_S_MAX: Final = 7 * 24 * 3600
 
 
 @call(command, role=Role.POOL_OPERATOR, reaches_hosts=True)
@@ -110,13 +108,13 @@ def disable_ha(pool: Pool) -> list[ev.Event]:
 
 
 @call(command, role=Role.POOL_OPERATOR)
-def ha_prevent_restarts_for(pool: Pool, context: Context, seconds: int) -> list[ev.Event]:
+def ha_prevent_restarts_for(
+    pool: Pool, context: Context, seconds: Annotated[int, POSTPONEMENT_RANGE]
+) -> list[ev.Event]:
     """When this call returns the VM restart logic will not run for the requested number of seconds.
 
     If the argument is zero then the restart logic is immediately unblocked. XenAPI reference 6.4: a maintenance window.
     """
-    if not 0 <= seconds <= HOLD_S_MAX:
-        raise InvalidValue("seconds", seconds)
     # Restarts are compared with the log's time, which may be ahead of the clock.
     now_us = max(moment_to_us(context.now), pool.time_us)
     until_us = now_us + seconds * 1_000_000
@@ -128,8 +126,6 @@ def set_ha_host_failures_to_tolerate(
     pool: Pool, context: Context, self: PoolRecord, value: int
 ) -> list[ev.Event]:
     """Set the maximum number of host failures to consider in the HA VM restart planner. XenAPI reference 6.4."""
-    if value < 0:
-        raise InvalidValue("ha_host_failures_to_tolerate", value)
     name = "ha_host_failures_to_tolerate"
     if value == self.ha_host_failures_to_tolerate:
         return []
@@ -178,19 +174,13 @@ def set_order(self: Vm, value: int) -> list[ev.Event]:
 @call(command, role=Role.POOL_OPERATOR, of="VM")
 def set_start_delay(self: Vm, value: int) -> list[ev.Event]:
     """Set this VM's start delay in seconds, before VMs of the next order are started. XenAPI reference 6.4."""
-    return _set_delay(self, "start_delay", value)
+    return _changed(self, "start_delay", value)
 
 
 @call(command, role=Role.POOL_OPERATOR, of="VM")
 def set_shutdown_delay(self: Vm, value: int) -> list[ev.Event]:
     """Set this VM's shutdown delay in seconds, before VMs of the next order are stopped. XenAPI reference 6.4."""
-    return _set_delay(self, "shutdown_delay", value)
-
-
-def _set_delay(vm: Vm, name: str, value: int) -> list[ev.Event]:
-    if value < 0:
-        raise InvalidValue(name, value)
-    return _changed(vm, name, value)
+    return _changed(self, "shutdown_delay", value)
 
 
 def _changed(vm: Vm, name: str, value: object) -> list[ev.Event]:

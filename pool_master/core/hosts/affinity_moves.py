@@ -8,6 +8,7 @@ Rules:
 - Each move leaves less of it unmet, so that moves come to an end.
 - No VM moves to or from an unresponsive host.
 - Not while a host is evacuated or a VM waits for its restart, and only as far as the failover plan allows.
+  A restart or evacuation that makes no progress delays moves only for a limited time (rules/waits.py).
 """
 
 from dataclasses import replace
@@ -36,6 +37,7 @@ from pool_master.core.rules.placement import (
 )
 from pool_master.core.rules.responsiveness import unresponsive_hosts
 from pool_master.core.rules.scheduler import Tie, misplaced
+from pool_master.core.rules.waits import TOTAL_WAIT_MAX
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.selection import vms_where
@@ -59,7 +61,7 @@ LEADS: Final = 1_000
 def decide_moves(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the events that begin the next moves."""
     wait_s = RETURN_AFTER.of(pool.record.other_config) if pool.pools else 0
-    if not wait_s or pool.restarts or pool.in_flight(Evacuation):
+    if not wait_s or _is_recovering(pool, context):
         return []
     before_us = moment_to_us(context.now) - wait_s * 1_000_000
     vms = [vm for vm in vms_where(pool, _may_belong_elsewhere) if _has_stayed(vm, before_us)]
@@ -86,6 +88,15 @@ def decide_moves(pool: Pool, context: Context) -> list[ev.Event]:
             draft.add(*events)
             room -= 1
     return draft.events
+
+
+def _is_recovering(pool: Pool, context: Context) -> bool:
+    """Return whether restarts or evacuations, which have priority over moves, need the hosts now."""
+    since = context.now - TOTAL_WAIT_MAX
+    return any(restart.due_at > since for restart in pool.restarts.values()) or any(
+        evacuation.moves or pool.tasks[task].created > since
+        for task, evacuation in pool.in_flight(Evacuation).items()
+    )
 
 
 def _may_belong_elsewhere(vm: Vm) -> bool:

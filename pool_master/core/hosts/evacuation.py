@@ -1,6 +1,6 @@
 """host.evacuate, and the messages that tell whether a host can be evacuated."""
 
-from typing import Final
+from typing import Annotated, Final
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.overcommit import preserving_plan
@@ -23,6 +23,7 @@ from pool_master.core.schema.datamodel import (
 from pool_master.core.state.evacuation import Evacuation, LeavingBy
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
+from shared.protocol.ranges import EVACUATION_BATCH_RANGE
 from shared.xenapi.enums import HostOperation, Role
 from shared.xenapi.errors import CannotEvacuateHost, HostOffline, ValueNotSupported
 from shared.xenapi.refs import NULL, NetworkRef, VmRef, is_null
@@ -38,7 +39,7 @@ def evacuate(
     host: Host,
     network: NetworkRef = NetworkRef(NULL),
     *,
-    evacuate_batch_size: int = 0,
+    evacuate_batch_size: Annotated[int, EVACUATION_BATCH_RANGE] = 0,
     allow_overcommit: bool = False,
 ) -> list[ev.Event]:
     """Migrate all VMs off this host, and disable it: no VM starts there until it is enabled again.
@@ -53,7 +54,7 @@ def evacuate(
         network_of(pool, network)
         reason = "guests move between the addresses that their hosts name"
         raise ValueNotSupported("network", network, reason)
-    batch_size = evacuate_batch_size if evacuate_batch_size > 0 else BATCH_DEFAULT
+    batch_size = evacuate_batch_size or BATCH_DEFAULT
     wanted = accepted_evacuation(pool, host, context, batch_size=batch_size)
     return begin_evacuation(pool, host, wanted, context, allow_overcommit=allow_overcommit)
 

@@ -11,10 +11,11 @@ Rules:
 - After a cancel no more migrations begin; those in flight are completed.
 - Before a host reboots or shuts down, its guests may be suspended or shut down instead, the last to start first, with
   `shutdown_delay` before the next `order`: also of several hosts at once. It is told when the last has left.
+  These waits are limited (rules/waits.py).
+- An internal error in the migration or shutdown of one guest does not stop the others.
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -30,15 +31,16 @@ from pool_master.core.hosts.evacuation_plan import (
 from pool_master.core.hosts.power import accept_stop_after
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.defects import despite_defects, failed_by_defect
+from pool_master.core.rules.defects import despite_defects, failed_by_defect, isolate
 from pool_master.core.rules.needs import StartOrder, start_order
+from pool_master.core.rules.waits import TOTAL_WAIT_MAX, has_recent_operation, shutdown_delay
 from pool_master.core.rules.words import listed
 from pool_master.core.state.changed import changed
 from pool_master.core.state.evacuation import Evacuation, LeavingBy
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.migration import accept_migration
-from pool_master.core.vm.shutdown import TURN_S_MAX, shutdown
+from pool_master.core.vm.shutdown import shutdown
 from pool_master.core.vm.suspend import suspend
 from shared.xenapi.errors import HostOffline, OperationNotAllowed, TaskCancelled, XenApiError
 from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VmRef
@@ -112,18 +114,30 @@ def _begin_stops(draft: Draft, evacuation: Evacuation) -> None:
     stopping = [x for x in pool.in_flight(Evacuation).values() if x.by is not LeavingBy.MIGRATE]
     guests = [(vm, each) for each in stopping for vm in guests_of(pool, each.host)]
     last_first = sorted(guests, key=lambda guest: start_order(pool, guest[0]), reverse=True)
+    is_overdue = context.now >= pool.tasks[evacuation.task].created + TOTAL_WAIT_MAX
     for order, group in groupby(last_first, key=lambda guest: start_order(pool, guest[0])):
-        is_held = _has_just_stopped_later(pool, order, context)
+        is_held = not is_overdue and _has_just_stopped_later(pool, order, context)
         for vm, its in () if is_held else group:
             if _is_busy(pool, vm):
-                is_held |= _is_waited_for(pool, vm, context)
+                is_held |= has_recent_operation(pool, vm, context.now)
             elif not _is_pausing(its, vm.ref, context):
-                with suppress(XenApiError):
-                    events = stop_guest(pool, its, vm, context)
-                    is_held = True
-                    draft.add(*(events if its.task == evacuation.task else ()))
-        if is_held:
+                stop = partial(_stop_if_possible, pool, its, vm, context)
+                events = isolate(
+                    draft, f"shutdown of {vm.config.name_label}", stop, list[ev.Event]()
+                )
+                is_held |= bool(events)
+                draft.add(*(events if its.task == evacuation.task else ()))
+        if is_held and not is_overdue:
             return
+
+
+def _stop_if_possible(
+    pool: Pool, evacuation: Evacuation, vm: Vm, context: Context
+) -> list[ev.Event]:
+    try:
+        return stop_guest(pool, evacuation, vm, context)
+    except XenApiError:
+        return []
 
 
 def _has_just_stopped_later(pool: Pool, order: StartOrder, context: Context) -> bool:
@@ -132,15 +146,10 @@ def _has_just_stopped_later(pool: Pool, order: StartOrder, context: Context) -> 
         away.place == NULL_HOST
         and ref in pool.vms
         and start_order(pool, pool.vms[ref]) > order
-        and context.now < away.left_at + timedelta(seconds=pool.vms[ref].config.shutdown_delay)
+        and context.now < away.left_at + shutdown_delay(pool.vms[ref])
         for host in pool.hosts.values()
         for ref, away in host.away.items()
     )
-
-
-def _is_waited_for(pool: Pool, vm: Vm, context: Context) -> bool:
-    began = [pool.tasks[task].created for task in vm.current_operations if task in pool.tasks]
-    return any(context.now < moment + timedelta(seconds=TURN_S_MAX) for moment in began)
 
 
 def stop_guest(pool: Pool, evacuation: Evacuation, vm: Vm, context: Context) -> list[ev.Event]:
@@ -171,8 +180,10 @@ def _begin_moves(draft: Draft, evacuation: Evacuation) -> None:
         vm, place = draft.pool.vms[ref], plan.places[ref]
         if _is_busy(draft.pool, vm) or _is_pausing(evacuation, ref, draft.context):
             continue
-        draft.add(_move(vm, place, evacuation.task, draft.context))
-        room -= 1
+        move = partial(_move, vm, place, evacuation.task, draft.context)
+        if accepted := isolate(draft, f"migration of {vm.config.name_label}", move, None):
+            draft.add(accepted)
+            room -= 1
 
 
 def _move(vm: Vm, place: HostRef, task: TaskRef, context: Context) -> ev.OperationAccepted:

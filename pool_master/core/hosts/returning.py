@@ -5,7 +5,7 @@ Rules:
 - What hinders one is waited for, for an hour at most: storage may take longer to be there after a boot than the host.
 - Guests wait for an unresponsive host to recover, except in the last minutes of that hour.
 - Those that were shut down or suspended begin again in their `order`, and once those that they need answer, as in
-  recovery/restarts.py: who cannot start now holds nobody up.
+  recovery/restarts.py: who cannot start now holds nobody up. In the last minutes of the hour they start in any order.
 """
 
 from collections import Counter
@@ -20,8 +20,9 @@ from pool_master.core.apply.host import RETURN_US_MAX
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.defects import despite_defects
+from pool_master.core.rules.defects import isolate
 from pool_master.core.rules.needs import Awaited, StartOrder, awaited_by, start_order
+from pool_master.core.rules.waits import has_recent_operation, start_delay
 from pool_master.core.state.evacuation import Away
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -29,14 +30,14 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.vm.boot import start_on
 from pool_master.core.vm.migration import accept_migration, check_destination
 from pool_master.core.vm.suspend import resume_on
-from shared.xenapi.enums import PowerState
+from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import NULL_HOST
 
 # Guests that come back to a host at once.
 RETURNS_MAX: Final = 10
 PAUSE_S: Final = 30.0
-# For this last part of the hour no VM waits for those that it needs, or for an unresponsive host.
+# For this last part of the hour no VM waits for other VMs, or for an unresponsive host.
 LAST_TRIES: Final = timedelta(minutes=10)
 
 
@@ -57,7 +58,7 @@ def decide_returns(pool: Pool, context: Context) -> list[ev.Event]:
     draft = Draft(pool, context)
     left: list[tuple[Vm, Host]] = []
     for host in [host for host in pool.hosts.values() if _is_ready(pool, host)]:
-        if host.is_unresponsive and context.now + LAST_TRIES <= host.returns_until:
+        if host.is_unresponsive and not _is_late(host, context):
             continue
         ended = tuple(vm for vm in host.away if _is_over(host, pool.vms.get(vm), context))
         if ended:
@@ -66,15 +67,28 @@ def decide_returns(pool: Pool, context: Context) -> list[ev.Event]:
     _begin_returns(draft, [each for each in left if not _was_stopped(*each)])
     place = partial(_order, pool)
     stopped = sorted(filter(lambda each: _was_stopped(*each), left), key=place)
+    is_held = False
     for order, group in groupby(stopped, key=place):
-        if _has_just_started_before(pool, order, context) or _begin_starts(draft, list(group)):
-            break
+        is_held = is_held or _has_just_started_before(pool, order, context)
+        due = [(vm, host) for vm, host in group if not is_held or _is_late(host, context)]
+        is_held |= _begin_starts(draft, due)
     return draft.events
+
+
+def _is_late(host: Host, context: Context) -> bool:
+    return context.now + LAST_TRIES > host.returns_until
+
+
+def _label(vm: Vm) -> str:
+    return f"return of {vm.config.name_label}"
 
 
 def _begin_starts(draft: Draft, group: list[tuple[Vm, Host]]) -> bool:
     """Bring back those that wait for no other VM; return whether later groups must wait for this one."""
-    waits = [_awaited(draft, vm, host) for vm, host in group]
+    waits = [
+        isolate(draft, _label(vm), partial(_awaited, draft, vm, host), Awaited.NOTHING)
+        for vm, host in group
+    ]
     free = [each for each, wait in zip(group, waits, strict=True) if wait is Awaited.NOTHING]
     return _begin_returns(draft, free) or Awaited.ANSWER in waits
 
@@ -84,23 +98,30 @@ def _awaited(draft: Draft, vm: Vm, host: Host) -> Awaited:
         return Awaited.NOTHING
     enabled_at = host.returns_until - timedelta(microseconds=RETURN_US_MAX)
     # It starts without the others rather than not at all.
-    if draft.context.now + LAST_TRIES > host.returns_until:
+    if _is_late(host, draft.context):
         return Awaited.NOTHING
     return awaited_by(draft.pool, vm, since=enabled_at, now=draft.context.now)
 
 
 def _begin_returns(draft: Draft, left: list[tuple[Vm, Host]]) -> bool:
     """Bring these back as far as that is possible now; return whether any is on its way, or has to wait for others."""
-    busy = Counter(host.ref for vm, host in left if vm.current_operations)
+    busy = Counter(host.ref for vm, host in left if _is_on_its_way(draft, vm, host))
     for each, host in left:
         vm = draft.pool.vms[each.ref]  # Another host may just have got it.
         if not _is_due(vm, host.away[vm.ref], draft.context) or busy[host.ref] >= RETURNS_MAX:
             continue
         come_back = partial(_come_back, draft, vm, host)
-        if events := despite_defects(draft.pool, f"return of {vm.config.name_label}", come_back):
+        if events := isolate(draft, _label(vm), come_back, list[ev.Event]()):
             draft.add(*events)
             busy[host.ref] += 1
     return busy.total() > 0
+
+
+def _is_on_its_way(draft: Draft, vm: Vm, host: Host) -> bool:
+    """Return whether the VM counts as returning. A migration may take long, but a start may not."""
+    if _was_stopped(vm, host):
+        return has_recent_operation(draft.pool, vm, draft.context.now)
+    return VmOperation.POOL_MIGRATE in vm.current_operations.values()
 
 
 def _was_stopped(vm: Vm, host: Host) -> bool:
@@ -115,7 +136,7 @@ def _has_just_started_before(pool: Pool, order: StartOrder, context: Context) ->
     """Whether the `start_delay` runs of a VM that starts before those of this order."""
     return any(
         vm.resident_on != NULL_HOST
-        and context.now < vm.booted_at + timedelta(seconds=vm.config.start_delay)
+        and context.now < vm.booted_at + start_delay(vm)
         and start_order(pool, vm) < order
         for vm in pool.vms.values()
     )
@@ -146,7 +167,7 @@ def _come_back(draft: Draft, vm: Vm, host: Host) -> list[ev.Event]:
     own = replace(
         context,
         command_id=f"{context.command_id}/{vm.uuid}",
-        label=f"return of {vm.config.name_label}",
+        label=_label(vm),
     )
     try:
         return way(draft.pool, own, vm, host)

@@ -152,6 +152,13 @@ class VmRestartTried(Event, frozen=True, kw_only=True):
     task: TaskRef
 
 
+class VmRestartWaitLimited(Event, frozen=True, kw_only=True):
+    """The scheduled restart waits for other VMs at most until `until_us` (UTC, microseconds)."""
+
+    vm: VmRef
+    until_us: int
+
+
 class VmRestartEnded(Event, frozen=True, kw_only=True):
     """The scheduled restart is no longer needed."""
 

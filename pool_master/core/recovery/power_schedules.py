@@ -5,7 +5,8 @@ Rules:
   people leave it. Times before the pool has seen the settings do not count.
 - Of times that have passed while no master led, only the last counts, and only for LATE_MAX. What is not done by then is
   given up, with an alert. If both are the same, the VM is stopped.
-- A start is a restart that the pool owes (restarts.py), with its order, delays and tries. Stops go in the reverse order.
+- A start is a restart that the pool owes (restarts.py), with its order, delays and tries. Stops go in the reverse order,
+  with limited waits (rules/waits.py).
 - Suspended and paused VMs are left as they are.
 """
 
@@ -20,9 +21,10 @@ from pool_master.core.ha.desired_state import STOPPING, desired
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.schedule_events import PowerOrderAdvanced
-from pool_master.core.rules.defects import despite_defects
+from pool_master.core.rules.defects import despite_defects, isolate
 from pool_master.core.rules.needs import start_order
 from pool_master.core.rules.vm_operations import guard_vm
+from pool_master.core.rules.waits import OPERATION_WAIT_MAX, TOTAL_WAIT_MAX, shutdown_delay
 from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
@@ -30,7 +32,7 @@ from pool_master.core.state.schedule import PowerOrder
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.boot import start
-from pool_master.core.vm.shutdown import TURN_S_MAX, shutdown
+from pool_master.core.vm.shutdown import shutdown
 from pool_master.core.vm.snapshot_schedules import is_ours
 from shared.protocol.codec import EPOCH
 from shared.protocol.settings import RESTORES, START_AT, STOP_AT
@@ -146,8 +148,7 @@ def _after_stop(pool: Pool, vm: Vm, order: PowerOrder, own: Context) -> list[ev.
         task = pool.tasks.get(order.task)
         if task is not None and task.error_info:
             return _closed(vm, order, own, " ".join(task.error_info))
-        delay = timedelta(seconds=min(vm.config.shutdown_delay, LATE_MAX.total_seconds()))
-        is_over = task is None or own.now >= task.finished + delay
+        is_over = task is None or own.now >= task.finished + shutdown_delay(vm)
         return _closed(vm, order, own) if is_over else []
     if vm.power_state is not PowerState.RUNNING and not vm.current_operations:
         return [*_left_halted(pool, vm), *_closed(vm, order, own)]
@@ -176,10 +177,13 @@ def _begin_stops(draft: Draft) -> None:
     pool = draft.pool
     vms = [pool.vms[ref] for ref, order in pool.power_orders.items() if order.is_stopping]
     place = partial(start_order, pool)
+    is_held, overdue_since = False, draft.context.now - TOTAL_WAIT_MAX
     for _, group in groupby(sorted(vms, key=place, reverse=True), key=place):
-        holds = [_stop(draft, vm) for vm in group]
-        if any(holds):
-            return
+        due = [vm for vm in group if not is_held or pool.power_orders[vm.ref].due <= overdue_since]
+        for vm in due:
+            is_held |= isolate(
+                draft, f"schedule of {vm.config.name_label}", partial(_stop, draft, vm), False
+            )
 
 
 def _stop(draft: Draft, vm: Vm) -> bool:
@@ -205,7 +209,7 @@ def _stop(draft: Draft, vm: Vm) -> bool:
 
 
 def _is_recent(moment: datetime, context: Context) -> bool:
-    return context.now < moment + timedelta(seconds=TURN_S_MAX)
+    return context.now < moment + OPERATION_WAIT_MAX
 
 
 def _closed(vm: Vm, order: PowerOrder, own: Context, why: str = "") -> list[ev.Event]:

@@ -8,7 +8,7 @@ Rules:
 - A protected VM is restarted whenever it is Halted and its user has not stopped it; a best-effort one only if its host
   was lost, and after all protected ones.
 - Lower `order` first, negative last, with `start_delay` before the next order; each once those that it needs answer
-  (rules/needs.py).
+  (rules/needs.py). These waits are limited (restart_waits.py), and an internal error affects only its own VM.
 - A failed start is tried on a few other hosts at once, then after growing pauses, up to a limit: the cause may be the same
   on every host, and pass. A lack of memory does not count as a try.
 - All but best-effort VMs are tried for another day: after a power failure their storage may take longer.
@@ -39,7 +39,13 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.recovery.crashes import crash_due
 from pool_master.core.recovery.reset import reset
-from pool_master.core.rules.defects import despite_defects
+from pool_master.core.recovery.restart_waits import (
+    delays_later_orders,
+    is_overdue,
+    is_starting,
+    limit_wait,
+)
+from pool_master.core.rules.defects import isolate
 from pool_master.core.rules.disks import attach_error
 from pool_master.core.rules.needs import Awaited, StartOrder, awaited_by, start_order
 from pool_master.core.rules.placement import (
@@ -51,6 +57,7 @@ from pool_master.core.rules.placement import (
 from pool_master.core.rules.responsiveness import prefer_responsive, unresponsive_hosts
 from pool_master.core.rules.scheduler import Places, Room, place_all_or_most
 from pool_master.core.rules.vm_operations import operation_error
+from pool_master.core.rules.waits import start_delay
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.restart import Restart
@@ -77,6 +84,8 @@ LATE_PAUSE_S: Final = 600.0
 # Starts in flight at once in the whole pool; the second if more hosts are lost than the pool shall tolerate.
 STARTS_MAX: Final = 32
 STORM_STARTS_MAX: Final = 4
+# The subject of the alert about an internal error in the planner. Restarts then continue without a plan.
+PLANNING: Final = "failover planning"
 WAITING: Final = "; no host can start it yet: "
 
 
@@ -109,7 +118,7 @@ def decide_restarts(pool: Pool, context: Context) -> list[ev.Event]:
     if context.now >= pool.record.ha_restarts_held_until:
         _begin_starts(draft)
     if pool.record.ha_enabled:
-        draft.add(*planned(draft.pool))
+        draft.add(*isolate(draft, PLANNING, partial(planned, draft.pool), list[ev.Event]()))
     return draft.events
 
 
@@ -125,15 +134,19 @@ def reset_lost(draft: Draft) -> None:
             vm = draft.pool.vms[ref]
             if vm.resident_on == host:
                 what = f"reset of {vm.config.name_label}"
-                draft.add(*despite_defects(draft.pool, what, partial(_reset, draft, vm, due)))
+                isolate(draft, what, partial(_reset, draft, vm, due), None)
     vms = [draft.pool.vms[ref] for ref in due]
-    guests = [guest_of(draft.pool, vm) for vm in vms if is_protected(vm)]
-    # Place all of them before any starts, so that small VMs do not take the memory that big ones need.
-    places = place_all_or_most(guests, _room_for_restarts(draft.pool))
+    places = isolate(draft, PLANNING, partial(_place_protected, draft.pool, vms), Places())
     for ref, host in due.items():
         reason, place = f"{draft.pool.hosts[host].name_label} was lost", places.get(ref, NULL_HOST)
         is_owed = not _is_restarted(draft.pool, draft.pool.vms[ref])
         draft.add(ev.VmRestartDue(vm=ref, reason=reason, host=place, is_owed=is_owed))
+
+
+def _place_protected(pool: Pool, vms: list[Vm]) -> Places:
+    """Place all protected VMs before any starts, so that small VMs do not take the memory that big ones need."""
+    guests = [guest_of(pool, vm) for vm in vms if is_protected(vm)]
+    return place_all_or_most(guests, _room_for_restarts(pool))
 
 
 def _room_for_restarts(pool: Pool) -> Room:
@@ -183,7 +196,10 @@ def _fail_over(draft: Draft) -> None:
     for owed in list(draft.pool.restarts.values()):
         vm = draft.pool.vms[owed.vm]
         if _is_down(vm) and _is_restarted(draft.pool, vm):
-            draft.add(*failover_due(draft.pool, vm, draft.context))
+            decide = partial(failover_due, draft.pool, vm, draft.context)
+            draft.add(
+                *isolate(draft, f"failover of {vm.config.name_label}", decide, list[ev.Event]())
+            )
 
 
 def _is_down(vm: Vm) -> bool:
@@ -193,7 +209,10 @@ def _is_down(vm: Vm) -> bool:
 def _end_needless(draft: Draft) -> None:
     for owed in list(draft.pool.restarts.values()):
         vm = draft.pool.vms.get(owed.vm)
-        if reason := _why_needless(draft.pool, owed, vm, draft.context):
+        what = f"restart of {vm.config.name_label if vm else owed.vm}"
+        if reason := isolate(
+            draft, what, partial(_why_needless, draft.pool, owed, vm, draft.context), ""
+        ):
             draft.add(ev.VmRestartEnded(vm=owed.vm, reason=reason))
 
 
@@ -229,27 +248,25 @@ def _why_needless(pool: Pool, owed: Restart, vm: Vm | None, context: Context) ->
         task = pool.tasks.get(owed.task) if owed.is_owed and _is_down(vm) else None
         is_done = task is not None and task.status is TaskStatus.SUCCESS
         return "it was started, and has stopped since" if is_done else ""
-    delay = timedelta(seconds=vm.config.start_delay)
-    has_stayed = vm.power_state not in ALIVE or vm.booted_at + delay <= context.now
+    has_stayed = vm.power_state not in ALIVE or vm.booted_at + start_delay(vm) <= context.now
     return f"it is {vm.power_state}" if has_stayed else ""
 
 
 def _begin_starts(draft: Draft) -> None:
     owed = [restart for restart in draft.pool.restarts.values() if _is_tried(draft.pool, restart)]
-    in_flight = sum(bool(draft.pool.vms[restart.vm].current_operations) for restart in owed)
+    in_flight = sum(is_starting(draft.pool, draft.pool.vms[x.vm], draft.context.now) for x in owed)
     starts = _Starts(draft, _starts_max(draft.pool) - in_flight)
     protected, others, with_host = _by_claim(draft.pool, owed)
-    starts.plan(protected)
+    isolate(draft, PLANNING, partial(starts.plan, protected), None)
+    is_held = False
     for group in _by_order(draft.pool, protected):
-        if starts.begin(group):
-            return
+        is_held |= starts.begin(group, is_held=is_held)
     if not starts.is_short_of_room:
-        starts.begin(others)
-    if draft.pool.in_flight(Evacuation):
-        return  # Hosts are being evacuated and need the memory: VMs without high availability wait.
+        starts.begin(others, is_held=is_held)
+    # Hosts that are being evacuated need the memory: VMs without high availability wait.
+    is_held |= bool(draft.pool.in_flight(Evacuation))
     for group in _by_order(draft.pool, with_host):
-        if starts.begin(group):
-            return
+        is_held |= starts.begin(group, is_held=is_held)
 
 
 def _by_claim(pool: Pool, owed: list[Restart]) -> tuple[list[Restart], ...]:
@@ -312,21 +329,23 @@ class _Starts:
                 homeless.append(guest)
         self._planned |= place_all_or_most(homeless, room)
 
-    def begin(self, group: list[Restart]) -> bool:
-        """Begin the starts that can begin; return whether later groups must wait for this one."""
+    def begin(self, group: list[Restart], *, is_held: bool) -> bool:
+        """Begin the starts that can begin; return whether later groups must wait for this one.
+
+        `is_held` means that the group waits for an earlier one. Only overdue restarts begin then.
+        """
         is_busy = False
-
-        def look(owed: Restart) -> None:
-            nonlocal is_busy
-            is_busy |= self._look(owed)
-
         for owed in group:
             what = f"restart of {self._draft.pool.vms[owed.vm].config.name_label}"
-            self._draft.add(*despite_defects(self._draft.pool, what, partial(look, owed)))
+            is_busy |= isolate(self._draft, what, partial(self._look, owed, is_held=is_held), False)
         return is_busy
 
-    def _look(self, owed: Restart) -> bool:
+    def _look(self, owed: Restart, *, is_held: bool) -> bool:
         """Begin the start if it can begin; return whether later groups must wait for it."""
+        now = self._draft.context.now
+        self._draft.add(*limit_wait(self._draft.pool, owed, now=now, is_held=is_held))
+        if is_held and not is_overdue(owed, now):
+            return False
         if self._is_exhausted(owed):
             self._give_up(owed)
             return False
@@ -343,10 +362,12 @@ class _Starts:
         pool, now = self._draft.pool, self._draft.context.now
         vm = pool.vms[owed.vm]
         if not _is_down(vm):
-            return RestartAttempt.BUSY, NULL_HOST
+            is_awaited = delays_later_orders(pool, vm, now)
+            return RestartAttempt.BUSY if is_awaited else RestartAttempt.LATER, NULL_HOST
         if now < owed.not_before or operation_error(vm, VmOperation.START) is not None:
             return RestartAttempt.LATER, NULL_HOST
-        if (waits := awaited_by(pool, vm, since=owed.due_at, now=now)) is not Awaited.NOTHING:
+        waits = awaited_by(pool, vm, since=owed.due_at, now=now)
+        if waits is not Awaited.NOTHING and not is_overdue(owed, now):
             return _WHILE[waits], NULL_HOST
         fitting = self._candidates(vm)
         untried = [host for host in fitting if host not in owed.tried]

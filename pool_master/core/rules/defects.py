@@ -8,7 +8,7 @@ Rule: only decisions. Events are applied without this, because a leader never go
 
 from collections.abc import Callable, Iterable
 from traceback import walk_tb
-from typing import Final
+from typing import Final, Protocol, TypeVar
 
 from pool_master.core.log.events import Event, TaskFailed
 from pool_master.core.state.alert import alert_raised
@@ -26,6 +26,17 @@ NAME_CHARACTERS_MAX: Final = 200
 TEXT_CHARACTERS_MAX: Final = 500
 PLACES_SHOWN: Final = 3
 
+Result = TypeVar("Result")
+
+
+class Draft(Protocol):
+    """A decision in several steps, as in apply/transaction.py."""
+
+    pool: Pool
+
+    def add(self, *events: Event) -> None:
+        """Add events to the decision, and apply them."""
+
 
 def despite_defects(
     pool: Pool,
@@ -38,6 +49,15 @@ def despite_defects(
         return list(decide() or ())
     except Exception as error:  # noqa: BLE001 - one object must not keep the others from being decided
         return [*instead(), *alert_of_defect(pool, what, text_of(error))]
+
+
+def isolate(draft: Draft, what: str, step: Callable[[], Result], fallback: Result) -> Result:
+    """Return the result of one step of a decision. If it fails, add an alert and return `fallback`."""
+    try:
+        return step()
+    except Exception as error:  # noqa: BLE001 - as in despite_defects
+        draft.add(*alert_of_defect(draft.pool, what, text_of(error)))
+        return fallback
 
 
 def failed_by_defect(task: TaskRef, what: str) -> list[Event]:

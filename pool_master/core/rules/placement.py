@@ -60,7 +60,7 @@ GUEST_MEMORY_MIN: Final = 2 * MIB
 
 def memory_overhead(vm: Vm) -> int:
     """Return the memory (bytes) that the host needs for the VM besides the guest's own."""
-    return OVERHEAD_FLOOR + vm.config.memory_static_max // OVERHEAD_SHARE
+    return OVERHEAD_FLOOR + max(0, vm.config.memory_static_max) // OVERHEAD_SHARE
 
 
 def memory_needed(vm: Vm) -> int:
@@ -69,7 +69,7 @@ def memory_needed(vm: Vm) -> int:
     While the minimum is being changed, the higher value counts.
     """
     minimum = max(vm.config.memory_dynamic_min, vm.memory_promised)
-    return boot_memory(vm.config, minimum) + memory_overhead(vm)
+    return max(0, boot_memory(vm.config, minimum)) + memory_overhead(vm)
 
 
 def boot_memory(config: VmConfig, memory: int) -> int:

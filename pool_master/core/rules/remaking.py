@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from pool_master.core.log.events import FieldSet
 from pool_master.core.rules.cloud_init import cloud_identity
+from pool_master.core.schema.ranges import clamp_record
 from pool_master.core.state.alert import AlertRaised, alert_raised
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
@@ -131,6 +132,7 @@ def remade(
     """Return the settings of a VM that is made of one with the `old` ones; it is called the same unless it gets a `name`.
 
     What is new derives from `identity`, the command's. `own` are the settings of the VM that is reverted.
+    Numbers are clamped, because an older log or another pool can hold values outside their ranges.
     """
     new = changed(old, name_label=name or old.name_label)
     for part in TABLE:
@@ -153,7 +155,7 @@ def remade(
             rest = {name: text for name, text in held.items() if name != key}
             value = {**rest, key: value} if value else rest
         new = changed(new, **{field: value})
-    return new
+    return clamp_record("VM", new)
 
 
 def _new(part: str, held: str, name: str, identity: str) -> str:

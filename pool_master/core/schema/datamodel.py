@@ -14,12 +14,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
-from typing import Annotated, Any, Final, Union, cast, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 import msgspec
 from msgspec import NODEFAULT, Struct, structs
 
 from pool_master.core.schema.sizes import OBJECT_BYTES_MAX, OBJECTS_MAX
+from shared.protocol.ranges import Range
 from shared.xenapi import refs
 from shared.xenapi.enums import Role, VbdOperation, VifOperation, VmOperation
 
@@ -28,6 +29,7 @@ EMPTY_MAP: Final[dict[Any, Any]] = {}  # shared by all records: never written to
 NO_ENTRIES: Final[Any] = msgspec.field(default_factory=lambda: EMPTY_MAP)
 
 StringMap = dict[str, str]
+Metadata = TypeVar("Metadata")
 
 
 class Qualifier(StrEnum):
@@ -40,11 +42,15 @@ class Qualifier(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Spec:
-    """The annotation that makes a record's attribute a field of the API."""
+    """The annotation that makes a record's attribute a field of the API.
+
+    `range` limits a number; ranges.py enforces it.
+    """
 
     qualifier: Qualifier
     doc: str
     is_deprecated: bool = False
+    range: Range | None = None
 
 
 def rw(doc: str, **more: Any) -> Spec:
@@ -52,14 +58,14 @@ def rw(doc: str, **more: Any) -> Spec:
     return Spec(Qualifier.RW, doc, **more)
 
 
-def constructor(doc: str, *, is_deprecated: bool = False) -> Spec:
+def constructor(doc: str, **more: Any) -> Spec:
     """Declare a field that is given at create."""
-    return Spec(Qualifier.CONSTRUCTOR, doc, is_deprecated)
+    return Spec(Qualifier.CONSTRUCTOR, doc, **more)
 
 
-def runtime(doc: str, *, is_deprecated: bool = False) -> Spec:
+def runtime(doc: str, **more: Any) -> Spec:
     """Declare a field that the system maintains."""
-    return Spec(Qualifier.RUNTIME, doc, is_deprecated)
+    return Spec(Qualifier.RUNTIME, doc, **more)
 
 
 class Kind(StrEnum):
@@ -235,6 +241,7 @@ class Field:
     doc: str
     default: Any = MANDATORY
     is_deprecated: bool = False
+    range: Range | None = None
     path: tuple[str, ...] = ()
     derive: Callable[[Any, Any], Any] | None = None
 
@@ -245,9 +252,7 @@ def fields_of(record: type, *, under: str = "") -> tuple[Field, ...]:
     found = []
     for attribute in _attributes(record):
         annotation = hints[attribute.name]
-        spec = next(
-            (x for x in getattr(annotation, "__metadata__", ()) if isinstance(x, Spec)), None
-        )
+        spec = _metadata(annotation, Spec)
         if spec is None:
             continue
         found.append(
@@ -258,6 +263,7 @@ def fields_of(record: type, *, under: str = "") -> tuple[Field, ...]:
                 doc=spec.doc,
                 default=_default_of(attribute),
                 is_deprecated=spec.is_deprecated,
+                range=spec.range,
                 path=(under, attribute.name) if under else (attribute.name,),
             )
         )
@@ -317,6 +323,7 @@ class Parameter:
     name: str
     type: WireType
     default: Any = MANDATORY
+    range: Range | None = None
 
 
 class MessageKind(StrEnum):
@@ -374,18 +381,17 @@ def parameters_of(request: type) -> tuple[Parameter, ...]:
     return tuple(
         Parameter(
             name=attribute.name,
-            type=_parameter_type(hints[attribute.name]),
+            type=_metadata(hints[attribute.name], WireType) or wire_type(hints[attribute.name]),
             default=_default_of(attribute),
+            range=_metadata(hints[attribute.name], Range),
         )
         for attribute in dataclasses.fields(request)
     )
 
 
-def _parameter_type(annotation: Any) -> WireType:
-    for extra in getattr(annotation, "__metadata__", ()):
-        if isinstance(extra, WireType):
-            return extra
-    return wire_type(annotation)
+def _metadata(annotation: Any, kind: type[Metadata]) -> Metadata | None:
+    """Return the annotation's first metadata item of this type."""
+    return next((x for x in getattr(annotation, "__metadata__", ()) if isinstance(x, kind)), None)
 
 
 Decider = Callable[[Any, Any, Any], list[Any]]

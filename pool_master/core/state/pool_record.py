@@ -16,6 +16,7 @@ from pool_master.core.schema.datamodel import (
 )
 from pool_master.core.state.backup import Scheduled
 from shared.protocol.codec import EPOCH
+from shared.protocol.ranges import HOST_FAILURES_RANGE
 from shared.xenapi.refs import (
     NULL,
     NULL_HOST,
@@ -72,7 +73,11 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     ha_enabled: Annotated[bool, runtime("true if HA is enabled on the pool")] = False
     ha_configuration: Annotated[StringMap, runtime("the HA configuration in use")] = NO_ENTRIES
     ha_host_failures_to_tolerate: Annotated[
-        int, runtime("host failures to tolerate before the pool is declared to be overcommitted")
+        int,
+        runtime(
+            "host failures to tolerate before the pool is declared to be overcommitted",
+            range=HOST_FAILURES_RANGE,
+        ),
     ] = 0
     ha_plan_exists_for: Annotated[
         int, runtime("future host failures for which there is a plan; at 0 the next one costs VMs")

@@ -14,6 +14,7 @@ class Restart(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     `host` is where the failover plan places the VM; `tried` are the hosts on which it has failed since `tried_at`, `tries`
     is the number of attempts. `is_owed`: the pool itself had ended the guest, or its schedule says so: it starts whatever
     its priority. A record with `is_given_up` is kept, so that the restart is not scheduled again automatically.
+    After `waits_until`, if that is set, the restart ignores the start order and `needs`.
     """
 
     vm: VmRef
@@ -27,3 +28,4 @@ class Restart(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     task: TaskRef = NULL_TASK
     is_given_up: bool = False
     is_owed: bool = False
+    waits_until: datetime = EPOCH

@@ -7,6 +7,7 @@ from msgspec import Struct, field
 
 from pool_master.core.schema.datamodel import constructor, runtime, rw
 from shared.protocol.codec import EPOCH
+from shared.protocol.ranges import RETAINED_SNAPSHOTS_RANGE
 from shared.xenapi.enums import VmssFrequency, VmssType
 from shared.xenapi.refs import NULL_HOST, NULL_TASK, HostRef, TaskRef, VdiRef, VmRef, VmssRef
 
@@ -22,7 +23,7 @@ class VmssConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     name_description: Annotated[str, rw("a notes field")] = ""
     enabled: Annotated[bool, rw("whether snapshots are taken at its times")] = True
     retained_snapshots: Annotated[
-        int, constructor("how many of its snapshots each VM keeps, 1 to 10")
+        int, constructor("how many of its snapshots each VM keeps", range=RETAINED_SNAPSHOTS_RANGE)
     ] = 7
     schedule: Annotated[
         dict[str, str], constructor("when, in UTC: min; daily also hour; weekly also days")

@@ -48,6 +48,7 @@ from pool_master.core.vm.creation import created_vm, new_vm
 from pool_master.core.vm.snapshots import snapshot as snapshot_vm
 from pool_master.core.vm.snapshots import vifs_as_they_are
 from shared.protocol.codec import moment_to_us
+from shared.protocol.ranges import MAX_LOSS_RANGE
 from shared.protocol.settings import REPLICATION_KEEP_LOST
 from shared.xenapi.enums import MessageClass, PowerState, Role, VdiOperation
 from shared.xenapi.errors import (
@@ -298,7 +299,7 @@ def _end(pool: Pool, vm: Vm, context: Context) -> datetime:
 
 
 def _loss_max(vm: Vm) -> timedelta:
-    limit_s = vm.replication.loss_s_max if vm.replication else 0
+    limit_s = MAX_LOSS_RANGE.clamp(vm.replication.loss_s_max) if vm.replication else 0
     return timedelta(seconds=limit_s) if limit_s else timedelta.max
 
 

@@ -36,8 +36,6 @@ from shared.xenapi.refs import HostRef
 DISCARDING: Final = those(Trait.DISCARDS_IMAGE)
 # XenAPI reference 1.3: domain_shutdown_total_timeout.
 SHUTDOWN_TIMEOUT_S: Final = 1200.0
-# How long the next guests wait for one that is being stopped: a machine that shuts down does not wait for ever.
-TURN_S_MAX: Final = 180
 
 
 @call(

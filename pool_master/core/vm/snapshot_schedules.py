@@ -10,6 +10,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import found
 from pool_master.core.rules.needs import is_guest
 from pool_master.core.schema.datamodel import STRING, command, operation, record_of
+from pool_master.core.schema.ranges import validate_record
 from pool_master.core.state.alert import AlertsDismissed
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
@@ -29,7 +30,6 @@ from shared.xenapi.errors import (
 from shared.xenapi.refs import NULL_VMSS, TaskRef, VmssRef, derive, derive_ref, is_null
 from shared.xenapi.vm_keys import REPLICA_OF
 
-RETAINED_MAX: Final = 10
 # The keys of `schedule` that count for a frequency, with their defaults.
 KEYS: Final = {
     VmssFrequency.HOURLY: {"min": "0"},
@@ -62,7 +62,7 @@ def create(
     if created_vmss(context) in pool.snapshot_schedules:
         return []
     _check_type(args.type)
-    _check_retained(args.retained_snapshots)
+    validate_record("VMSS", args)
     config = changed(args, schedule=KEYS[args.frequency] | _checked(args.schedule))
     uuid = derive(context.command_id, "VMSS")
     return [cev.VmssCreated(vmss=created_vmss(context), uuid=uuid, config=config)]
@@ -142,7 +142,6 @@ def remove_from_schedule(self: Vmss, key: str) -> list[ev.Event]:
 @call(command, role=Role.POOL_OPERATOR)
 def set_retained_snapshots(self: Vmss, value: int) -> list[ev.Event]:
     """Set how many of the schedule's snapshots each VM keeps, 1 to 10; others are deleted after its next snapshot."""
-    _check_retained(value)
     return [_set(self, "retained_snapshots", value)]
 
 
@@ -195,11 +194,6 @@ def _checked(schedule: dict[str, str]) -> dict[str, str]:
 def _check_type(value: VmssType) -> None:
     if value is VmssType.SNAPSHOT_WITH_QUIESCE:
         raise ValueNotSupported("type", value, "there is no VM.snapshot_with_quiesce")
-
-
-def _check_retained(value: int) -> None:
-    if not 1 <= value <= RETAINED_MAX:
-        raise InvalidValue("retained_snapshots", value)
 
 
 def _rescheduled(vmss: Vmss, **values: Any) -> list[ev.Event]:

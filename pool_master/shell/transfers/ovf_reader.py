@@ -30,6 +30,7 @@ from pool_master.shell.transfers.ovf import (
     OvfError,
     OvfVm,
 )
+from shared.protocol.ranges import DELAY_RANGE, ORDER_RANGE
 from shared.xenapi.virtual_hardware import DISK_TYPES, NIC_TYPES
 
 # CIM's numbers for devices: XenServer, for one, calls disks storage extents (19).
@@ -191,8 +192,8 @@ class _Description:
             has_secure_boot=has_uefi and _is_true(secure),
             has_vtpm=any(map(_is_vtpm, self._items)),
             **self._kinds(platform, is_windows=is_windows),
-            order=_number(startup.get("order", "")),
-            start_delay=_number(startup.get("startDelay", "")),
+            order=ORDER_RANGE.clamp(_number(startup.get("order", ""))),
+            start_delay=DELAY_RANGE.clamp(_number(startup.get("startDelay", ""))),
             left_out=tuple(self._left_out()),
         )
 

@@ -65,6 +65,8 @@ def test_a_person_prolongs_or_ends_it() -> None:
     example.after(HOUR_S - 1).when_called("pool.pause_ha", HOUR_S).then_so()
     assert decide_pause(example.pool, context(example.after(2))) == []
     example.when_called("pool.pause_ha", 0).then(HaPaused(pool=POOL))
-    example.when_called("pool.pause_ha", -1).then_refused("INVALID_VALUE", "seconds", "-1")
+    example.when_called("pool.pause_ha", -1).then_refused(
+        "INVALID_VALUE", "seconds", "-1 (the range is 0 to 604800 seconds)"
+    )
     example.when_called("pool.disable_ha").then_so()
     example.when_called("pool.pause_ha", HOUR_S).then_refused("HA_NOT_ENABLED")

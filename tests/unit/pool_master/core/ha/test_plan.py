@@ -242,7 +242,7 @@ def test_more_failures_are_promised_only_where_there_is_a_plan() -> None:
     example.when_called(ask, POOL, "3").then_refused("HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN")
     example.when_called(ask, POOL, "2").then_so()
     example.when_called(ask, POOL, "-1").then_refused(
-        "INVALID_VALUE", "ha_host_failures_to_tolerate", "-1"
+        "INVALID_VALUE", "ha_host_failures_to_tolerate", "-1 (the range is 0 to 1000 hosts)"
     )
     assert example.pool.record.ha_plan_exists_for == 2
 

@@ -444,7 +444,7 @@ def test_a_dead_host_is_removed_while_high_availability_is_on() -> None:
 def test_delays_are_not_negative_and_orders_may_be() -> None:
     example = given(*a_pool(1), vm_created())
     example.when_called("VM.set_start_delay", VM, "-1").then_refused(
-        "INVALID_VALUE", "start_delay", "-1"
+        "INVALID_VALUE", "start_delay", "-1 (the range is 0 to 600 seconds)"
     )
     example.when_called("VM.set_order", VM, "-1").then_so()
     assert example.vm().config.order == -1

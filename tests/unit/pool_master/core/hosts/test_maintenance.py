@@ -9,10 +9,10 @@ from pool_master.core.hosts.returning import PAUSE_S, decide_returns
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.reconciler.commands import plan_all
+from pool_master.core.rules.waits import OPERATION_WAIT_MAX
 from pool_master.core.state.changed import changed
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.task import Operation
-from pool_master.core.vm.shutdown import TURN_S_MAX
 from shared.protocol.codec import moment_from_us
 from shared.protocol.messages import (
     CommandFailed,
@@ -281,7 +281,7 @@ def test_one_that_does_not_stop_or_cannot_holds_the_next_up_for_a_while_at_most(
     example = in_order()
     for host in (HOST_2, HOST):
         example.when_called("host.shutdown", host, "shutdown").then_so()
-    assert acting(example.after(TURN_S_MAX - 1)) == ["last"]
+    assert acting(example.after(OPERATION_WAIT_MAX.total_seconds() - 1)) == ["last"]
     assert acting(example.after(1)) == ["app", "last"]
     done(example, "app", ev.VmHalted(vm=vm_ref("app"), reason="x"))
     example.and_given(

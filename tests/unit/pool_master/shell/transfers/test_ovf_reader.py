@@ -163,6 +163,14 @@ def test_what_a_vm_would_lack_is_refused_by_its_name(about: Any, why: str) -> No
         read_ovf(ovf(**about))
 
 
+def test_a_start_delay_outside_its_range_is_clamped() -> None:
+    others = '<StartupSection><Item ovf:id="db" ovf:startDelay="31536000"/></StartupSection>'
+    second = f'</VirtualSystem><VirtualSystem ovf:id="db"><Name>data</Name>{HARDWARE}'
+    text = ovf(disks="ab", before=f"<VirtualSystemCollection>{others}", after=second)
+    _, data = read_ovf(text.replace(b"</Envelope>", b"</VirtualSystemCollection></Envelope>"))
+    assert data.start_delay == 600
+
+
 def test_each_vm_of_a_collection_has_its_own_hardware_and_place_in_the_order() -> None:
     others = (
         '<StartupSection><Item ovf:id="db" ovf:order="2" ovf:startDelay="30"/></StartupSection>'

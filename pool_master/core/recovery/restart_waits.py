@@ -1,0 +1,59 @@
+"""Limits how long a restart waits for the start order and for `needs` (rules/waits.py).
+
+The limit cannot count from the time at which the restart became due. If storage returns an hour
+after a power failure, for example, the VMs must still start in order. A restart therefore gets a
+deadline only when a host could start the VM, and other VMs are all that it waits for. Most waits
+are short, so the deadline is logged only for a restart that has been due for some time.
+"""
+
+from datetime import datetime, timedelta
+from typing import Final
+
+from pool_master.core.ha.desired_state import STARTING
+from pool_master.core.log.events import Event
+from pool_master.core.log.ha_events import VmRestartWaitLimited
+from pool_master.core.rules.needs import Awaited, awaited_by
+from pool_master.core.rules.placement import possible_hosts
+from pool_master.core.rules.waits import TOTAL_WAIT_MAX, has_recent_operation, start_delay
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.restart import Restart
+from pool_master.core.state.vm import Vm
+from shared.protocol.codec import EPOCH, moment_to_us
+from shared.xenapi.enums import PowerState
+
+DEADLINE_SET_AFTER: Final = timedelta(minutes=10)
+
+
+def limit_wait(pool: Pool, restart: Restart, *, now: datetime, is_held: bool) -> list[Event]:
+    """Return the event that sets the deadline of a restart, if it needs one now.
+
+    `is_held` means that VMs earlier in the start order delay the restart.
+    """
+    vm = pool.vms[restart.vm]
+    if restart.waits_until != EPOCH or now < restart.due_at + DEADLINE_SET_AFTER:
+        return []
+    is_waiting = (
+        is_held or awaited_by(pool, vm, since=restart.due_at, now=now) is not Awaited.NOTHING
+    )
+    if not (is_waiting and vm.power_state is PowerState.HALTED and possible_hosts(pool, vm)):
+        return []
+    deadline = now + TOTAL_WAIT_MAX - DEADLINE_SET_AFTER
+    return [VmRestartWaitLimited(vm=vm.ref, until_us=moment_to_us(deadline))]
+
+
+def is_overdue(restart: Restart, now: datetime) -> bool:
+    """Return whether the restart no longer waits for other VMs."""
+    return EPOCH != restart.waits_until <= now
+
+
+def is_starting(pool: Pool, vm: Vm, now: datetime) -> bool:
+    """Return whether a start of the VM is in flight, and does not seem to hang."""
+    has_start = any(kind in STARTING for kind in vm.current_operations.values())
+    return has_start and has_recent_operation(pool, vm, now)
+
+
+def delays_later_orders(pool: Pool, vm: Vm, now: datetime) -> bool:
+    """Return whether later orders wait for a VM that is busy, or has already been restarted."""
+    if vm.power_state is PowerState.HALTED:
+        return has_recent_operation(pool, vm, now)
+    return is_starting(pool, vm, now) or now < vm.booted_at + start_delay(vm)
