@@ -3,6 +3,9 @@
 A master leads only after it has read the log to its end, and its first record is its own election. Whatever ends its
 leadership (the leader key is lost, an append is refused, a defect of the writer or the copy) ends all leader services
 together; one of these that fails begins again by itself. A standby answers calls with the leader's address.
+
+A master that holds the leader key without granting leases blocks the whole pool. It therefore renews the key only while its
+takeover makes progress, and stops renewing before it stops its services. Neither step waits for the local disk.
 """
 
 import asyncio
@@ -57,7 +60,8 @@ from pool_master.shell.process.metrics import Metrics
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
-from shared.process.background import in_background
+from shared.process.background import in_background, shielded
+from shared.process.event_loop import loop_time
 from shared.process.jobs import Jobs
 from shared.protocol.certificate import HostsAuthority
 from shared.xenapi.errors import XenApiError
@@ -69,8 +73,9 @@ log = structlog.get_logger(__name__)
 FOLLOW_S_MIN: Final = 0.2
 FOLLOW_S_MAX: Final = 1.0
 AGAIN_S: Final = 1.0
-# A master that has won the election but cannot read the log within this time steps down.
-CATCH_UP_TIMEOUT_S: Final = 20.0
+# A master that has won the election steps down if its takeover makes no progress for this long.
+TAKEOVER_STALL_TIMEOUT_S: Final = 20.0
+TAKEOVER_POLL_INTERVAL_S: Final = 1.0
 
 
 async def _at_once() -> bool:
@@ -121,6 +126,7 @@ class Master:
         self._follower = Follower(self._log, parts.replica, parts.savepoints)
         self._is_stopping = asyncio.Event()
         self._is_yielding = asyncio.Event()
+        self._is_serving = False
         self._transfer_target = ""
         self._election: Election | None = None
         self._unconfirmed = UnconfirmedAppends(self._log)
@@ -180,11 +186,7 @@ class Master:
 
     async def _load(self) -> None:
         """Load what the log has, however long that does not answer; return at once if this master is stopped."""
-        async with _running(self._load_patiently(), self._is_stopping.wait()) as either:
-            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-            loading = either[0]
-            if loading.done():
-                loading.result()
+        await _first_of(self._load_patiently(), self._is_stopping.wait())
 
     async def _load_patiently(self) -> None:
         if self._parts.replica.is_flushed:
@@ -211,14 +213,15 @@ class Master:
     async def _campaign_and_lead(self) -> None:
         self._transfer_target = ""
         self._is_yielding.clear()
+        self._is_serving = False
         won = await self._campaign()
         if not won:
             return
         assert self._election is not None
         try:
             # The key is renewed from now on: reading the rest of the log may take several seconds.
-            async with _running(self._parts.leadership.keep()) as (renewing,):
-                await self._catch_up()
+            async with _running(self._keep_key()) as (renewing,):
+                await _first_of(self._catch_up(), shielded(renewing))
                 await self._lead(self._election, renewing)
             await self._follower.end_term()
         finally:
@@ -263,17 +266,34 @@ class Master:
                 log.warning("master.log_unavailable", why=str(error))
             await asyncio.sleep(pause_s)
 
+    async def _keep_key(self) -> None:
+        """Renew the leader key until it is lost.
+
+        Raises:
+            Deposed: the takeover has stalled.
+        """
+        await _first_of(self._parts.leadership.keep(), self._watch_takeover())
+
+    async def _watch_takeover(self) -> None:
+        """Raise `Deposed` if the takeover stalls; otherwise run until cancelled."""
+        progress, progressed_at = self._follower.progress, loop_time()
+        while not self._is_serving:
+            if self._follower.progress != progress:
+                progress, progressed_at = self._follower.progress, loop_time()
+            if loop_time() - progressed_at >= TAKEOVER_STALL_TIMEOUT_S:
+                # Logged here because the exception is handled only when a stalled write has ended.
+                log.error("master.takeover_stalled", position=self._follower.tail.position)
+                raise Deposed("the log or the local disk did not respond during the takeover")
+            await asyncio.sleep(TAKEOVER_POLL_INTERVAL_S)
+        await asyncio.Event().wait()
+
     async def _catch_up(self) -> None:
         """Read the log to its end after winning the election.
 
         Raises:
-            LogUnavailable: the log does not answer, or reading takes too long.
+            LogUnavailable: the log does not answer.
         """
-        try:
-            async with asyncio.timeout(CATCH_UP_TIMEOUT_S):
-                await self._follower.catch_up()
-        except TimeoutError as error:
-            raise LogUnavailable(f"the log was not read in {CATCH_UP_TIMEOUT_S:g} s") from error
+        await self._follower.catch_up()
         if self._parts.replica.is_flushed:
             # Before anything follows from them: a leader that was alone may not have had time.
             await self._follower.copy_all()
@@ -306,16 +326,26 @@ class Master:
                 *parts.while_leading,
                 defects=writer.defects,
             ):
-                parts.api.start_leading(self._leader_services(writer, changes, link, notifier))
-                parts.metrics.is_leader.set(1)
-                parts.on_leading()
-                log.info("master.leads", term=election.term, position=writer.tail.position)
-                done, _ = await asyncio.wait(first, return_when=asyncio.FIRST_COMPLETED)
-                parts.api.depose()
-                # The writer is checked first: when its append is refused, the other tasks fail as a consequence.
-                for task in first:
-                    if task in done:
-                        task.result()
+                try:
+                    await self._serve(self._leader_services(writer, changes, link, notifier), first)
+                finally:
+                    # Stopping the services can hang on a stalled disk, while no leases are granted.
+                    renewing.cancel()
+
+    async def _serve(self, services: LeaderServices, tasks: list[asyncio.Task[object]]) -> None:
+        """Answer calls as the leader until one of `tasks` ends."""
+        parts, writer = self._parts, services.writer
+        parts.api.start_leading(services)
+        self._is_serving = True
+        parts.metrics.is_leader.set(1)
+        parts.on_leading()
+        log.info("master.leads", term=writer.term, position=writer.tail.position)
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        parts.api.depose()
+        # The writer is checked first: when its append is refused, the other tasks fail as a consequence.
+        for task in tasks:
+            if task in done:
+                task.result()
 
     def _writer(self, election: Election) -> Writer:
         parts, follower = self._parts, self._follower
@@ -388,8 +418,7 @@ class Master:
         )
 
     async def _until_stopped(self) -> None:
-        async with _running(self._is_stopping.wait(), self._is_yielding.wait()) as signals:
-            await asyncio.wait(signals, return_when=asyncio.FIRST_COMPLETED)
+        await _first_of(self._is_stopping.wait(), self._is_yielding.wait())
 
     def _leader_services(
         self, writer: Writer, changes: Changes, link: HostLink, notifier: Notifier
@@ -467,6 +496,15 @@ class Master:
         )
         templates = make_default_templates(pool, created.pool, created.uuid)
         return [created, elected, *templates]
+
+
+async def _first_of(*work: Awaitable[object]) -> None:
+    """Run coroutines until one of them ends, cancel the others, and raise its error if it failed."""
+    async with _running(*work) as tasks:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in tasks:
+            if task.done():
+                task.result()
 
 
 @contextlib.asynccontextmanager

@@ -112,6 +112,11 @@ class Follower:
         self._savepoint_sequence = 0
         self.foreign = ForeignRecords()
 
+    @property
+    def progress(self) -> tuple[int, int]:
+        """A value that changes whenever a record is applied or a batch is taken for the copy."""
+        return self.tail.position, len(self._uncopied)
+
     async def load(self) -> None:
         """Load the copy as far as it agrees with the stream, then catch up with the stream.
 
