@@ -466,6 +466,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     acts. `returns`: this agent ends now, and the next one comes soon.
     `promised_s`: for so long the host starts nothing, as it has promised its peers while it had no lease (seconds).
     `promised_to` are the uuids of these peers.
+    `is_lease_expired`: the host has no valid lease by its own clock. Agents of version 0.1.0 never report that.
     `keeps_s_min`: the lease plus grace period that the host needs from a leader of version 0.1.0 (seconds); later
     leaders ignore it and apply the HA timeout.
     `machine` is who asks. `is_copy`: its disk is from another one, so it only wants people to know.
@@ -486,6 +487,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     keeps_s_min: float = 0.0
     machine: Machine = Machine()
     is_copy: bool = False
+    is_lease_expired: bool = False
     promised_s: float = 0.0
     promised_to: tuple[str, ...] = ()
 

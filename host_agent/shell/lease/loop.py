@@ -338,6 +338,7 @@ class LeaseKeeper:
             unbound_known=self._unbound_known,
             keeps_s_min=float(TIMEOUT_S_MIN + RECONNECT_S),
             machine=self._machine,
+            is_lease_expired=self._clock() >= self.guard.valid_until,
             promised_s=max(0.0, self.guard.promised_until - self._clock()),
             promised_to=tuple(self.guard.promises),
         )

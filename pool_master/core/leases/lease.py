@@ -118,6 +118,7 @@ class LeaseTable:
         nobody_until: the last time at which possibly no host held a lease.
         heard: what each host last reported to have received, and since when that is unchanged.
         requested_at: the time of each host's last request, whether or not it was granted.
+        expired_since: since when each host has reported an expired lease despite this leader's grants.
         last_requester: the host that sent the last request.
         other_asked_at: the time of the last request from any other host.
     """
@@ -134,6 +135,7 @@ class LeaseTable:
     nobody_until: float = 0.0
     heard: dict[str, tuple[object, float]] = field(default_factory=dict)
     requested_at: dict[str, float] = field(default_factory=dict)
+    expired_since: dict[str, float] = field(default_factory=dict)
     last_requester: str = ""
     other_asked_at: float = -math.inf
 
@@ -153,6 +155,23 @@ class LeaseTable:
     def last_request_at(self, host_uuid: str) -> float:
         """Return the time of the host's last lease request to this leader; -infinity for none."""
         return self.requested_at.get(host_uuid, -math.inf)
+
+    def note_lease_state(self, host_uuid: str, now: float, *, is_expired: bool) -> None:
+        """Record whether a request says that the host's lease has expired by its own clock."""
+        if not is_expired:
+            self.expired_since.pop(host_uuid, None)
+        elif host_uuid not in self.expired_since or not self.holds(host_uuid, now):
+            self.expired_since[host_uuid] = now
+
+    def last_heartbeat_at(self, host_uuid: str, now: float) -> float:
+        """Return the time of the last request that shows that the host can do work; -infinity for none.
+
+        Requests do not count while they are refused, or while the grants reach the host too late or
+        not at all. The first request after an outage counts, because it cannot have a lease yet.
+        """
+        if not self.holds(host_uuid, now):
+            return -math.inf
+        return min(self.last_request_at(host_uuid), self.expired_since.get(host_uuid, math.inf))
 
     def hears_nothing(self, host_uuid: str, content: object, now: float) -> bool:
         """Return whether the host has reported for the time of a lease that it received nothing new.

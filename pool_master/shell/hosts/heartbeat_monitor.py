@@ -61,21 +61,24 @@ class HeartbeatMonitor:
         """Return the status of each host that is marked as unresponsive."""
         pool, now = self._writer.pool, loop_time()
         dead_in_s = {
-            ref: self._leases.surely_dead_at(pool.hosts[ref].uuid) - now
+            ref: self._dead_in_s(pool.hosts[ref].uuid, now)
             for ref, heartbeat_at in self._last_heartbeats(now).items()
             if self._tracker.is_overdue(heartbeat_at, now)
         }
         return host_statuses(pool, dead_in_s, moment_from_us(self._writer.now_us()))
 
-    def _last_heartbeats(self, now: float) -> dict[HostRef, float]:
-        """Return the time of each live host's last lease request.
+    def _dead_in_s(self, host_uuid: str, now: float) -> float:
+        """Return the time until the host is declared dead; infinity while it is still granted leases."""
+        granted_at = self._leases.granted.get(host_uuid, -math.inf)
+        if not self._tracker.is_overdue(granted_at, now):
+            return math.inf
+        return self._leases.surely_dead_at(host_uuid) - now
 
-        Requests do not count once the lease has expired: a host whose requests are refused, or
-        that does not receive the responses, cannot do any work either.
-        """
-        pool, leases = self._writer.pool, self._leases
+    def _last_heartbeats(self, now: float) -> dict[HostRef, float]:
+        """Return the time of each live host's last heartbeat."""
+        pool = self._writer.pool
         return {
-            ref: leases.last_request_at(host.uuid) if leases.holds(host.uuid, now) else -math.inf
+            ref: self._leases.last_heartbeat_at(host.uuid, now)
             for ref, host in pool.hosts.items()
             if pool.is_reachable(ref)
         }

@@ -385,6 +385,7 @@ class HostLink:
     def _objection(self, host: Host, request: LeaseRequest, now: float) -> str:
         """Return the reason to refuse a lease (see LeaseRefused), "" if the host gets one."""
         self._leases.note_request(request.host, now)
+        self._leases.note_lease_state(request.host, now, is_expired=request.is_lease_expired)
         is_refused = self.failure_detector.refuses(request.host) or has_void_keys(self._pool, host)
         if is_refused or not self._may_grant():
             return "no_authority"

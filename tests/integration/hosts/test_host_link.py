@@ -120,6 +120,7 @@ class Stage:
         has_watchdog: bool = True,
         arriving: str = "",
         boot_id: str = "",
+        is_lease_expired: bool = False,
     ) -> LeaseReply:
         known = peers_digest(map(host_uuid, knows))
         self.heard += 1
@@ -134,6 +135,7 @@ class Stage:
             has_watchdog=has_watchdog,
             arriving=arriving,
             machine=Machine(boot_id),
+            is_lease_expired=is_lease_expired,
         )
         subject = self.topics.lease(host_uuid(number))
         reply = await self.bus.request(subject, encode(request), timeout_s=1.0)
@@ -556,3 +558,23 @@ async def test_a_new_boot_gets_a_lease_only_after_the_log_has_recorded_it() -> N
         await asyncio.sleep(0.1)
         assert pool.writer.pool.hosts[host_ref(1)].machine.boot_id == "second"
         assert isinstance(await pool.asks(1, boot_id="second"), LeaseGranted)
+
+
+@virtual
+async def test_a_host_that_cannot_use_its_grants_is_unresponsive_until_it_can() -> None:
+    async def send_heartbeats(count: int, *, is_lease_expired: bool) -> None:
+        for _ in range(count):
+            await pool.asks(1)
+            assert isinstance(await pool.asks(2, is_lease_expired=is_lease_expired), LeaseGranted)
+            await asyncio.sleep(TIMES.heartbeat_s)
+
+    async with stage(*a_pool(2)) as pool:
+        await send_heartbeats(1, is_lease_expired=True)
+        await send_heartbeats(10, is_lease_expired=False)
+        assert pool.link.heartbeats.statuses() == {}
+
+        await send_heartbeats(5, is_lease_expired=True)
+        assert pool.link.heartbeats.statuses() == {host_ref(2): "unresponsive"}
+
+        await send_heartbeats(10, is_lease_expired=False)
+        assert pool.link.heartbeats.statuses() == {}
