@@ -14,6 +14,7 @@ from pool_master.core.log.ha_events import (
     HaTimeoutSet,
     HostBootAccepted,
     HostsAwaited,
+    VmDowntimeChanged,
     VmRestartWaitLimited,
 )
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap
@@ -22,6 +23,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool, StaleDomain, Touched, stale_key
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.restart import Restart
+from pool_master.core.state.vm import Vm
 from shared.protocol.codec import EPOCH, moment_from_us
 from shared.protocol.ha_timeout import TIMEOUT_KEY, timeout_of
 from shared.protocol.unbound import EVERY
@@ -119,6 +121,12 @@ def _(pool: Pool, event: FenceDeviceFailed, _recorded: ev.Recorded, host: Host) 
         miswired = (*miswired, event.fingerprint)[-MISWIRED_DEVICES_MAX:]
     failed = changed(host, trusted_fence_device="", failed_fence_device=event.fingerprint)
     pool.put(changed(failed, miswired_fence_devices=miswired))
+    return []
+
+
+@applies_shapeless
+def _(pool: Pool, event: VmDowntimeChanged, _recorded: ev.Recorded, vm: Vm) -> Touched:
+    pool.put(changed(vm, downtime=event.downtime))
     return []
 
 

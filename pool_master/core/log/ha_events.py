@@ -4,6 +4,7 @@ from msgspec import field
 
 from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.schema.event import Event
+from pool_master.core.state.downtime import Downtime
 from shared.protocol.machine import Machine
 from shared.xenapi.refs import NULL_HOST, HostRef, PoolRef, TaskRef, VmRef
 
@@ -129,6 +130,13 @@ class GuestsUnbound(Event, frozen=True, kw_only=True):
     host: HostRef
     added: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
+
+
+class VmDowntimeChanged(Event, frozen=True, kw_only=True):
+    """A protected VM was found down, or an alert about that was raised. Without `downtime`, the downtime has ended."""
+
+    vm: VmRef
+    downtime: Downtime | None = None
 
 
 class VmRestartDue(Event, frozen=True, kw_only=True):

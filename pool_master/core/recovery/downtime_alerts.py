@@ -1,0 +1,114 @@
+"""Raises an alert for each protected VM that stays down.
+
+The alert depends only on the VM's state, and not on the code that restarts it. It is therefore also
+raised if that code fails, or waits for something that downtime_causes.py does not know.
+
+Each downtime has one alert, and another if its cause changes. A last message reports the end. The
+log records the downtime, so neither a new leader nor a dismissed alert leads to a repetition.
+"""
+
+from datetime import timedelta
+from functools import partial
+from typing import Final
+
+from pool_master.core.apply.transaction import Draft
+from pool_master.core.ha.planner import ALIVE, is_protected
+from pool_master.core.log.context import Context
+from pool_master.core.log.events import Event
+from pool_master.core.log.ha_events import VmDowntimeChanged
+from pool_master.core.recovery.downtime_causes import IN_PROGRESS, UNKNOWN, Cause, cause_of
+from pool_master.core.rules.defects import isolate
+from pool_master.core.state.alert import alert_raised
+from pool_master.core.state.changed import changed
+from pool_master.core.state.downtime import Downtime
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.selection import vms_where
+from pool_master.core.state.vm import Vm
+from shared.xenapi.enums import MessageClass
+
+DOWN: Final = "HA_PROTECTED_VM_DOWN"
+ENDED: Final = "HA_PROTECTED_VM_DOWNTIME_ENDED"
+PRIORITIES: Final = {DOWN: 2, ENDED: 4}
+ALERT_DELAY: Final = timedelta(seconds=30)
+# For causes that normally end without an operator. It outlasts the locks of an NFS server (90 s).
+TRANSIENT_ALERT_DELAY: Final = timedelta(minutes=2)
+REPEAT_INTERVAL: Final = timedelta(minutes=5)
+ALERTS_PER_DOWNTIME_MAX: Final = 5
+# A limit for the whole pool, so that a large outage does not displace all other alerts.
+ALERTS_PER_INTERVAL_MAX: Final = 100
+
+
+def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
+    """Return the events that record when protected VMs go down and come back, and the alerts that are due."""
+    vms = [vm for vm in vms_where(pool, _is_watched) if vm.downtime or is_down(pool, vm)]
+    if not vms:
+        return []
+    draft = Draft(pool, context)
+    recent = (
+        x.name == DOWN and context.now < x.timestamp + REPEAT_INTERVAL for x in pool.alerts.values()
+    )
+    quota = ALERTS_PER_INTERVAL_MAX - sum(recent)
+    # VMs without an alert get the quota first.
+    for vm in sorted(vms, key=lambda vm: vm.downtime.alerts if vm.downtime else 0):
+        if vm.downtime is None:
+            draft.add(VmDowntimeChanged(vm=vm.ref, downtime=Downtime(since=context.now)))
+        elif not is_down(pool, vm):
+            draft.add(*_end(pool, vm, vm.downtime, context))
+        elif quota > 0 and (cause := _cause_to_report(draft, vm, vm.downtime)):
+            draft.add(*_report(vm, vm.downtime, cause, context))
+            quota -= 1
+    return draft.events
+
+
+def is_down(pool: Pool, vm: Vm) -> bool:
+    """Return whether high availability must keep the VM running, and the VM is not known to run."""
+    is_running = vm.power_state in ALIVE and not pool.is_host_offline(vm)
+    return not is_running and pool.record.ha_enabled and is_protected(vm)
+
+
+def _is_watched(vm: Vm) -> bool:
+    return is_protected(vm) or vm.downtime is not None
+
+
+def _cause_to_report(draft: Draft, vm: Vm, downtime: Downtime) -> Cause | None:
+    """Return the cause of the downtime if an alert about it is due."""
+    now = draft.context.now
+    is_too_early = now < max(downtime.since + ALERT_DELAY, downtime.alerted_at + REPEAT_INTERVAL)
+    if is_too_early or downtime.alerts >= ALERTS_PER_DOWNTIME_MAX:
+        return None
+    what = f"explanation of the downtime of {vm.config.name_label}"
+    cause = isolate(draft, what, partial(cause_of, draft.pool, vm, now), UNKNOWN)
+    since = downtime.since
+    if downtime.alerts:
+        if cause.key in {downtime.cause, IN_PROGRESS}:
+            return None
+        # A restart that has just become possible gets its own time to succeed.
+        restart = draft.pool.restarts.get(vm.ref)
+        since = restart.due_at if restart else since
+    return None if cause.is_transient and now < since + TRANSIENT_ALERT_DELAY else cause
+
+
+def _report(vm: Vm, downtime: Downtime, cause: Cause, context: Context) -> list[Event]:
+    text = f"has been down since {downtime.since:%Y-%m-%d %H:%M:%S} UTC. {cause.text}"
+    reported = changed(
+        downtime, alerts=downtime.alerts + 1, alerted_at=context.now, cause=cause.key
+    )
+    return [_alert(vm, DOWN, text, context), VmDowntimeChanged(vm=vm.ref, downtime=reported)]
+
+
+def _end(pool: Pool, vm: Vm, downtime: Downtime, context: Context) -> list[Event]:
+    is_still_protected = pool.record.ha_enabled and is_protected(vm)
+    text = "is running again." if is_still_protected else "is no longer protected."
+    alerts = [_alert(vm, ENDED, text, context)] if downtime.alerts else []
+    return [*alerts, VmDowntimeChanged(vm=vm.ref)]
+
+
+def _alert(vm: Vm, name: str, text: str, context: Context) -> Event:
+    return alert_raised(
+        f"{context.command_id}/{vm.uuid}",
+        name,
+        f"The protected VM {vm.config.name_label} {text}",
+        priority=PRIORITIES[name],
+        cls=MessageClass.VM,
+        obj_uuid=vm.uuid,
+    )

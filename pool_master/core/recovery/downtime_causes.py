@@ -1,0 +1,157 @@
+"""Explains why a protected VM is down, from the state of the pool. Nothing here affects restarts."""
+
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from pool_master.core.ha.pause import is_paused
+from pool_master.core.ha.planner import is_protected
+from pool_master.core.rules.defects import ALERT as INTERNAL_ERROR
+from pool_master.core.rules.needs import (
+    Awaited,
+    awaited_by,
+    has_answered,
+    is_running,
+    needed_by,
+    start_order,
+)
+from pool_master.core.rules.obstacles import HOSTS_TOLD_MAX, boot_obstacles
+from pool_master.core.rules.placement import boot_error
+from pool_master.core.rules.vm_operations import operation_error
+from pool_master.core.rules.waits import has_recent_operation
+from pool_master.core.rules.words import listed
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.restart import Restart
+from pool_master.core.state.vm import Vm
+from shared.xenapi.enums import PowerState, VmOperation
+from shared.xenapi.errors import HostNotLive
+
+VMS_NAMED_MAX: Final = 5
+DETAIL_CHARACTERS_MAX: Final = 300
+IN_PROGRESS: Final = "in progress"
+
+
+class Cause(NamedTuple):
+    """The reason why a VM is down.
+
+    `key` changes only when the reason changes materially. `text` consists of whole sentences.
+    `is_transient` means that the pool normally gets past the cause without an operator.
+    """
+
+    key: str
+    text: str
+    is_transient: bool = False
+
+
+UNKNOWN: Final = Cause(
+    "unknown",
+    "High availability has not started it, and the cause is not known. Try to start it manually.",
+    is_transient=True,
+)
+
+
+def cause_of(pool: Pool, vm: Vm, now: datetime) -> Cause:
+    """Return the first obstacle to the restart of a protected VM that is down."""
+    return next(_causes(pool, vm, now), UNKNOWN)
+
+
+def _causes(pool: Pool, vm: Vm, now: datetime) -> Iterator[Cause]:
+    restart = pool.restarts.get(vm.ref)
+    yield from _host_causes(pool, vm)
+    yield from _operation_causes(pool, vm, now)
+    if vm.power_state is PowerState.HALTED:
+        yield from _start_causes(pool, vm, now)
+    if restart is not None:
+        yield from _failure_causes(pool, restart, now)
+    what = f" of {vm.config.name_label}"
+    if any(x.name == INTERNAL_ERROR and x.about.endswith(what) for x in pool.alerts.values()):
+        text = f"An internal error may prevent its restart: see the alert {INTERNAL_ERROR}."
+        yield Cause("internal error", f"{text} Try to start it manually.", is_transient=True)
+    if restart is not None:
+        yield from _waiting_causes(pool, vm, restart, now)
+
+
+def _host_causes(pool: Pool, vm: Vm) -> Iterator[Cause]:
+    """Yield the cause if the VM may still be on a host that does not respond."""
+    homes = (vm.resident_on, *(operation.host for operation in pool.operations_of(vm)))
+    for ref in (ref for ref in homes if ref in pool.hosts and not pool.is_reachable(ref)):
+        name = pool.hosts[ref].name_label
+        advice = f"If the machine is off, run `vmpool host declare-dead {name} --reason WHY`."
+        if is_paused(pool):
+            text = f"Its host {name} does not respond, and high availability is paused."
+            yield Cause("paused", f"{text} {advice}")
+        elif ref in pool.record.ha_awaited_hosts:
+            text = f"{name} and other hosts failed at once, so restarts wait for them to return."
+            yield Cause("many hosts failed", f"{text} Check the network. {advice}")
+        elif pool.may_run(vm.ref, ref):
+            text = f"Its host {name} does not respond, and may still be running it."
+            yield Cause("host unreachable", f"{text} {advice}")
+        elif not any(map(pool.is_reachable, pool.hosts)):
+            yield Cause("no live host", "No host responds. Check their power and network.")
+
+
+def _operation_causes(pool: Pool, vm: Vm, now: datetime) -> Iterator[Cause]:
+    """Yield the cause if the VM is busy or suspended."""
+    for kind in vm.current_operations.values():
+        if not has_recent_operation(pool, vm, now):
+            yield Cause(
+                "operation hangs", f"Its {kind} operation has not finished: see `vmpool task list`."
+            )
+        yield Cause(IN_PROGRESS, f"Its {kind} operation is in progress.", is_transient=True)
+    if vm.power_state is PowerState.SUSPENDED:
+        yield Cause(
+            "suspended", "It is suspended, and high availability does not resume VMs. Resume it."
+        )
+
+
+def _start_causes(pool: Pool, vm: Vm, now: datetime) -> Iterator[Cause]:
+    """Yield the cause if a start of the halted VM would be refused, or is not attempted."""
+    if now < (until := pool.record.ha_restarts_held_until):
+        text = f"pool.ha_prevent_restarts_for holds all restarts until {until:%Y-%m-%d %H:%M} UTC."
+        yield Cause("restarts held", text)
+    if VmOperation.START in vm.config.blocked_operations:
+        why = vm.config.blocked_operations[VmOperation.START][:DETAIL_CHARACTERS_MAX]
+        yield Cause(
+            "blocked", f'Its start is blocked ("{why}"). Remove start from its blocked_operations.'
+        )
+    if error := operation_error(vm, VmOperation.START):
+        yield Cause(error.code, f"Its start is refused with {error.code}.")
+    errors = [boot_error(pool, vm, host) for host in pool.hosts]
+    if all(errors):
+        codes = sorted({error.code for error in errors if error} - {HostNotLive.code})
+        hosts = sorted(pool.hosts.values(), key=lambda host: not pool.is_reachable(host.ref))
+        text = f"No host can start it: {listed(boot_obstacles(pool, vm, hosts), HOSTS_TOLD_MAX)}."
+        yield Cause(" ".join(("no host", *codes)), text)
+
+
+def _failure_causes(pool: Pool, restart: Restart, now: datetime) -> Iterator[Cause]:
+    if restart.tries:
+        task = pool.tasks.get(restart.task)
+        error = " ".join(task.error_info if task else ())[:DETAIL_CHARACTERS_MAX]
+        text = f"Attempt {restart.tries} to start it has failed" + (
+            f" with {error}." if error else "."
+        )
+        yield Cause("start failed", f"{text} Remove the cause, and start it.")
+    if now < restart.not_before:
+        text = f"Its restart is delayed until {restart.not_before:%H:%M:%S} UTC: {restart.reason}."
+        yield Cause("delayed", text, is_transient=True)
+
+
+def _waiting_causes(pool: Pool, vm: Vm, restart: Restart, now: datetime) -> Iterator[Cause]:
+    """Yield the cause if the restart waits for other VMs."""
+    if awaited_by(pool, vm, since=restart.due_at, now=now) is not Awaited.NOTHING:
+        needed = [
+            x for x in needed_by(pool, vm) if not (is_running(pool, x) and has_answered(pool, x))
+        ]
+        yield Cause(
+            "needs", f"It waits for VMs that it needs: {_names(needed)}.", is_transient=True
+        )
+    order = start_order(pool, vm)
+    others = (pool.vms[ref] for ref in pool.restarts if ref in pool.vms)
+    if earlier := [x for x in others if is_protected(x) and start_order(pool, x) < order]:
+        text = f"It waits for VMs that come earlier in the start order: {_names(earlier)}."
+        yield Cause("start order", text, is_transient=True)
+
+
+def _names(vms: list[Vm]) -> str:
+    return listed([vm.config.name_label for vm in vms], VMS_NAMED_MAX)
