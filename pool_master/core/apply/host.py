@@ -15,6 +15,7 @@ from pool_master.core.apply.usb import forget_usb_devices, show_usb_devices
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import (
     GuestsUnbound,
+    HostAdmitted,
     HostDeathConfirmed,
     HostResponsive,
     HostSilent,
@@ -272,6 +273,12 @@ def _(pool: Pool, event: HostDeathConfirmed, _recorded: ev.Recorded, host: Host)
 def _(pool: Pool, event: GuestsUnbound, _recorded: ev.Recorded, host: Host) -> Touched:
     kept = (vm for vm in host.unbound if vm not in event.removed)
     pool.put(changed(host, unbound=tuple(dict.fromkeys((*kept, *event.added)))))
+    return []
+
+
+@applies_shapeless
+def _(pool: Pool, event: HostAdmitted, _recorded: ev.Recorded, host: Host) -> Touched:
+    pool.put(changed(host, is_provisional=event.is_provisional))
     return []
 
 

@@ -1,42 +1,106 @@
-"""When a host that has just joined may get its first lease.
+"""Decides when a host that has just joined gets its first lease.
 
-One job: make sure that a host declared dead is dead, also while the pool grows.
+Problem: a host without a lease keeps its guests while all peers *that it knows* promise to start
+nothing. A new host has promised nothing, and could start those guests a second time.
 
-Rules: a host without a lease keeps its guests as long as every peer *that it knows* has promised to start nothing. It does
-not know a new host, which has promised nothing. So the new host may run guests only when no other can still be relying on
-such promises: each either knows the new host by now, or has certainly stopped its guests, because a peer that it does know
-holds a lease. Hosts that were removed from the pool can no longer be checked: if there were any, some host must have held
-leases for long enough first.
+Mechanism: the new host becomes a full member when every other host knows it, or is lost while a peer
+that it does know is steady (`LeaseTable.is_steady`). Hosts that were removed from the pool can no
+longer be checked; if there were any, some host must be steady.
+
+An unresponsive host would delay that for the whole HA timeout. The new host then gets leases as a
+provisional member, which the log records first. The wait moves to the failure detector:
+
+- The leases of a provisional member are no evidence that another host has stopped its guests.
+- While the pool has a provisional member, a lease expiry proves a host dead only if a full member is steady.
+
+Safety: the guests of an unresponsive host can start elsewhere only after it has been declared lost.
+With these two rules that happens no earlier than the new host could have become a full member.
 """
 
 from collections.abc import Callable
 
+from pool_master.core.log.ha_events import HostAdmitted
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
+from shared.xenapi.refs import HostRef
 
 
-def may_have_first_lease(
+def is_full_member(host: Host) -> bool:
+    """Return whether all hosts that may rely on promises are known to ask this host for one."""
+    return host.has_lived and not host.is_provisional
+
+
+def may_be_full_member(
     pool: Pool,
     newcomer: Host,
     *,
     knows_all: Callable[[str], bool],
     is_steady: Callable[[str], bool],
 ) -> bool:
-    """Return whether this host may have its first lease.
+    """Return whether this host may have leases without restriction.
 
     `knows_all` returns whether the host with this uuid has confirmed the current list of hosts; `is_steady` whether it has
     held leases for so long that any host relying on its promise has stopped its guests by now.
     """
-    if newcomer.has_lived:
-        return True
+    if newcomer.is_provisional and not any(map(is_full_member, pool.hosts.values())):
+        return True  # The hosts that did not know it have all been declared dead and removed.
+    return is_full_member(newcomer) or _is_accepted(
+        pool, newcomer, accepts=lambda host: knows_all(host.uuid), is_steady=is_steady
+    )
+
+
+def decide_admission(
+    pool: Pool,
+    ref: HostRef,
+    *,
+    knows_all: Callable[[str], bool],
+    is_steady: Callable[[str], bool],
+) -> list[HostAdmitted]:
+    """Return the event that makes a new host a provisional member, or a provisional member a full one."""
+    host = pool.hosts.get(ref)
+    if host is None:
+        return []
+    if may_be_full_member(pool, host, knows_all=knows_all, is_steady=is_steady):
+        return [HostAdmitted(host=ref, is_provisional=False)] if host.is_provisional else []
+
+    def accepts(other: Host) -> bool:
+        is_overdue = other.is_unresponsive or other.is_silent
+        return knows_all(other.uuid) or (is_overdue and not pool.is_lost(other.ref))
+
+    is_admitted = (
+        not host.is_provisional
+        and any(is_full_member(other) and knows_all(other.uuid) for other in pool.hosts.values())
+        and _is_accepted(pool, host, accepts=accepts, is_steady=is_steady)
+    )
+    return [HostAdmitted(host=ref, is_provisional=True)] if is_admitted else []
+
+
+def lacks_steady_member(pool: Pool, suspect: Host, is_steady: Callable[[str], bool]) -> bool:
+    """Return whether a provisional member keeps the expired lease of `suspect` from proving its death."""
+    others = [host for host in pool.hosts.values() if host.ref != suspect.ref]
+    return any(host.is_provisional for host in others) and not _has_steady(others, is_steady)
+
+
+def _is_accepted(
+    pool: Pool,
+    newcomer: Host,
+    *,
+    accepts: Callable[[Host], bool],
+    is_steady: Callable[[str], bool],
+) -> bool:
+    """Return whether every other host accepts the new one, or has certainly stopped its guests."""
     others = [x for x in pool.hosts.values() if x.ref != newcomer.ref and x.has_lived]
-    if others and pool.record.forgotten_hosts and not any(is_steady(x.uuid) for x in others):
+    if others and pool.record.forgotten_hosts and not _has_steady(others, is_steady):
         return False
     return all(
-        knows_all(other.uuid)
+        accepts(other)
         or (
             pool.is_lost(other.ref)
-            and any(is_steady(witness.uuid) for witness in others if witness.ref != other.ref)
+            and _has_steady([host for host in others if host.ref != other.ref], is_steady)
         )
         for other in others
     )
+
+
+def _has_steady(hosts: list[Host], is_steady: Callable[[str], bool]) -> bool:
+    return any(is_full_member(host) and is_steady(host.uuid) for host in hosts)

@@ -113,8 +113,9 @@ class LeaseTable:
         granted: the time of each host's last grant.
         dead_at: when each host's guests have certainly stopped, according to this leader's grants.
         steady_since: since when each host has held leases without a gap.
-        promised_until: until when each host has promised its peers to start nothing.
-        anybody_at: the time of the last grant to any host.
+        promised_until: until when each host has promised its peers to start nothing; infinity for a
+            provisional member, which is therefore never steady.
+        anybody_at: the time of the last grant to any host other than a provisional member.
         nobody_until: the last time at which possibly no host held a lease.
         heard: what each host last reported to have received, and since when that is unchanged.
         requested_at: the time of each host's last request, whether or not it was granted.
@@ -185,11 +186,18 @@ class LeaseTable:
         return now - since >= self.times.lease_s
 
     def grant(
-        self, host_uuid: str, now: float, grace_s: float = 0.0, promised_s: float = 0.0
+        self,
+        host_uuid: str,
+        now: float,
+        grace_s: float = 0.0,
+        promised_s: float = 0.0,
+        *,
+        is_provisional: bool = False,
     ) -> None:
         """Record that the host was granted a lease now, with a grace period of `grace_s`.
 
-        `promised_s` is the remaining time of the host's promises to its peers.
+        `promised_s` is the remaining time of the host's promises to its peers. The lease of a host that
+        `is_provisional` is no evidence that other hosts have stopped their guests (first_lease.py).
         """
         if not self.holds(host_uuid, now):
             self.steady_since[host_uuid] = now
@@ -197,6 +205,9 @@ class LeaseTable:
         self.granted[host_uuid] = now
         dead_at = now + self.times.dead_after_s(grace_s)
         self.dead_at[host_uuid] = max(dead_at, self.dead_at.get(host_uuid, dead_at))
+        if is_provisional:
+            self.promised_until[host_uuid] = math.inf
+            return
         self.anybody_at = max(self.anybody_at, now)
         self.promised_until[host_uuid] = now + promised_s
 

@@ -95,6 +95,16 @@ class HostWatchdogSeen(Event, frozen=True, kw_only=True):
     has_watchdog: bool
 
 
+class HostAdmitted(Event, frozen=True, kw_only=True):
+    """A new host gets leases although an unresponsive host does not know it, or no longer needs that exception.
+
+    While `is_provisional` is true, its leases are no evidence that another host has stopped its guests.
+    """
+
+    host: HostRef
+    is_provisional: bool
+
+
 class HostBootAccepted(Event, frozen=True, kw_only=True):
     """The host has a new boot ID. From now on, only `machine` gets the host's leases."""
 

@@ -49,6 +49,8 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
 
     `trusted_fence_device`, `failed_fence_device` and `miswired_fence_devices` are fingerprints of
     fence device configurations (ha/fence_devices.py).
+
+    `is_provisional`: the host has joined while another was unresponsive (leases/first_lease.py).
     """
 
     ref: HostRef
@@ -68,6 +70,7 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     is_disabled_until_boot: bool = False
     lost_count: int = 0
     has_lived: bool = False
+    is_provisional: bool = False
     well_since_us: int = 0
     lost_by_silence_at: datetime = EPOCH
     kept_domains: dict[str, tuple[int, int]] = field(default_factory=dict)

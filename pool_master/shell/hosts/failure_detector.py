@@ -23,6 +23,7 @@ import structlog
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.bindings import is_drained
 from pool_master.core.ha.restart_throttle import TOGETHER_S, is_storm
+from pool_master.core.leases.first_lease import lacks_steady_member
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind, Event
@@ -122,18 +123,18 @@ class FailureDetector:
 
     # --- declared lost by the lease alone
 
-    def is_proven_dead(self, host: Host) -> bool:
+    def is_proven_dead(self, pool: Pool, host: Host) -> bool:
         """Return whether the expired lease proves that the host's guests have stopped; the log may not say so yet."""
         now = asyncio.get_running_loop().time()
-        has_grace = not is_drained(self._writer.pool, host)
-        return not self._why_unproven(host, now) and self._leases.is_surely_dead(
+        has_grace = not is_drained(pool, host)
+        return not self._why_unproven(pool, host, now) and self._leases.is_surely_dead(
             host.uuid, now, has_grace=has_grace
         )
 
     def _is_lost(self, pool: Pool, host: Host) -> bool:
         """Return whether a host that is live in the log has certainly failed, as far as this master can tell."""
         known = pool.hosts.get(host.ref, host)
-        return self.is_proven_dead(known) and not pool.is_lost(host.ref) and self._may_grant()
+        return self.is_proven_dead(pool, known) and not pool.is_lost(host.ref) and self._may_grant()
 
     def _is_unreachable(self, pool: Pool, host: Host) -> bool:
         """Return whether the host has been unreachable for the time after which it would be lost, but that is no proof."""
@@ -143,14 +144,14 @@ class FailureDetector:
         is_due = now >= max(expires_at, leases.since + leases.times.dead_after_s())
         return (
             is_due
-            and bool(self._why_unproven(pool.hosts.get(host.ref, host), now))
+            and bool(self._why_unproven(pool, pool.hosts.get(host.ref, host), now))
             and pool.is_reachable(host.ref)
             and self._may_grant()
         )
 
-    def _why_unproven(self, host: Host, now: float) -> str:
+    def _why_unproven(self, pool: Pool, host: Host, now: float) -> str:
         """Return why the host's expired lease proves nothing, "" if it does once its deadline has passed."""
-        if host.ref in self._writer.pool.unconfirmed_hosts:
+        if host.ref in pool.unconfirmed_hosts:
             return "it has not reported since the pool was restored, and may not have found this master yet"
         if not host.has_watchdog:
             return "it has no watchdog, so its guests may still run if its agent is frozen"
@@ -158,6 +159,8 @@ class FailureDetector:
             return "no other host has a lease either, so it may still run its guests"
         if self._leases.may_be_extended():
             return "the other masters have not been updated, and may have extended its lease"
+        if lacks_steady_member(pool, host, partial(self._leases.is_steady, now=now)):
+            return "it may not know a new host, and no other host has held leases for long enough"
         return ""
 
     async def _give_up(self, suspects: list[Host], me: Actor) -> None:
@@ -194,7 +197,8 @@ class FailureDetector:
             and self._leases.surely_dead_at(host.uuid) <= now + TOGETHER_S
         ]
         return is_storm(pool, len(silent)) and any(
-            not self._is_lost(pool, host) and not self._why_unproven(pool.hosts[host.ref], now)
+            not self._is_lost(pool, host)
+            and not self._why_unproven(pool, pool.hosts[host.ref], now)
             for host in silent
         )
 
@@ -207,7 +211,7 @@ class FailureDetector:
             if not self._is_unreachable(pool, host):
                 return []
             known = pool.hosts.get(host.ref, host)
-            why = self._why_unproven(known, asyncio.get_running_loop().time())
+            why = self._why_unproven(pool, known, asyncio.get_running_loop().time())
             return decide_host_silent(pool, host.ref, f"{self._evidence(host)}, and {why}")
 
         await self._write(Proposal(decide, me, self._identity("silent", host), "no lease"))

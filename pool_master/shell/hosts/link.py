@@ -16,7 +16,7 @@ from pool_master.core.ha.bindings import has_bound_guests
 from pool_master.core.hosts.copied import alert_of_copy
 from pool_master.core.hosts.ejection import has_void_keys
 from pool_master.core.leases.copied_machine import decide_boot_accepted, why_not
-from pool_master.core.leases.first_lease import may_have_first_lease
+from pool_master.core.leases.first_lease import decide_admission, is_full_member, may_be_full_member
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
@@ -318,7 +318,9 @@ class HostLink:
         grace_s = self._grant_grace(max(wanted_s, PLANNED_RESTART_S if request.returns else 0.0))
         self._granted_grace_s[request.host] = grace_s
         is_new = not self._leases.holds(request.host, now)
-        self._leases.grant(request.host, now, grace_s, request.promised_s)
+        self._leases.grant(
+            request.host, now, grace_s, request.promised_s, is_provisional=host.is_provisional
+        )
         unbound: UnboundGuests | None = None
         arriving: tuple[Arrival, ...] = ()
         # It gets its lease whatever fails here: without one its guests would have to end.
@@ -391,9 +393,11 @@ class HostLink:
             return "no_authority"
         self._peers.note(request.host, request.peer_address)
         self._note_knowledge(request)
-        if not self._may_have_first_lease(host, now):
+        if not is_full_member(host) and not self._admit(host):
             return "not_known_to_all"
-        if not self._pool.is_lost(host.ref) and self.failure_detector.is_proven_dead(host):
+        if not self._pool.is_lost(host.ref) and self.failure_detector.is_proven_dead(
+            self._pool, host
+        ):
             # The host is about to be declared lost, and then its guests may start elsewhere.
             return "no_authority"
         if not self._record_changes(host, request):
@@ -436,14 +440,23 @@ class HostLink:
         except XenApiError as error:
             log.warning("host_link.write_failed", host=host.uuid, about=about, why=str(error))
 
-    def _may_have_first_lease(self, host: Host, now: float) -> bool:
+    def _admit(self, host: Host) -> bool:
+        """Log a change of a new host's membership; return whether it may have a lease before that is stored."""
+
         def knows_all(uuid: str) -> bool:
             return self._knowledge.get(uuid) == self._peers.digest_of_others(uuid)
 
         def is_steady(uuid: str) -> bool:
-            return self._leases.is_steady(uuid, now)
+            return self._leases.is_steady(uuid, loop_time())
 
-        return may_have_first_lease(self._pool, host, knows_all=knows_all, is_steady=is_steady)
+        def decide(pool: Pool) -> list[ev.Event]:
+            return [*decide_admission(pool, host.ref, knows_all=knows_all, is_steady=is_steady)]
+
+        if decide(self._pool):
+            self._write(decide, host, "admission")
+        return host.is_provisional or may_be_full_member(
+            self._pool, host, knows_all=knows_all, is_steady=is_steady
+        )
 
 
 def _as_failed(success: ReportBody, why: InternalError) -> CommandFailed:

@@ -14,7 +14,7 @@ from pool_master.core.leases.authority import Predecessor
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.log.ha_events import HostBootAccepted
+from pool_master.core.log.ha_events import HostAdmitted, HostBootAccepted
 from pool_master.core.log.hash_chain import Tail
 from pool_master.core.state.ejection import VOID
 from pool_master.core.state.pool import Pool
@@ -366,15 +366,64 @@ async def test_a_host_that_has_just_joined_gets_a_lease_once_every_other_has_sai
 
 
 @virtual
-async def test_a_silent_host_keeps_newcomers_out_until_a_peer_of_it_has_long_had_a_lease() -> None:
+async def test_a_host_that_joins_does_not_wait_for_the_timeout_of_an_unresponsive_host() -> None:
     async with stage(*a_pool(2), host_joined(3)) as pool:
-        for second in range(40):
-            await pool.asks_for_a_lease(1, knows=(2, 3))
-            refused = isinstance(await pool.asks(3), LeaseRefused)
-            # Host 2 is lost after lease, fence and margin; until then it may live by what it was last granted.
-            assert refused == pool.is_live(host_ref(2)), second
-            await asyncio.sleep(1.0)
-        assert not pool.is_live(host_ref(2))
+        pool.grace_s_max = pool.configured_grace_s = 60.0
+        await pool.asks_for_a_lease(2, knows=(1,))
+
+        await heartbeats_of(pool, (1, 3), duration_s=6.0)
+        await pool.asks_for_a_lease(3, knows=(1, 2))
+        await pool.reports(3, inventory(3))
+        assert pool.is_live(host_ref(3))
+        assert pool.writer.pool.hosts[host_ref(3)].is_provisional
+
+        await heartbeats_of(pool, (1, 3), duration_s=70.0)
+        assert pool.writer.pool.is_lost(host_ref(2))
+        assert not pool.writer.pool.hosts[host_ref(3)].is_provisional
+
+
+@virtual
+async def test_the_lease_of_a_provisional_member_does_not_prove_that_another_host_is_dead() -> None:
+    # Hosts 1 and 2 could be isolated together, and keep their guests on each other's promises.
+    async with stage(*a_pool(2), host_joined(3)) as pool:
+        await heartbeats_of(pool, (1, 3), duration_s=6.0)
+        await pool.asks_for_a_lease(3, knows=(1, 2))
+        await pool.reports(3, inventory(3))
+
+        await heartbeats_of(pool, (3,), duration_s=60.0)
+        assert not any(pool.writer.pool.is_lost(host_ref(number)) for number in (1, 2))
+
+        await heartbeats_of(pool, (1, 3), duration_s=30.0)
+        assert pool.writer.pool.is_lost(host_ref(2))
+
+
+@virtual
+async def test_with_a_provisional_member_a_host_is_lost_only_once_a_full_member_is_steady() -> None:
+    admitted = HostAdmitted(host=host_ref(3), is_provisional=True)
+    async with stage(*a_pool(5), admitted) as pool:
+        # Some full member has a lease at all times, but none for long.
+        for number in (1, 4, 5) * 5:
+            await heartbeats_of(pool, (number, 3), duration_s=TIMES.lease_s / 2)
+        assert not pool.writer.pool.is_lost(host_ref(2))
+
+
+@virtual
+async def test_a_provisional_member_becomes_a_full_one_when_the_unresponsive_host_returns() -> None:
+    async with stage(*a_pool(2), host_joined(3)) as pool:
+        await heartbeats_of(pool, (1, 3), duration_s=6.0)
+        assert pool.writer.pool.hosts[host_ref(3)].is_provisional
+
+        await heartbeats_of(pool, (1, 2, 3), duration_s=2.0)
+        assert not pool.writer.pool.hosts[host_ref(3)].is_provisional
+
+
+async def heartbeats_of(pool: Stage, numbers: tuple[int, ...], *, duration_s: float) -> None:
+    """Send heartbeats from these hosts, each of which knows all other hosts."""
+    hosts = range(1, len(pool.writer.pool.hosts) + 1)
+    for _ in range(round(duration_s / TIMES.heartbeat_s)):
+        for number in numbers:
+            await pool.asks(number, knows=tuple(other for other in hosts if other != number))
+        await asyncio.sleep(TIMES.heartbeat_s)
 
 
 @virtual

@@ -209,9 +209,14 @@ def applies_a_shorter_timeout_immediately(patch: Patch) -> None:
     grant = LeaseTable.grant
 
     def grant_and_recompute(
-        self: LeaseTable, host_uuid: str, now: float, grace_s: float = 0.0, promised_s: float = 0.0
+        self: LeaseTable,
+        host_uuid: str,
+        now: float,
+        grace_s: float = 0.0,
+        promised_s: float = 0.0,
+        **options: bool,
     ) -> None:
-        grant(self, host_uuid, now, grace_s, promised_s)
+        grant(self, host_uuid, now, grace_s, promised_s, **options)
         for host, granted_at in self.granted.items():
             self.dead_at[host] = granted_at + self.times.dead_after_s(grace_s)
 
@@ -250,9 +255,9 @@ def grants_to_whom_it_gives_up(patch: Patch) -> None:
 
 
 def _dead_for_fate_alone(is_dead: Any) -> Any:
-    def asked(self: FailureDetector, host: Any) -> bool:
+    def asked(self: FailureDetector, pool: Any, host: Any) -> bool:
         is_fate = sys._getframe(1).f_code.co_name == "_is_lost"
-        return is_fate and bool(is_dead(self, host))
+        return is_fate and bool(is_dead(self, pool, host))
 
     return asked
 

@@ -5,12 +5,13 @@ from typing import Final
 import pytest
 
 from pool_master.core.leases.authority import Predecessor
-from pool_master.core.leases.first_lease import may_have_first_lease
+from pool_master.core.leases.first_lease import may_be_full_member
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log import events as ev
+from pool_master.core.log.ha_events import HostAdmitted
 from shared.protocol.peers import peers_digest
 from simulator.world.candidacy import FIXED_TIMES
-from tests.support.facts import HOST, HOST_2, a_pool, host_joined, host_uuid
+from tests.support.facts import HOST, HOST_2, a_pool, host_joined, host_ref, host_uuid
 from tests.support.spec import Example, given
 
 NEW: Final = 9
@@ -23,7 +24,7 @@ def joined(hosts: int, *facts: ev.Event) -> Example:
 def may(example: Example, *, knowing: tuple[int, ...] = (), steady: tuple[int, ...] = ()) -> bool:
     newcomer = example.pool.host_of_uuid(host_uuid(NEW))
     assert newcomer is not None
-    return may_have_first_lease(
+    return may_be_full_member(
         example.pool,
         newcomer,
         knows_all=lambda uuid: uuid in map(host_uuid, knowing),
@@ -75,7 +76,7 @@ def test_a_host_that_has_lived_is_no_newcomer() -> None:
     example = joined(2, ev.HostLost(host=HOST, evidence="silent"))
     host = example.pool.hosts[HOST]
     nobody = {"knows_all": lambda _uuid: False, "is_steady": lambda _uuid: False}
-    assert may_have_first_lease(example.pool, host, **nobody)
+    assert may_be_full_member(example.pool, host, **nobody)
 
 
 def test_a_host_is_steady_after_holding_leases_as_long_as_a_host_takes_to_die() -> None:
@@ -92,3 +93,10 @@ def test_a_host_is_steady_after_holding_leases_as_long_as_a_host_takes_to_die() 
 
 def test_peers_are_the_same_in_any_order() -> None:
     assert peers_digest(["a", "b"]) == peers_digest(["b", "a"]) != peers_digest(["ab"])
+
+
+def test_provisional_members_become_full_members_when_all_older_hosts_are_removed() -> None:
+    provisional = [HostAdmitted(host=host_ref(n), is_provisional=True) for n in (2, NEW)]
+    example = joined(2, ev.HostLost(host=HOST, evidence="")).and_given(*provisional)
+    assert not may(example, knowing=(2,), steady=(2,))
+    assert may(example.and_given(ev.HostForgotten(host=HOST)))
