@@ -28,7 +28,7 @@ PRIORITIES: Final = {"restart": "restart", "best-effort": "best-effort", "off": 
 # What happens to VMs that are not protected, by their priority.
 OUTCOMES: Final = {
     "restart": "Restarted only if high availability is on",
-    "best-effort": "Started after all protected ones, if there is room (best-effort)",
+    "best-effort": "Started after all protected ones, if there is room that the plan does not need (best-effort)",
     "": "Not restarted, as they are not protected",
 }
 
@@ -38,6 +38,10 @@ NOWHERE: Final = (
     "`vmpool why VM` says what each host lacks. If that is the VM's disks, let the pool copy them:"
     " `vmpool vm replicate VM --to any`."
 )
+ADVICE: Final = {
+    "OPERATION_BLOCKED": "High availability does not restart a VM whose start is blocked. To unblock it:"
+    " `vmpool vm-param-remove uuid=UUID param-name=blocked-operations param-key=start`."
+}
 WOULD_WAIT: Final = (
     "Restarts would be delayed: if so many hosts become unreachable at once, the pool waits until enough of them are"
     " live again, or until `vmpool host declare-dead` confirms that they are off."
@@ -87,8 +91,8 @@ def plan(
             place = row["host"] or Text(f"nowhere: {row['error']}", style="red")
             made.add_row(row["vm"], place, row["reason"])
         terminal.out.print(made)
-    if any(row["error"] for row in rows):
-        terminal.say(NOWHERE, "yellow")
+    for advice in dict.fromkeys(ADVICE.get(x["error"], NOWHERE) for x in rows if x["error"]):
+        terminal.say(advice, "yellow")
     if any("awaits_hosts" in there for there in moves.values()):
         terminal.say(WOULD_WAIT, "yellow")
     for priority, outcome in OUTCOMES.items():

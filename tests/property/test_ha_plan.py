@@ -109,7 +109,7 @@ def test_the_bound_of_large_pools_never_promises_what_a_full_play_would_not(
     placed = layout.all_placed()
     if placed is None or not any(placed.guests.values()) or failures >= len(placed.guests):
         return
-    if ha_plan._has_slots(placed, failures):
+    if ha_plan.SlotBound.of(placed).holds(placed, failures):
         assert ha_plan._survives(placed, failures)
         assert bears_all_at_once(placed, failures)
 

@@ -8,6 +8,7 @@ from pool_master.core.api.reason import Clue, Reason, clues, raised, setting
 from pool_master.core.ha.planner import is_protected, srs_without_host
 from pool_master.core.rules.disks import reaches
 from pool_master.core.rules.masters import failed_masters
+from pool_master.core.rules.vm_operations import restart_error
 from pool_master.core.rules.words import listed
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
@@ -63,7 +64,11 @@ def _short_of_room(pool: Pool) -> Iterator[Reason]:
     tied = [
         vm.config.name_label for vm in pool.vms.values() if is_protected(vm) and _is_tied(pool, vm)
     ]
+    blocked = [
+        vm.config.name_label for vm in pool.vms.values() if is_protected(vm) and restart_error(vm)
+    ]
     ways = [
+        *([f"unblock the start of {listed(blocked, NAMED_MAX)}"] if blocked else []),
         *([f"move the disks of {listed(tied, NAMED_MAX)} to shared storage"] if tied else []),
         *([f"bring back {', '.join(away)}"] if away else []),
         *([f"let {', '.join(closed)} take VMs again"] if closed else []),

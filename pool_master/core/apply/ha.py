@@ -145,6 +145,13 @@ def _(pool: Pool, event: ev.VmRestartDue, recorded: ev.Recorded) -> Touched:
 
 
 @applies_shapeless
+def _(pool: Pool, event: ev.VmRestartPlanned, _recorded: ev.Recorded) -> Touched:
+    if (due := pool.restarts.get(event.vm)) is not None:
+        pool.restarts[event.vm] = changed(due, host=event.host)
+    return []
+
+
+@applies_shapeless
 def _(pool: Pool, event: ev.VmRestartTried, recorded: ev.Recorded) -> Touched:
     if (due := pool.restarts.get(event.vm)) is not None:
         pool.restarts[event.vm] = changed(

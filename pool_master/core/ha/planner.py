@@ -7,10 +7,11 @@ is used, which may miss a plan but never reports one that does not exist.
 """
 
 import functools
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import combinations
 from math import comb, factorial
+from operator import attrgetter
 from typing import Final
 
 from pool_master.core.rules.affinity import members_of
@@ -21,11 +22,14 @@ from pool_master.core.rules.placement import (
     memory_needed,
 )
 from pool_master.core.rules.replicas import hosts_for_replica, protecting_replicas
-from pool_master.core.rules.scheduler import Guest, Room, place
+from pool_master.core.rules.reservations import reserved_host
+from pool_master.core.rules.scheduler import Guest, Places, Room, Tie, place, place_all_or_most
+from pool_master.core.rules.vifs import hosts_using, is_internal
+from pool_master.core.rules.vm_operations import restart_error
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import PowerState
-from shared.xenapi.refs import NULL_HOST, HostRef, PbdRef, SrRef
+from shared.xenapi.refs import NULL_HOST, HostRef, PbdRef, SrRef, VifRef, VmGroupRef
 
 RESTART: Final = "restart"
 BEST_EFFORT: Final = "best-effort"
@@ -34,6 +38,8 @@ ALIVE: Final = (PowerState.RUNNING, PowerState.PAUSED)
 
 # The placements that trying all cases may take.
 PLAY_STEPS_MAX: Final = 30_000
+# VMs of equal size are placed in this order, so that the result does not depend on when they came to their hosts.
+_BY_VM: Final = attrgetter("vm")
 
 
 def is_protected(vm: Vm) -> bool:
@@ -67,19 +73,52 @@ class Layout:
             homeless=(*self.homeless, *(g for host in lost for g in self.guests.get(host, ()))),
         )
 
+    def without_guests(self, is_removed: Callable[[Guest, HostRef], bool]) -> "Layout":
+        """Return the layout in which the selected VMs have left their hosts, and are homeless."""
+        room, guests, homeless = self.room.without(), dict(self.guests), [*self.homeless]
+        for host, own in self.guests.items():
+            if removed := [guest for guest in own if is_removed(guest, host)]:
+                guests[host] = tuple(guest for guest in own if not is_removed(guest, host))
+                homeless += removed
+                for guest in removed if host in room.memory else ():
+                    room.take(guest, host, -1)
+        return Layout(room, guests, tuple(homeless))
+
+    def places(self) -> Places:
+        """Return hosts for as many homeless VMs as possible. Restarts use exactly these hosts."""
+        hosts = self.room.memory.keys()
+        possible = (guest for guest in self.homeless if not hosts.isdisjoint(guest.may_boot_on))
+        return place_all_or_most(sorted(possible, key=_BY_VM), self.room)
+
+    def with_places(self, places: Places) -> "Layout":
+        """Return the layout after moving homeless VMs to these hosts."""
+        room, guests, homeless = self.room.without(), dict(self.guests), []
+        for guest in self.homeless:
+            if host := places.get(guest.vm):
+                room.take(guest, host)
+                guests[host] = (*guests.get(host, ()), guest)
+            else:
+                homeless.append(guest)
+        return Layout(room, guests, tuple(homeless))
+
     def all_placed(self) -> "Layout | None":
         """Return the layout after placing all VMs without a host; None if not all can be placed."""
         if not self.homeless:
             return self
-        places = place(self.homeless, self.room)
-        if places is None:
-            return None
-        room, guests = self.room.without(), dict(self.guests)
-        for guest in self.homeless:
-            host = places[guest.vm]
-            room.take(guest, host)
-            guests[host] = (*guests.get(host, ()), guest)
-        return Layout(room, guests)
+        places = place(sorted(self.homeless, key=_BY_VM), self.room)
+        return None if places is None else self.with_places(places)
+
+    def protectable(self) -> "Layout":
+        """Return the layout with homeless VMs placed, without the VMs that no other host could restart.
+
+        One such VM means that there is no failover plan. The others still deserve their capacity.
+        """
+        placed = self.with_places(self.places())
+        guests = {
+            host: tuple(x for x in own if len(x.may_boot_on) > (host in x.may_boot_on))
+            for host, own in placed.guests.items()
+        }
+        return Layout(placed.room, guests)
 
 
 def guest_of(pool: Pool, vm: Vm) -> Guest:
@@ -88,17 +127,34 @@ def guest_of(pool: Pool, vm: Vm) -> Guest:
     Its VCPUs count, not what they do at the moment: a plan is not made anew for that.
     """
     needed = memory_needed(vm)
-    config, home, shape, guest = pool.planned.get(vm.ref, (None, None, None, None))
-    is_same = config is vm.config and home == vm.resident_on and shape is pool.shape
+    config, known_home, shape, guest = pool.planned.get(vm.ref, (None, None, None, None))
+    is_same = config is vm.config and known_home == vm.resident_on and shape is pool.shape
     if not (is_same and isinstance(guest, Guest) and guest.need == needed):
-        found = [lasting_hosts(pool, vm, srs=srs_without_host(pool, vm))]
-        found += [hosts_for_replica(pool, vm, replica) for replica in protecting_replicas(pool, vm)]
-        homes = dict.fromkeys(x for hosts in found for x in hosts if pool.hosts[x].enabled)
-        guest = guest_to_place(pool, vm, needed, homes)
-        guest = replace(guest, cpu=100 * vm.config.VCPUs_max)
+        guest = guest_to_place(pool, vm, needed, _restart_hosts(pool, vm))
+        ties = (*guest.ties, *_network_ties(pool, vm))
+        guest = replace(guest, cpu=100 * vm.config.VCPUs_max, ties=ties)
         pool.planned[vm.ref] = (vm.config, vm.resident_on, pool.shape, guest)
     assert isinstance(guest, Guest)
     return guest
+
+
+def _restart_hosts(pool: Pool, vm: Vm) -> list[HostRef]:
+    """Return the hosts on which the pool would restart the VM, regardless of their free memory."""
+    if restart_error(vm):
+        return []
+    found = [lasting_hosts(pool, vm, srs=srs_without_host(pool, vm))]
+    found += [hosts_for_replica(pool, vm, replica) for replica in protecting_replicas(pool, vm)]
+    return [x for hosts in found for x in hosts if pool.hosts[x].enabled]
+
+
+def _network_ties(pool: Pool, vm: Vm) -> list[Tie]:
+    """Return a strict group for each of the VM's internal networks, whose VMs must share a host."""
+    refs = (pool.vifs[VifRef(ref)].config.network for ref in pool.linked("VM.VIFs", vm.ref))
+    return [
+        Tie(VmGroupRef(ref), is_apart=False, is_strict=True)
+        for ref in dict.fromkeys(refs)
+        if is_internal(pool, pool.networks[ref])
+    ]
 
 
 def srs_without_host(pool: Pool, vm: Vm) -> list[SrRef]:
@@ -107,14 +163,18 @@ def srs_without_host(pool: Pool, vm: Vm) -> list[SrRef]:
 
     def is_lost_with_host(sr: SrRef) -> bool:
         hosts = [pool.pbds[PbdRef(ref)].host for ref in pool.linked("SR.PBDs", sr)]
-        return sr not in disks and hosts == [vm.resident_on]
+        is_gone = all(pool.is_lost(x) and not pool.hosts[x].is_stopped_in_order for x in hosts)
+        return sr not in disks and bool(hosts) and (hosts == [vm.resident_on] or is_gone)
 
     return [sr for sr in srs_of_vm(pool, vm.ref) if not is_lost_with_host(sr)]
 
 
 def layout_of(pool: Pool) -> Layout:
-    """Return the pool's present layout."""
+    """Return the pool's present layout. A VM that waits for its restart counts on its reserved host."""
     room = Room({}, members=members_of(pool, pool.vm_groups))
+    for network in pool.networks.values():
+        if is_internal(pool, network):
+            room.members[VmGroupRef(network.ref)] = dict.fromkeys(hosts_using(pool, network), 1)
     guests: dict[HostRef, tuple[Guest, ...]] = {}
     for host in pool.hosts.values():
         if pool.is_lost(host.ref):
@@ -128,12 +188,16 @@ def layout_of(pool: Pool) -> Layout:
         guests[host.ref] = tuple(
             guest_of(pool, vm) for vm in residents if is_protected(vm) and _home(vm) == host.ref
         )
-    homeless = tuple(
-        guest_of(pool, vm)
-        for vm in pool.vms.values()
-        if is_protected(vm) and _home(vm) not in guests
-    )
-    return Layout(room, guests, homeless)
+    homeless = []
+    for vm in pool.vms.values():
+        if is_protected(vm) and _home(vm) not in guests:
+            guest, reserved = guest_of(pool, vm), reserved_host(pool, vm)
+            if room.takes(guest, reserved):
+                room.take(guest, reserved)
+                guests[reserved] = (*guests[reserved], guest)
+            else:
+                homeless.append(guest)
+    return Layout(room, guests, tuple(homeless))
 
 
 def _home(vm: Vm) -> HostRef:
@@ -157,8 +221,8 @@ def plan_exists(layout: Layout, failures: int) -> bool:
         return False
     return (
         not has_guests
-        or _has_slots(placed, failures)
-        or (_is_small(placed, failures) and _survives(placed, failures))
+        or SlotBound.of(placed).holds(placed, failures)
+        or (play_steps(placed, failures) <= PLAY_STEPS_MAX and _survives(placed, failures))
     )
 
 
@@ -171,38 +235,62 @@ def max_failures(layout: Layout, at_most: int | None = None) -> int:
     return found
 
 
-def _has_slots(layout: Layout, failures: int) -> bool:
-    """Whether there is enough room even if every VM were as large as the largest, and the worst hosts failed.
+@dataclass(frozen=True, slots=True)
+class SlotBound:
+    """A sufficient condition for a plan: there is room even if every VM were as large as the largest.
 
     Slots of that size are counted, on hosts that may boot every protected VM. A moved VM takes at most one slot, wherever it
     is placed, so this also covers failures one after another. Slots on hosts from which a strict group may keep a VM apart
-    do not count; where one keeps VMs together, this says nothing.
+    do not count; where one keeps protected VMs together, this says nothing.
+
+    The fields depend only on the protected VMs, so one object can check many states of free memory.
     """
-    everyone = [guest for own in layout.guests.values() for guest in own]
-    strict = dict.fromkeys(tie for guest in everyone for tie in guest.ties if tie.is_strict)
-    if not all(tie.is_apart for tie in strict):
-        return False
-    members = layout.room.members
-    barred = sum(sum(members.get(tie.group, {}).values()) for tie in strict)
-    biggest = max(guest.need for guest in everyone)
-    anywhere = frozenset.intersection(*(guest.may_boot_on for guest in everyone))
-    slots = {
-        host: max(0, room) // biggest
-        for host, room in layout.room.memory.items()
-        if host in anywhere
-    }
-    costs = sorted(
-        (len(own) + slots.get(host, 0) for host, own in layout.guests.items()), reverse=True
-    )
-    return sum(costs[:failures]) <= sum(sorted(slots.values(), reverse=True)[barred:])
+
+    slot_size: int
+    hosts: frozenset[HostRef]
+    strict: Mapping[Tie, list[HostRef]]  # the host of each protected VM, by strict group
+
+    @classmethod
+    def of(cls, layout: Layout) -> "SlotBound":
+        """Return the condition for a layout that has protected VMs, none of them homeless."""
+        everyone = [guest for own in layout.guests.values() for guest in own]
+        strict: dict[Tie, list[HostRef]] = {}
+        for host, own in layout.guests.items():
+            for tie in (tie for guest in own for tie in guest.ties if tie.is_strict):
+                strict.setdefault(tie, []).append(host)
+        return cls(
+            slot_size=max(guest.need for guest in everyone),
+            hosts=frozenset.intersection(*(guest.may_boot_on for guest in everyone)),
+            strict=strict,
+        )
+
+    def holds(self, layout: Layout, failures: int) -> bool:
+        """Whether there are enough slots even if the worst hosts fail."""
+        barred = 0
+        for tie, homes in self.strict.items():
+            members = layout.room.members.get(tie.group, {})
+            if tie.is_apart:
+                barred += sum(members.values())
+            elif len(homes) > 1 or any(n and host not in homes for host, n in members.items()):
+                return False
+        slots = {
+            host: max(0, room) // self.slot_size
+            for host, room in layout.room.memory.items()
+            if host in self.hosts
+        }
+        costs = sorted(
+            (len(own) + slots.get(host, 0) for host, own in layout.guests.items()), reverse=True
+        )
+        return sum(costs[:failures]) <= sum(sorted(slots.values(), reverse=True)[barred:])
 
 
-def _is_small(layout: Layout, failures: int) -> bool:
+def play_steps(layout: Layout, failures: int) -> int:
+    """Return the placements that trying all cases may take; far above PLAY_STEPS_MAX, only a lower bound."""
     # A lower bound of the number of cases. Counting them exactly takes exponential time.
     if factorial(failures) > PLAY_STEPS_MAX:
-        return False
+        return factorial(failures)
     guests = sum(len(own) for own in layout.guests.values())
-    return _plays(len(layout.guests), failures) * guests <= PLAY_STEPS_MAX
+    return _plays(len(layout.guests), failures) * guests
 
 
 def _plays(hosts: int, failures: int) -> int:

@@ -16,11 +16,17 @@ from pool_master.core.ha.restart_throttle import awaited_hosts
 from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import host_of, vm_of
-from pool_master.core.rules.scheduler import place_all_or_most
+from pool_master.core.rules.vm_operations import restart_error
 from pool_master.core.schema.datamodel import BOOL, INT, STRING, map_of, query, ref_to
 from pool_master.core.state.pool import Pool
-from shared.xenapi.errors import HostNotEnoughFreeMemory, InvalidValue, NoHostsAvailable
-from shared.xenapi.refs import HostRef, VmRef
+from pool_master.core.state.vm import Vm
+from shared.xenapi.errors import (
+    HostNotEnoughFreeMemory,
+    InvalidValue,
+    NoHostsAvailable,
+    OperationBlocked,
+)
+from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
 
 
 def _what_if(pool: Pool, facts: list[ev.Event]) -> Pool:
@@ -77,29 +83,45 @@ def ha_compute_vm_failover_plan(
     """Return a VM failover plan for the case that these hosts and VMs fail.
 
     XenAPI reference 6.4: for each VM its new host and the reason, or the error with which its restart would fail.
+    That is OPERATION_BLOCKED if its blocked_operations contain start. Protected VMs are placed before all others.
 
     `awaits_hosts` is vmpool's own: so many hosts failed at once that restarts would first wait for their return.
     """
-    failed = {ref: vm_of(pool, ref) for ref in failed_vms}
+    asked = {ref: vm_of(pool, ref) for ref in failed_vms}
+    before = layout_of(pool)
     for host in failed_hosts:
-        residents = [pool.vms[ref] for ref in pool.residents_of(host_of(pool, host).ref)]
-        failed |= {vm.ref: vm for vm in residents if vm.resident_on == host and is_protected(vm)}
-    room = layout_of(pool).room.without(failed_hosts)
-    guests = []
-    for vm in failed.values():
-        guest = guest_of(pool, vm)
-        if vm.resident_on in room.memory:
-            room.take(guest, vm.resident_on, -1)
-        guests.append(replace(guest, may_boot_on=guest.may_boot_on.difference(failed_hosts)))
-    places = place_all_or_most(guests, room)
+        own = before.guests.get(host_of(pool, host).ref, ())
+        vms = (pool.vms[ref] for ref in (*pool.residents_of(host), *(x.vm for x in own)))
+        asked |= {
+            vm.ref: vm for vm in vms if is_protected(vm) and vm.resident_on in {host, NULL_HOST}
+        }
+    layout = before.without(failed_hosts).without_guests(lambda guest, _: guest.vm in asked)
+    due = tuple(x for x in layout.homeless if x.vm in asked or x.vm in pool.restarts)
+    layout = replace(layout, homeless=due)
+    others = [vm for vm in asked.values() if not is_protected(vm)]
+    for vm in (vm for vm in others if vm.resident_on in layout.room.memory):
+        layout.room.take(guest_of(pool, vm), vm.resident_on, -1)
+    places = layout.places()
+    # Unprotected VMs get only the capacity that protected ones leave.
+    unprotected = tuple(guest_of(pool, vm) for vm in others)
+    places |= replace(layout.with_places(places), homeless=unprotected).places()
     lost: list[ev.Event] = [ev.HostLost(host=host, evidence="what if") for host in failed_hosts]
     waits = {"awaits_hosts": "true"} if awaited_hosts(_what_if(pool, lost)) else {}
     plan = {}
-    for guest in guests:
-        if guest.vm in places:
-            host = places[guest.vm]
-            plan[str(guest.vm)] = {"host": str(host), "reason": room.why(guest, host), **waits}
+    for vm in asked.values():
+        guest = guest_of(pool, vm)
+        if vm.ref in places:
+            reason = layout.room.why(guest, places[vm.ref])
+            plan[str(vm.ref)] = {"host": str(places[vm.ref]), "reason": reason, **waits}
         else:
-            error = HostNotEnoughFreeMemory if guest.may_boot_on else NoHostsAvailable
-            plan[str(guest.vm)] = {"error_code": error.code}
+            plan[str(vm.ref)] = _refusal(vm, has_host=not guest.may_boot_on <= {*failed_hosts})
     return plan
+
+
+def _refusal(vm: Vm, *, has_host: bool) -> dict[str, str]:
+    """Return the entry of a VM that would not be restarted. `has_host`: a host could run it if it were empty."""
+    error = restart_error(vm)
+    if isinstance(error, OperationBlocked):
+        return {"error_code": error.code, "reason": "its blocked_operations contain start"}
+    lack = HostNotEnoughFreeMemory if has_host else NoHostsAvailable
+    return {"error_code": (error or lack).code}

@@ -162,6 +162,13 @@ class VmRestartDue(Event, frozen=True, kw_only=True):
     is_owed: bool = False
 
 
+class VmRestartPlanned(Event, frozen=True, kw_only=True):
+    """Memory on `host` is reserved for the scheduled restart of a protected VM. NULL_HOST releases it."""
+
+    vm: VmRef
+    host: HostRef = NULL_HOST
+
+
 class VmRestartTried(Event, frozen=True, kw_only=True):
     """An attempt at the scheduled restart began on `host`, under this task."""
 

@@ -7,6 +7,8 @@ Rules:
   pool waits for that host to return because too many were lost at once (ha/restart_throttle.py).
 - A protected VM is restarted whenever it is Halted and its user has not stopped it; a best-effort one only if its host
   was lost, and after all protected ones.
+- A protected VM keeps a host reserved while it waits (ha/restart_plan.py). Other VMs start only where they leave a plan for
+  the failures that are still to be tolerated (ha/headroom.py).
 - Lower `order` first, negative last, with `start_delay` before the next order; each once those that it needs answer
   (rules/needs.py). These waits are limited (restart_waits.py), and an internal error affects only its own VM.
 - A failed start is tried on a few other hosts at once, then after growing pauses, up to a limit: the cause may be the same
@@ -16,8 +18,7 @@ Rules:
 - If more hosts are lost than the pool shall tolerate, few VMs start at a time: the fault may be the pool's own.
 """
 
-from collections.abc import Iterator
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from enum import Enum
 from functools import partial
@@ -26,14 +27,14 @@ from typing import Final
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.desired_state import desired, starts_with_its_host
+from pool_master.core.ha.headroom import Headroom, lost_host_count
 from pool_master.core.ha.overcommit import planned
 from pool_master.core.ha.planner import (
     ALIVE,
     BEST_EFFORT,
-    guest_of,
     is_protected,
-    layout_of,
 )
+from pool_master.core.ha.restart_plan import plan_restarts
 from pool_master.core.ha.restart_throttle import awaited
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -45,6 +46,7 @@ from pool_master.core.recovery.restart_waits import (
     is_starting,
     limit_wait,
 )
+from pool_master.core.rules.affinity import place_of
 from pool_master.core.rules.defects import isolate
 from pool_master.core.rules.disks import attach_error
 from pool_master.core.rules.needs import Awaited, StartOrder, awaited_by, start_order
@@ -54,9 +56,9 @@ from pool_master.core.rules.placement import (
     memory_needed,
     possible_hosts,
 )
-from pool_master.core.rules.responsiveness import prefer_responsive, unresponsive_hosts
-from pool_master.core.rules.scheduler import Places, Room, place_all_or_most
-from pool_master.core.rules.vm_operations import operation_error
+from pool_master.core.rules.responsiveness import prefer_responsive
+from pool_master.core.rules.scheduler import Places
+from pool_master.core.rules.vm_operations import restart_error
 from pool_master.core.rules.waits import start_delay
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
@@ -66,7 +68,7 @@ from pool_master.core.vm.boot import start_again
 from pool_master.core.vm.replicas import failover_due
 from shared.protocol.codec import EPOCH
 from shared.protocol.messages import DomainChange, DomainChanged
-from shared.xenapi.enums import PowerState, TaskStatus, VmOperation
+from shared.xenapi.enums import PowerState, TaskStatus
 from shared.xenapi.errors import HostIsLive, XenApiError
 from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
 
@@ -87,6 +89,7 @@ STORM_STARTS_MAX: Final = 4
 # The subject of the alert about an internal error in the planner. Restarts then continue without a plan.
 PLANNING: Final = "failover planning"
 WAITING: Final = "; no host can start it yet: "
+HELD_BACK: Final = "the free memory is reserved for protected VMs, in case another host fails"
 
 
 class RestartAttempt(Enum):
@@ -115,6 +118,7 @@ def decide_restarts(pool: Pool, context: Context) -> list[ev.Event]:
     _end_needless(draft)
     if pool.record.ha_enabled:
         _fail_over(draft)
+        isolate(draft, PLANNING, partial(_reserve_hosts, draft), Places())
     if context.now >= pool.record.ha_restarts_held_until:
         _begin_starts(draft)
     if pool.record.ha_enabled:
@@ -135,23 +139,31 @@ def reset_lost(draft: Draft) -> None:
             if vm.resident_on == host:
                 what = f"reset of {vm.config.name_label}"
                 isolate(draft, what, partial(_reset, draft, vm, due), None)
-    vms = [draft.pool.vms[ref] for ref in due]
-    places = isolate(draft, PLANNING, partial(_place_protected, draft.pool, vms), Places())
+    if not due:
+        return
+    # Place all of them before any starts, so that small VMs do not take the memory that big ones need.
+    protected = [ref for ref in due if is_protected(draft.pool.vms[ref])]
+    places = isolate(draft, PLANNING, partial(_reserve_hosts, draft, protected), Places())
     for ref, host in due.items():
         reason, place = f"{draft.pool.hosts[host].name_label} was lost", places.get(ref, NULL_HOST)
         is_owed = not _is_restarted(draft.pool, draft.pool.vms[ref])
         draft.add(ev.VmRestartDue(vm=ref, reason=reason, host=place, is_owed=is_owed))
 
 
-def _place_protected(pool: Pool, vms: list[Vm]) -> Places:
-    """Place all protected VMs before any starts, so that small VMs do not take the memory that big ones need."""
-    guests = [guest_of(pool, vm) for vm in vms if is_protected(vm)]
-    return place_all_or_most(guests, _room_for_restarts(pool))
+def _reserve_hosts(draft: Draft, new: Sequence[VmRef] = ()) -> Places:
+    """Update the reservations of all waiting protected VMs; return them, and those of the `new` restarts."""
+    pool = draft.pool
+    idle = [x for x in pool.restarts.values() if _is_without_host(pool, x.vm) and x.vm not in new]
+    waiting = [x.vm for x in idle if is_protected(pool.vms[x.vm]) and _is_tried(pool, x)]
+    places = plan_restarts(pool, [*waiting, *new])
+    for restart in idle:
+        if (host := places.get(restart.vm, NULL_HOST)) != restart.host:
+            draft.add(ev.VmRestartPlanned(vm=restart.vm, host=host))
+    return places
 
 
-def _room_for_restarts(pool: Pool) -> Room:
-    """Return a copy of the failover plan's free capacity, in which unresponsive hosts are avoided."""
-    return replace(layout_of(pool).room.without(), avoided=unresponsive_hosts(pool))
+def _is_without_host(pool: Pool, vm: VmRef) -> bool:
+    return vm in pool.vms and place_of(pool.vms[vm]) == NULL_HOST
 
 
 def _reset(draft: Draft, vm: Vm, due: dict[VmRef, HostRef]) -> None:
@@ -255,9 +267,10 @@ def _why_needless(pool: Pool, owed: Restart, vm: Vm | None, context: Context) ->
 def _begin_starts(draft: Draft) -> None:
     owed = [restart for restart in draft.pool.restarts.values() if _is_tried(draft.pool, restart)]
     in_flight = sum(is_starting(draft.pool, draft.pool.vms[x.vm], draft.context.now) for x in owed)
-    starts = _Starts(draft, _starts_max(draft.pool) - in_flight)
     protected, others, with_host = _by_claim(draft.pool, owed)
-    isolate(draft, PLANNING, partial(starts.plan, protected), None)
+    unprotected = [restart.vm for restart in (*others, *with_host)]
+    headroom = Headroom(draft.pool, unprotected, chance=draft.context.chance)
+    starts = _Starts(draft, _starts_max(draft.pool) - in_flight, headroom)
     is_held = False
     for group in _by_order(draft.pool, protected):
         is_held |= starts.begin(group, is_held=is_held)
@@ -284,9 +297,7 @@ def _by_claim(pool: Pool, owed: list[Restart]) -> tuple[list[Restart], ...]:
 
 
 def _starts_max(pool: Pool) -> int:
-    lived = (x for x in pool.hosts.values() if x.has_lived and not x.is_stopped_in_order)
-    lost = sum(pool.is_lost(host.ref) for host in lived)
-    is_storm = lost > max(1, pool.record.ha_host_failures_to_tolerate)
+    is_storm = lost_host_count(pool) > max(1, pool.record.ha_host_failures_to_tolerate)
     return STORM_STARTS_MAX if is_storm else STARTS_MAX
 
 
@@ -306,28 +317,11 @@ def _by_order(pool: Pool, owed: list[Restart]) -> Iterator[list[Restart]]:
 class _Starts:
     """Begins starts in one decision, at most `room` of them."""
 
-    def __init__(self, draft: Draft, room: int) -> None:
+    def __init__(self, draft: Draft, room: int, headroom: Headroom) -> None:
         self._draft = draft
         self._room = room
-        self._planned: Places = {}
+        self._headroom = headroom
         self.is_short_of_room = False
-
-    def plan(self, owed: list[Restart]) -> None:
-        """Choose a host for every waiting VM: the one that was planned for it if it still has memory, or another."""
-        pool, homeless = self._draft.pool, []
-        waiting = [restart for restart in owed if _is_down(pool.vms[restart.vm])]
-        if not waiting:
-            return
-        room = _room_for_restarts(pool)
-        for restart in waiting:
-            guest = guest_of(pool, pool.vms[restart.vm])
-            is_usable = restart.host not in restart.tried and restart.host not in room.avoided
-            if is_usable and room.takes(guest, restart.host):
-                self._planned[guest.vm] = restart.host
-                room.take(guest, restart.host)
-            else:
-                homeless.append(guest)
-        self._planned |= place_all_or_most(homeless, room)
 
     def begin(self, group: list[Restart], *, is_held: bool) -> bool:
         """Begin the starts that can begin; return whether later groups must wait for this one.
@@ -354,8 +348,11 @@ class _Starts:
             self.is_short_of_room = True
             self._explain(owed)
         if turn is RestartAttempt.READY and self._room > 0:
+            if (admitted := self._admit(owed, host)) == NULL_HOST:
+                self._explain(owed, HELD_BACK)
+                return False
             self._room -= 1
-            self._start(owed, host)
+            self._start(owed, admitted)
         return turn in {RestartAttempt.BUSY, RestartAttempt.ANSWER, RestartAttempt.READY}
 
     def _turn(self, owed: Restart) -> tuple[RestartAttempt, HostRef]:
@@ -364,35 +361,47 @@ class _Starts:
         if not _is_down(vm):
             is_awaited = delays_later_orders(pool, vm, now)
             return RestartAttempt.BUSY if is_awaited else RestartAttempt.LATER, NULL_HOST
-        if now < owed.not_before or operation_error(vm, VmOperation.START) is not None:
+        if now < owed.not_before or restart_error(vm) is not None:
             return RestartAttempt.LATER, NULL_HOST
         waits = awaited_by(pool, vm, since=owed.due_at, now=now)
         if waits is not Awaited.NOTHING and not is_overdue(owed, now):
             return _WHILE[waits], NULL_HOST
-        fitting = self._candidates(vm)
+        fitting = self._candidates(owed)
         untried = [host for host in fitting if host not in owed.tried]
         if not fitting:
             return RestartAttempt.NO_ROOM, NULL_HOST
         is_quick = untried and owed.tries < QUICK_TRIES_MAX
         if not is_quick and now < owed.tried_at + _pause(owed.tries):
             return RestartAttempt.LATER, NULL_HOST
-        return RestartAttempt.READY, self._choose(vm, untried or fitting)
+        return RestartAttempt.READY, self._choose(owed, untried or fitting)
 
-    def _candidates(self, vm: Vm) -> list[HostRef]:
+    def _admit(self, owed: Restart, best: HostRef) -> HostRef:
+        """Return the host for a VM that is ready; NULL_HOST if an unprotected VM would break the failover plan."""
+        vm = self._draft.pool.vms[owed.vm]
+        if is_protected(vm) or not self._draft.pool.record.ha_enabled:
+            return best
+        is_pausing = self._draft.context.now < owed.tried_at + _pause(owed.tries)
+        excluded = (best, *(owed.tried if is_pausing else ()))
+        others = (host for host in self._candidates(owed) if host not in excluded)
+        admit = partial(self._headroom.admit, vm, [best, *others])
+        return isolate(self._draft, PLANNING, admit, best)
+
+    def _candidates(self, owed: Restart) -> list[HostRef]:
         """Return the hosts on which the VM can start, without unresponsive ones if possible.
 
-        Its planned host always counts: elsewhere the VM could take memory that another VM needs.
+        Its reserved host always counts: elsewhere the VM could break the failover plan.
         """
-        fitting = possible_hosts(self._draft.pool, vm)
-        wanted = (*prefer_responsive(self._draft.pool, fitting), self._planned.get(vm.ref))
+        fitting = possible_hosts(self._draft.pool, self._draft.pool.vms[owed.vm])
+        wanted = (*prefer_responsive(self._draft.pool, fitting), owed.host)
         return [host for host in fitting if host in wanted]
 
-    def _explain(self, owed: Restart) -> None:
+    def _explain(self, owed: Restart, obstacle: str = "") -> None:
         """Record what the VM waits for, once; why a start has failed is in its task."""
-        if owed.tries or WAITING in owed.reason:
+        cause, _, known = owed.reason.partition(WAITING)
+        if owed.tries or (known and obstacle in {"", known}):
             return
         vm = self._draft.pool.vms[owed.vm]
-        reason = f"{owed.reason}{WAITING}{_obstacle(self._draft.pool, vm)}"
+        reason = f"{cause}{WAITING}{obstacle or _obstacle(self._draft.pool, vm)}"
         self._draft.add(
             ev.VmRestartDue(vm=vm.ref, reason=reason, host=owed.host, is_owed=owed.is_owed)
         )
@@ -401,9 +410,9 @@ class _Starts:
         vm = self._draft.pool.vms[owed.vm]
         return _is_down(vm) and not owed.is_given_up and owed.tries >= _tries_max(vm)
 
-    def _choose(self, vm: Vm, hosts: list[HostRef]) -> HostRef:
-        planned = self._planned.get(vm.ref, NULL_HOST)
-        return planned if planned in hosts else choose_among(self._draft.pool, vm, hosts)
+    def _choose(self, owed: Restart, hosts: list[HostRef]) -> HostRef:
+        pool = self._draft.pool
+        return owed.host if owed.host in hosts else choose_among(pool, pool.vms[owed.vm], hosts)
 
     def _start(self, owed: Restart, host: HostRef) -> None:
         vm = self._draft.pool.vms[owed.vm]

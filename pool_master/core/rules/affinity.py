@@ -74,10 +74,13 @@ def one_with(pool: Pool, vm: Vm) -> list[Vm]:
 
 
 def mates_of(pool: Pool, without: Container[VmRef], group: VmGroupRef) -> list[Vm]:
-    """Return the VMs of the group that are on a host, except these."""
+    """Return the VMs of the group that are on a host, except these.
+
+    VMs on lost hosts do not count. Otherwise a strict group would tie its other VMs to such a host.
+    """
     refs = map(VmRef, pool.linked(MEMBERS, group))
     others = (pool.vms[ref] for ref in refs if ref not in without)
-    return [other for other in others if place_of(other) != NULL_HOST]
+    return [other for other in others if not pool.is_lost(place_of(other))]
 
 
 def members_of(

@@ -1,8 +1,10 @@
 """Placement: on which hosts a VM can boot, which one is chosen, and how memory and processors are accounted.
 
 Rules: measured free memory is never used (XenAPI reference 1.6), only the memory promised to VMs. A VM counts on every host
-on which it resides or holds a reservation, so a migrating VM counts twice, and a starting one from its acceptance (I8). Of
-processors a VM uses what was last measured, or all its VCPUs if nothing was: that decides between hosts, and refuses none.
+on which it resides or holds a reservation, so a migrating VM counts twice, and a starting one from its acceptance (I8).
+Memory that is reserved for the restart of a protected VM is available to no other VM (reservations.py).
+Of processors a VM uses what was last measured, or all its VCPUs if nothing was: that decides between hosts, and
+refuses none.
 """
 
 from collections.abc import Iterable, Sequence
@@ -11,11 +13,11 @@ from typing import Final
 
 from pool_master.core.rules.affinity import (
     allowed_hosts,
-    members_of,
     preferred_hosts,
     ties_of,
 )
 from pool_master.core.rules.disks import attach_error, lasting_disk_error, reaches, srs_of_vm
+from pool_master.core.rules.reservations import members_with_reservations, reserved_host
 from pool_master.core.rules.responsiveness import unresponsive_hosts
 from pool_master.core.rules.scheduler import Guest, Members, Room, Tie, is_forbidden
 from pool_master.core.rules.usb import usb_error
@@ -134,14 +136,29 @@ def _correct(pool: Pool, host: HostRef, memory: int, cpu: int) -> None:
     pool.promised[host] = known
 
 
+def memory_reserved(pool: Pool, host: HostRef, *, without: Vm | None = None) -> int:
+    """Return the memory (bytes) of a host that is reserved for the restarts of VMs other than `without`."""
+    if pool.reserved is None or pool.reserved[0] != pool.sequence:
+        totals: dict[HostRef, int] = {}
+        for restart in pool.restarts.values():
+            vm = None if restart.host == NULL_HOST else pool.vms.get(restart.vm)
+            if vm is not None and reserved_host(pool, vm) != NULL_HOST:
+                totals[restart.host] = totals.get(restart.host, 0) + memory_needed(vm)
+        pool.reserved = pool.sequence, totals
+    total = pool.reserved[1].get(host, 0)
+    own = pool.vms.get(without.ref) if total and without is not None else None
+    return total - memory_needed(own) if own and reserved_host(pool, own) == host else total
+
+
 def memory_available(pool: Pool, host: HostRef, *, without: Vm | None = None) -> int:
-    """Return the memory (bytes) of a host that is not promised to VMs; the VM `without` is not counted."""
+    """Return the memory (bytes) of a host that is neither promised nor reserved; the VM `without` is not counted."""
     available = (
         pool.host_metrics[pool.hosts[host].metrics].memory_total - promised(pool, host).memory
     )
     hosts = () if without is None else (without.resident_on, without.scheduled_to_be_resident_on)
     if without is not None and host in hosts and without.ref in pool.residents_of(host):
         available += memory_needed(pool.vms[without.ref])
+    available -= memory_reserved(pool, host, without=without)
     return max(0, available)
 
 
@@ -178,7 +195,7 @@ def needs_of(pool: Pool, vm: Vm) -> Needs:
         srs=tuple(srs_of_vm(pool, vm.ref, with_media=not is_running)),
         hosts=hosts,
         ties=ties,
-        members=members_of(pool, (tie.group for tie in ties), without=(vm.ref,)),
+        members=members_with_reservations(pool, (tie.group for tie in ties), without=(vm.ref,)),
         is_plain=is_common and not (vm.VTPMs or vm.VUSBs or ties or hosts is not None),
     )
 
@@ -344,12 +361,20 @@ _MOST_USEFUL: Final = (
 )
 
 
-def room_of(pool: Pool, hosts: Iterable[HostRef], groups: Iterable[VmGroupRef]) -> Room:
-    """Return what these hosts have left, and where the VMs of these groups are."""
-    room = Room({}, members=members_of(pool, groups), avoided=unresponsive_hosts(pool))
+def room_of(
+    pool: Pool, hosts: Iterable[HostRef], groups: Iterable[VmGroupRef], *, placed: Vm | None = None
+) -> Room:
+    """Return what these hosts have left, and where the VMs of these groups are.
+
+    The reservation of the VM that is being `placed` does not count.
+    """
+    own = (placed.ref,) if placed and reserved_host(pool, placed) != NULL_HOST else ()
+    members = members_with_reservations(pool, groups, without=own)
+    room = Room({}, members=members, avoided=unresponsive_hosts(pool))
     for host in hosts:
         metrics, taken = pool.host_metrics[pool.hosts[host].metrics], promised(pool, host)
-        room.add(host, metrics.memory_total - taken.memory, metrics.cpu_count, taken.cpu)
+        free = metrics.memory_total - taken.memory - memory_reserved(pool, host, without=placed)
+        room.add(host, free, metrics.cpu_count, taken.cpu)
     return room
 
 
@@ -362,7 +387,7 @@ def guest_to_place(pool: Pool, vm: Vm, need: int, hosts: Iterable[HostRef]) -> G
 def choose_among(pool: Pool, vm: Vm, hosts: Sequence[HostRef], chance: float = 0.0) -> HostRef:
     """Return the best of the hosts, on all of which the VM can boot now."""
     guest = guest_to_place(pool, vm, 0, hosts)
-    return room_of(pool, hosts, vm.groups).choose(guest, chance) or hosts[0]
+    return room_of(pool, hosts, vm.groups, placed=vm).choose(guest, chance) or hosts[0]
 
 
 def choose_host(pool: Pool, vm: Vm, chance: float, *, without: tuple[HostRef, ...] = ()) -> HostRef:

@@ -12,7 +12,7 @@ from pool_master.core.state.vm import Vm
 from shared.protocol.messages import NicConfig
 from shared.xenapi.enums import NetworkDefaultLockingMode, VifLockingMode
 from shared.xenapi.errors import VmRequiresNetwork
-from shared.xenapi.refs import NULL_HOST, HostRef, PifRef, VifRef, VmRef, derive, derive_ref
+from shared.xenapi.refs import HostRef, PifRef, VifRef, VmRef, derive, derive_ref
 
 # The capability reported by hosts that can create bridges for internal networks, which connect only VMs.
 INTERNAL_NETWORKS: Final = "internal-networks"
@@ -68,7 +68,7 @@ def lacking_network(
     if _is_assumed(network) or _pif_on(pool, host, vif) is not None:
         return None
     can_make = INTERNAL_NETWORKS in pool.hosts[host].capabilities and is_internal(pool, network)
-    if can_make and (is_alone or _is_nowhere_else(pool, network, host)):
+    if can_make and (is_alone or hosts_using(pool, network) in ([], [host])):
         return None
     return VmRequiresNetwork(vm.ref, network.ref)
 
@@ -84,8 +84,11 @@ def _is_assumed(network: Network) -> bool:
     return network.config.other_config.get("assume_network_is_shared") == "true"
 
 
-def _is_nowhere_else(pool: Pool, network: Network, host: HostRef) -> bool:
-    """Whether no VM running on another host uses the network: internal bridges of different hosts are not connected."""
+def hosts_using(pool: Pool, network: Network) -> list[HostRef]:
+    """Return the hosts on which VMs use an internal network, except lost hosts.
+
+    Further VMs can use the network only there: internal bridges of different hosts are not connected.
+    """
     homes: list[HostRef] = []
     for ref in pool.linked("network.VIFs", network.ref):
         vif = pool.vifs[VifRef(ref)]
@@ -93,7 +96,7 @@ def _is_nowhere_else(pool: Pool, network: Network, host: HostRef) -> bool:
         # A VM that is being started or restarted shows its interfaces only afterwards.
         if vif.currently_attached or pool.operations_of(vm):
             homes += [vm.resident_on, vm.scheduled_to_be_resident_on]
-    return all(home in {host, NULL_HOST} for home in homes)
+    return [home for home in dict.fromkeys(homes) if not pool.is_lost(home)]
 
 
 def _pif_on(pool: Pool, host: HostRef, vif: Vif) -> Pif | None:

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 from pool_master.core.rules.vm_traits import ROWS, Trait, those
+from pool_master.core.state.changed import changed
 from pool_master.core.state.vm import Vm, is_set_in_platform
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import (
@@ -149,6 +150,14 @@ def operation_error(
             vm, operation, is_host_offline=is_host_offline, cannot_migrate=cannot_migrate
         )
     )
+
+
+def restart_error(vm: Vm) -> XenApiError | None:
+    """Return why the pool would not start the VM on any host once it is halted; None if it would.
+
+    Both the failover plan and the restarts use this function.
+    """
+    return operation_error(changed(vm, power_state=_H, current_operations={}), _Op.START)
 
 
 def guard_vm(vm: Vm, kind: VmOperation) -> None:

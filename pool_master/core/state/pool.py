@@ -205,6 +205,11 @@ class Pool:
     # `shape` is replaced by a new object at each event that may change where VMs can boot.
     shape: object = attribute(default_factory=object, repr=False, compare=False)
     planned: dict[VmRef, Planned] = attribute(default_factory=dict, repr=False, compare=False)
+    # The memory reserved for restarts on each host, and the sequence at which it was added up. Read it only through
+    # `placement.memory_reserved`.
+    reserved: tuple[int, dict[HostRef, int]] | None = attribute(
+        default=None, repr=False, compare=False
+    )
     # By the function that says which VMs are wanted.
     selections: dict[object, Selection] = attribute(default_factory=dict, repr=False, compare=False)
     # Records as they were last sent to clients, by reference, until their objects change.

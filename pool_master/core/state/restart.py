@@ -11,7 +11,7 @@ from shared.xenapi.refs import NULL_HOST, NULL_TASK, HostRef, TaskRef, VmRef
 class Restart(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A scheduled restart, with all that a new leader needs to continue it.
 
-    `host` is where the failover plan places the VM; `tried` are the hosts on which it has failed since `tried_at`, `tries`
+    `host` is reserved for it, if it is protected; `tried` are the hosts on which it has failed since `tried_at`, `tries`
     is the number of attempts. `is_owed`: the pool itself had ended the guest, or its schedule says so: it starts whatever
     its priority. A record with `is_given_up` is kept, so that the restart is not scheduled again automatically.
     After `waits_until`, if that is set, the restart ignores the start order and `needs`.

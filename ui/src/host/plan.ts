@@ -124,6 +124,11 @@ export async function onceDead(work: () => Promise<unknown>): Promise<void> {
 
 export type Places = Map<Ref, { host?: Ref; reason?: string }>;
 
+const RESTART_PROBLEMS: Record<string, string> = {
+  HOST_NOT_ENOUGH_FREE_MEMORY: "No host has enough free memory.",
+  OPERATION_BLOCKED: "Its start is blocked, so high availability does not restart it. Remove start from its blocked operations.",
+};
+
 async function afterFailure(host: HostView): Promise<Places> {
   const vms = host.vms.map((vm) => vm.ref);
   const answer = await call<Record<Ref, { host?: Ref; reason?: string; error_code?: string }>>(
@@ -133,7 +138,7 @@ async function afterFailure(host: HostView): Promise<Places> {
   );
   return new Map(
     Object.entries(answer).map(([vm, { host, reason, error_code }]) => {
-      const problem = error_code === "HOST_NOT_ENOUGH_FREE_MEMORY" ? "No host has enough free memory." : "No other host can run it. Select it, and ask why it is where it is.";
+      const problem = RESTART_PROBLEMS[error_code ?? ""] ?? "No other host can run it. Select it, and ask why it is where it is.";
       return [vm, { host, reason: host ? reason : problem }];
     }),
   );

@@ -18,7 +18,7 @@ from pool_master.core.recovery.restarts import (
 from shared.protocol.codec import moment_from_us
 from shared.protocol.messages import DomainChange, DomainState
 from shared.xenapi.enums import OnCrashBehaviour, PowerState, VmOperation
-from shared.xenapi.refs import HostRef, VmRef, derive, derive_ref
+from shared.xenapi.refs import NULL_HOST, HostRef, VmRef, derive, derive_ref
 from tests.support.facts import (
     GIB,
     HOST,
@@ -259,7 +259,7 @@ def test_a_start_that_always_fails_is_reported_once_and_tried_for_another_day() 
     for _ in range(LATE_TRIES_MAX - TRIES_MAX):
         assert begun(look(example.after(LATE_PAUSE_S)))
         failed_there(example)
-    assert look(example.after(100_000)) == []
+    assert look(example.after(100_000)) == [ev.VmRestartPlanned(vm=VM, host=NULL_HOST)]
 
 
 def test_lack_of_room_is_no_try_and_the_vm_starts_when_there_is_some() -> None:
@@ -310,7 +310,7 @@ def test_a_protected_vm_that_crashes_runs_again_but_not_in_a_tight_loop() -> Non
     )
     example.when_host_says(changed(DomainChange.CRASHED, seen(DomainState.CRASHED))).then_so()
     assert example.pool.restarts[VM].reason == "it crashed"
-    assert look(example.after(RETRY_S - 1)) == []
+    assert look(example.after(RETRY_S - 1)) == [ev.VmRestartPlanned(vm=VM, host=HOST)]
     assert begun(look(example.after(2))) == {VM: HOST}
 
 

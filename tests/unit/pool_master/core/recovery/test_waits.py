@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import pytest
 
+from pool_master.core.ha import planner
 from pool_master.core.ha.planner import layout_of, plan_exists
 from pool_master.core.hosts import evacuation_steps
 from pool_master.core.hosts.affinity_moves import decide_moves
@@ -159,7 +160,7 @@ def break_for_one_vm(patch: pytest.MonkeyPatch, module: ModuleType, name: str) -
 def test_an_internal_error_about_one_vm_does_not_stop_other_restarts(
     function: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    break_for_one_vm(monkeypatch, restarts, function)
+    break_for_one_vm(monkeypatch, planner if function == "guest_of" else restarts, function)
     example = a_loss(*protected("bad"), *protected("good"))
     assert "good" in busy(example)
     assert len(alerts(example, "INTERNAL_ERROR")) == 1

@@ -1,0 +1,114 @@
+"""Keeps automatic starts of unprotected VMs from using the capacity that the failover plan needs.
+
+A pool that tolerates two failures and has lost one host must still survive the second failure. A
+best-effort VM therefore starts only on a host where it leaves a plan for the remaining failures. The
+same applies to VMs that start with their host or by a schedule. `ha_allow_overcommit` disables this.
+
+Checking a plan is expensive, and a VM that is held back is checked again in every decision. The work
+per decision is therefore limited. A VM that could not be checked waits for a later decision.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cached_property
+from typing import Final
+
+from pool_master.core.ha.planner import (
+    PLAY_STEPS_MAX,
+    Layout,
+    SlotBound,
+    guest_of,
+    layout_of,
+    max_failures,
+    plan_exists,
+    play_steps,
+)
+from pool_master.core.rules.scheduler import Guest, Tie
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.vm import Vm
+from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
+
+# The work that all checks of one decision may take, in the unit of PLAY_STEPS_MAX.
+CHECK_STEPS_MAX: Final = 2 * PLAY_STEPS_MAX
+
+
+def lost_host_count(pool: Pool) -> int:
+    """Return the number of hosts that have failed. Hosts that were shut down do not count."""
+    lived = (x for x in pool.hosts.values() if x.has_lived and not x.is_stopped_in_order)
+    return sum(pool.is_lost(host.ref) for host in lived)
+
+
+def remaining_failures(pool: Pool) -> int:
+    """Return the number of further host failures that the pool is configured to tolerate."""
+    tolerated = min(pool.record.ha_host_failures_to_tolerate, len(pool.hosts))
+    return max(0, tolerated - lost_host_count(pool))
+
+
+class Headroom:
+    """The capacity that unprotected VMs may use, during one decision.
+
+    `waiting` are the unprotected VMs that are due for a start. `chance` in [0, 1) selects one of
+    them, and one of its hosts, for a check beyond CHECK_STEPS_MAX, so that no VM is skipped forever.
+    """
+
+    def __init__(self, pool: Pool, waiting: Sequence[VmRef], *, chance: float) -> None:
+        self._pool = pool
+        self._steps = CHECK_STEPS_MAX
+        index, self._chance = divmod(chance * len(waiting), 1)
+        self._sampled = waiting[int(index)] if waiting else None
+        # The least memory that was refused, by host and groups. Larger VMs are refused unchecked.
+        self._refused: dict[tuple[HostRef, tuple[Tie, ...]], int] = {}
+
+    @cached_property
+    def _layout(self) -> Layout:
+        """The layout with the VMs admitted so far. It is built when the first VM needs it."""
+        return layout_of(self._pool).protectable()
+
+    @cached_property
+    def _failures(self) -> int:
+        if self._pool.record.ha_allow_overcommit:
+            return 0
+        return max_failures(self._layout, remaining_failures(self._pool))
+
+    @cached_property
+    def _bound(self) -> SlotBound:
+        return SlotBound.of(self._layout)
+
+    def admit(self, vm: Vm, hosts: Sequence[HostRef]) -> HostRef:
+        """Return the first of the hosts on which the VM leaves a plan, and count the VM there.
+
+        Returns NULL_HOST if the VM has to wait. The caller must start the VM otherwise.
+        """
+        guest = guest_of(self._pool, vm)
+        for host in hosts:
+            if self._steps > 0 and self._take(guest, host):
+                return host
+        if self._steps <= 0 and vm.ref == self._sampled:
+            host = hosts[int(self._chance * len(hosts))]
+            return host if self._take(guest, host) else NULL_HOST
+        return NULL_HOST
+
+    def _take(self, guest: Guest, host: HostRef) -> bool:
+        """Count the guest on the host if a plan remains; return whether it does."""
+        key = host, guest.ties
+        if guest.need >= self._refused.get(key, guest.need + 1):
+            return False
+        if self._layout.room.takes(guest, host):
+            after = replace(self._layout, room=self._layout.room.without())
+            after.room.take(guest, host)
+            if self._has_plan(after):
+                self._layout = after
+                return True
+            self._refused[key] = guest.need
+        return False
+
+    def _has_plan(self, layout: Layout) -> bool:
+        if not self._failures or not any(layout.guests.values()):
+            return True
+        self._steps -= len(layout.guests)
+        if self._bound.holds(layout, self._failures):
+            return True
+        if (steps := play_steps(layout, self._failures)) > PLAY_STEPS_MAX:
+            return False
+        self._steps -= steps
+        return plan_exists(layout, self._failures)

@@ -1,0 +1,268 @@
+"""The failover plan is true: reservations, headroom for further failures, and VMs that cannot restart."""
+
+from typing import Any, Final
+
+import pytest
+
+from pool_master.core.api.reasons import reasons_of
+from pool_master.core.ha import headroom
+from pool_master.core.ha.headroom import Headroom
+from pool_master.core.ha.overcommit import preserving_plan
+from pool_master.core.log import events as ev
+from pool_master.core.log.ha_events import HostUnresponsive
+from pool_master.core.log.vm_group_events import VmGrouped
+from pool_master.core.recovery.restarts import HELD_BACK
+from shared.xenapi.enums import PlacementPolicy, VmOperation
+from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
+from shared.xenapi.refs import NULL_HOST, derive
+from tests.support.controllers import context_of
+from tests.support.facts import (
+    GIB,
+    HOST,
+    HOST_2,
+    HOST_3,
+    POOL,
+    a_pool,
+    host_described,
+    host_ref,
+    vm_created,
+    vm_started,
+)
+from tests.support.spec import Example, given
+from tests.unit.pool_master.core.ha.test_auto_poweron import POOL_ON
+from tests.unit.pool_master.core.ha.test_restart import (
+    BEST_EFFORT,
+    ENABLED,
+    a_loss,
+    begun,
+    failed_there,
+    guest,
+    look,
+    memory,
+    vm_ref,
+)
+from tests.unit.pool_master.core.ha.test_vm_groups import GROUP, made
+from tests.unit.pool_master.core.hosts.test_networks import with_vif
+
+DB, APP, BATCH, OTHER = map(vm_ref, ("db", "app", "batch", "other"))
+PLAIN: Final[dict[str, Any]] = {"ha_restart_priority": "", "ha_always_run": False}
+SPARE: Final[dict[str, Any]] = {**PLAIN, **BEST_EFFORT}
+WITH_HOST: Final[dict[str, Any]] = {**PLAIN, "other_config": {"auto_poweron": "true"}}
+NO_MEMORY: Final = "HOST_NOT_ENOUGH_FREE_MEMORY"
+
+
+def setting(field: str, value: object) -> ev.Event:
+    return ev.FieldSet(object_class="pool", ref=POOL, field=field, value=value)
+
+
+def tolerating(failures: int) -> ev.Event:
+    return setting("ha_host_failures_to_tolerate", failures)
+
+
+def grouped(placement: PlacementPolicy, *names: str) -> list[ev.Event]:
+    members = (VmGrouped(vm=vm_ref(name), groups=(GROUP,)) for name in names)
+    return [made(GROUP, placement), *members]
+
+
+def halted(name: str, gib: int) -> ev.Event:
+    return vm_created(vm_ref(name), derive(name, "VM"), **memory(gib))
+
+
+def refusal(example: Example, method: str, *arguments: object) -> str:
+    error = example.when_called(method, *arguments).refusal
+    return error.description[0] if error else ""
+
+
+def plan_for_first_host(example: Example, *vms: str) -> Any:
+    return example.answer("pool.ha_compute_vm_failover_plan", [HOST], list(vms))
+
+
+def app_waits_for_db(*facts: ev.Event, hosts: int = 2) -> Example:
+    """Host 1 is lost with both VMs. db is not protected, so app waits in vain for `ready-wait-s`."""
+    needs = {"needs": derive("db", "VM")}
+    app = guest("app", other_config=needs, **memory(5))
+    return a_loss(*guest("db", **PLAIN), *app, *facts, hosts=hosts)
+
+
+# --- reservations
+
+
+@pytest.mark.parametrize("kind", [SPARE, WITH_HOST])
+def test_automatic_starts_leave_the_memory_of_a_waiting_vm(kind: dict[str, Any]) -> None:
+    example = app_waits_for_db(POOL_ON, *guest("batch", **kind, **memory(5)))
+    example.record([ev.HostLost(host=HOST, evidence="again", survivors=(DB,))])
+    assert begun(look(example)) == {}
+    assert begun(look(example.after(301))) == {APP: HOST_2}
+
+
+def app_waits_for_its_order(*facts: ev.Event, hosts: int = 2) -> Example:
+    """Host 1 is lost. db is being started, and app has 5 GiB reserved."""
+    example = a_loss(*guest("db"), *guest("app", order=1, **memory(5)), *facts, hosts=hosts)
+    assert list(begun(look(example))) == [DB]
+    return example
+
+
+def test_users_cannot_take_reserved_memory_until_the_vm_is_no_longer_protected() -> None:
+    small = guest("batch", HOST_2, **PLAIN, memory_static_max=5 * GIB)
+    example = app_waits_for_its_order(halted("other", 5), *small)
+    assert refusal(example, "VM.start", OTHER, *(False, False)) == NO_MEMORY
+    assert refusal(example, "VM.start_on", OTHER, HOST_2, *(False, False)) == NO_MEMORY
+    assert refusal(example, "VM.set_memory_dynamic_range", BATCH, 5 * GIB, 5 * GIB) == NO_MEMORY
+    assert refusal(example, "VM.start", APP, *(False, False)) == ""
+    example.when_called("VM.set_ha_restart_priority", APP, "").then_so()
+    assert refusal(example, "VM.start", OTHER, *(False, False)) == ""
+
+
+def test_migrations_and_evacuations_cannot_take_reserved_memory() -> None:
+    example = app_waits_for_its_order(*guest("other", HOST_3, **PLAIN, **memory(5)), hosts=3)
+    assert refusal(example, "VM.pool_migrate", OTHER, HOST_2, {}) == NO_MEMORY
+    assert refusal(example, "host.evacuate", HOST_3) == NO_MEMORY
+
+
+def test_the_memory_is_safe_before_the_leader_has_reserved_it() -> None:
+    example = a_loss(tolerating(1), *guest("app", **memory(5)), halted("other", 5), hosts=2)
+    code = refusal(example, "VM.start", OTHER, *(False, False))
+    assert code == HaOperationWouldBreakFailoverPlan.code
+
+
+def test_the_memory_stays_reserved_between_attempts() -> None:
+    example = a_loss(*guest("app", **memory(5)), *guest("batch", **SPARE, **memory(5)), hosts=2)
+    assert begun(look(example)) == {APP: HOST_2}
+    failed_there(example, APP)
+    assert begun(look(example)) == {}
+    assert begun(look(example.after(16))) == {APP: HOST_2}
+
+
+def test_a_waiting_vm_keeps_its_place_in_a_strict_group() -> None:
+    apart = grouped(PlacementPolicy.STRICT_ANTI_AFFINITY, "app", "other")
+    example = app_waits_for_its_order(halted("other", 1), *apart)
+    assert refusal(example, "VM.start", OTHER, *(False, False)) == "VM_INCOMPATIBLE_WITH_THIS_HOST"
+
+
+def test_a_reservation_moves_when_its_host_is_disabled() -> None:
+    example = app_waits_for_its_order(hosts=3)
+    first = example.pool.restarts[APP].host
+    look(example.and_given(ev.HostDisabled(host=first)))
+    assert {first, example.pool.restarts[APP].host} == {HOST_2, HOST_3}
+
+
+def test_vms_that_are_kept_together_leave_a_failing_host_together() -> None:
+    together = grouped(PlacementPolicy.STRICT_AFFINITY, "db", "app")
+    example = app_waits_for_its_order(*together, hosts=3)
+    failed = failed_there(example, DB)
+    assert begun(look(example))[DB] == example.pool.restarts[APP].host != failed
+
+
+def test_an_unresponsive_host_is_not_avoided_at_the_cost_of_the_plan() -> None:
+    """app has to wait for host 2, because db fits only on host 3, and app could then use host 4."""
+    sizes = (host_described(2, memory_total=16 * GIB), host_described(4, memory_total=4 * GIB))
+    vms = (*guest("app", **memory(3)), *guest("db", HOST_2, **memory(6)))
+    example = a_loss(*sizes, tolerating(2), *vms, HostUnresponsive(host=HOST_2), hosts=4)
+    assert begun(look(example)) == {APP: HOST_2}
+    look(example.when_lost(HOST_2).then_so())
+    assert example.vm(DB).scheduled_to_be_resident_on == HOST_3
+    assert example.vm(APP).scheduled_to_be_resident_on == host_ref(4)
+
+
+# --- headroom for further failures
+
+
+def batch_competes_with_the_second_failure(kind: dict[str, Any], *facts: ev.Event) -> Example:
+    """batch has lost host 1, and fits only on host 3. So would db, if host 2 failed."""
+    vms = (*guest("batch", **kind, **memory(5)), *guest("db", HOST_2, **memory(5)))
+    return a_loss(POOL_ON, tolerating(2), *vms, *facts)
+
+
+@pytest.mark.parametrize("kind", [SPARE, WITH_HOST])
+def test_an_unprotected_vm_is_held_back_says_so_and_starts_when_there_is_room(
+    kind: dict[str, Any],
+) -> None:
+    example = batch_competes_with_the_second_failure(kind)
+    example.record([ev.VmReset(vm=BATCH, evidence="lost", incarnation_left=1)])
+    example.record([ev.VmRestartDue(vm=BATCH, reason="its host was lost")])
+    assert begun(look(example)) == {}
+    assert look(example.after(1_000)) == []
+    assert example.pool.record.ha_plan_exists_for == 1
+    assert HELD_BACK in reasons_of(example.pool, BATCH)[0].advice
+    example.record([host_described(2, memory_total=12 * GIB)])
+    assert begun(look(example)) == {BATCH: HOST_2}
+
+
+@pytest.mark.parametrize("fact", [tolerating(1), setting("ha_allow_overcommit", value=True)])
+def test_nothing_is_held_back_if_no_further_failure_must_be_survived(fact: ev.Event) -> None:
+    assert begun(look(batch_competes_with_the_second_failure(SPARE, fact))) == {BATCH: HOST_3}
+
+
+def test_a_vm_that_cannot_restart_does_not_end_the_headroom_of_the_others() -> None:
+    blocked = guest("app", HOST_2, blocked_operations={VmOperation.START: "no"})
+    assert begun(look(batch_competes_with_the_second_failure(SPARE, *blocked))) == {}
+
+
+def test_the_pools_own_operations_leave_a_plan_for_the_remaining_failures() -> None:
+    example = batch_competes_with_the_second_failure(SPARE, halted("other", 5))
+    with pytest.raises(HaOperationWouldBreakFailoverPlan):
+        preserving_plan(example.pool, [vm_started(OTHER, HOST_3)], context_of(example))
+    assert refusal(example, "VM.start", OTHER, *(False, False)) == ""
+
+
+def test_every_vm_and_host_is_checked_eventually_if_the_work_is_limited(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(headroom, "CHECK_STEPS_MAX", 0)
+    roomy = host_described(2, memory_total=12 * GIB)
+    example = batch_competes_with_the_second_failure(SPARE, roomy)
+    hosts = [
+        Headroom(example.pool, [OTHER, BATCH], chance=x).admit(example.vm(BATCH), [HOST_3, HOST_2])
+        for x in (0.1, 0.4, 0.6, 0.9)
+    ]
+    assert hosts == [NULL_HOST, NULL_HOST, NULL_HOST, HOST_2]
+
+
+# --- VMs that cannot restart
+
+
+def test_the_plan_reports_a_blocked_start() -> None:
+    blocked = guest("db", name_label="db", blocked_operations={VmOperation.START: "ask first"})
+    example = given(*a_pool(2), ENABLED, tolerating(1), *blocked, *guest("app"))
+    plan = plan_for_first_host(example)
+    assert (plan[DB]["error_code"], plan[APP]["host"]) == ("OPERATION_BLOCKED", HOST_2)
+    look(example)
+    assert example.pool.record.ha_overcommitted
+    assert any("unblock the start of db" in x.advice for x in reasons_of(example.pool, POOL))
+    assert begun(look(example.when_lost(HOST).then_so())) == {APP: HOST_2}
+    assert "OPERATION_BLOCKED" in reasons_of(example.pool, DB)[0].advice
+
+
+def test_blocking_start_on_affects_neither_the_plan_nor_the_restart() -> None:
+    blocked = guest("db", blocked_operations={VmOperation.START_ON: "ask first"})
+    example = given(*a_pool(2), ENABLED, *blocked)
+    assert plan_for_first_host(example)[DB]["host"] == HOST_2
+    assert begun(look(example.when_lost(HOST).then_so())) == {DB: HOST_2}
+
+
+def test_the_plan_places_protected_vms_before_the_others_that_it_is_asked_about() -> None:
+    example = given(*a_pool(2), *guest("db", **memory(4)), *guest("other", **PLAIN, **memory(6)))
+    plan = plan_for_first_host(example, DB, OTHER)
+    assert (plan[DB]["host"], plan[OTHER]) == (HOST_2, {"error_code": NO_MEMORY})
+
+
+def test_a_vm_that_remains_on_the_lost_host_does_not_hold_back_its_strict_group() -> None:
+    together = grouped(PlacementPolicy.STRICT_AFFINITY, "db", "other")
+    example = given(*a_pool(2), ENABLED, *guest("db"), *guest("other", **PLAIN), *together)
+    assert plan_for_first_host(example)[DB]["host"] == HOST_2
+    example.record([ev.HostLost(host=HOST, evidence="no lease", survivors=(OTHER,))])
+    assert begun(look(example)) == {DB: HOST_2}
+
+
+def test_vms_on_an_internal_network_need_room_on_one_host() -> None:
+    example = given(*a_pool(3, capabilities=("internal-networks",)), ENABLED)
+    example.when_called("network.create", {"name_label": "internal"}).then_so()
+    example.record([*guest("a", HOST_2, **PLAIN, **memory(3)), *guest("b", HOST_3, **memory(3))])
+    for name in ("db", "app"):
+        created, started = guest(name, **memory(3))
+        with_vif(example.and_given(created), vm=vm_ref(name))
+        example.record([started])
+    assert example.answer("pool.ha_compute_max_host_failures_to_tolerate") == 0
+    example.record([ev.VmHalted(vm=vm_ref("a"), reason="shut down")])
+    assert example.answer("pool.ha_compute_max_host_failures_to_tolerate") == 1
+    assert begun(look(example.when_lost(HOST).then_so())) == {DB: HOST_2, APP: HOST_2}
