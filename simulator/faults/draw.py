@@ -67,6 +67,7 @@ from simulator.world.setting import (
     COPIES,
     DISK_MOVES,
     DISK_TRANSFERS,
+    FENCE_DEVICES,
     INSTALLED_MACHINES,
     INSTALLED_POOL,
     KINDS,
@@ -170,7 +171,9 @@ def draw_faults(seed: int, setting: Setting) -> tuple[Fault, ...]:
         wanted = round(setting.troubles * setting.duration_s(seed) / S_PER_HOUR)
         draw = _Draw(random.Random(f"troubles/{seed}"), setting, seed)
         kinds = [x for x in setting.kinds_of(seed) if x not in MERGES or setting.kinds != KINDS]
-        faults = draw.so_many(tuple(x for x in kinds if x not in INSTALLED_POOL), wanted)
+        faults = draw.so_many(
+            tuple(x for x in kinds if x not in (*INSTALLED_POOL, *FENCE_DEVICES)), wanted
+        )
     if setting.is_installed(seed):
         faults = [part for fault in faults for part in _on_whole_machines(fault, seed)]
     drawn = sorted(faults, key=lambda fault: fault.at)

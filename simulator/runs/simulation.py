@@ -43,6 +43,7 @@ from simulator.faults.schedule import (
     TimeoutChanges,
     run_schedule,
 )
+from simulator.runs.fence_devices import add_fence_devices
 from simulator.world.candidacy import FIXED_TIMES, INSTALLED_TIMES
 from simulator.world.cluster import MIB, Cluster
 from simulator.world.port import ConnectionDropped
@@ -133,6 +134,8 @@ class Simulation:
         self.faults = draw_faults(seed, setting)
         self.cluster = self.make_cluster()
         self.checks = Checks(self.cluster)
+        if setting.has_fence_devices(seed):
+            add_fence_devices(self.cluster, self.checks, seed)
         loop.set_exception_handler(self._callback_failed)
         self.clients = [
             Client(self.cluster, self.checks, f"client{n}", vms_max=setting.vms)

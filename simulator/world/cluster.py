@@ -298,7 +298,9 @@ class Cluster:
 
     def _fencing(self, bus: ProcessBus) -> Fencing:
         key = MemoryKeyValue(bus, self.topics.leader_bucket, FINGERPRINT_KEY)
-        return Fencing(self.fence_devices, key, wait_s_max=FENCE_AGENT_TIMEOUT_S)
+        return Fencing(
+            self.fence_devices, key, wait_s_max=FENCE_AGENT_TIMEOUT_S, new_key=lambda: "key"
+        )
 
     # --- processes
 

@@ -57,6 +57,8 @@ OUTAGES: Final = ("cable-cut", "storage-stall")
 TIMEOUT_CHANGES: Final = ("timeout-changes",)
 # Not a fault: some seeds use the topology and the times of an installed pool.
 INSTALLED_POOL: Final = ("installed-pool",)
+# Not a fault: in some seeds the hosts have fence devices.
+FENCE_DEVICES: Final = ("fence-devices",)
 # Half of all kinds, different for each seed: some bugs need several faults of one kind, which are rare among all kinds.
 SWARM: Final = "swarm"
 KINDS: Final = (
@@ -78,6 +80,7 @@ KINDS: Final = (
     *OUTAGES,
     *TIMEOUT_CHANGES,
     *INSTALLED_POOL,
+    *FENCE_DEVICES,
 )
 INSTALLED_MACHINES: Final = 3
 # By HA timeout, the factor by which scenario and faults of an installed pool are longer, so that failovers still happen.
@@ -131,6 +134,10 @@ class Setting:
     def has_installed_times(self, seed: int) -> bool:
         """Return whether a seed's hosts obey the HA timeout; the others use compressed times."""
         return self.is_installed(seed) or seed % 16 >= 8
+
+    def has_fence_devices(self, seed: int) -> bool:
+        """Return whether a seed's hosts have fence devices, as in a third of all seeds."""
+        return seed % 3 == 0 and FENCE_DEVICES[0] in self.kinds_of(seed)
 
     def starts_protected(self, seed: int) -> bool:
         """Return whether high availability protects every VM from the start, as in six of seven installed pools."""

@@ -6,8 +6,10 @@ import pytest
 
 from simulator.checks.fencing import ELECTION_S_MAX, last_outage
 from simulator.faults.draw import draw_faults
-from simulator.faults.schedule import CableCut
+from simulator.faults.schedule import CableCut, PowerCut
+from simulator.runs.simulation import Outcome, Simulation
 from simulator.world.disruptions import Disruption
+from simulator.world.processes import SimulationLoop, run_world
 from simulator.world.setting import Setting
 
 
@@ -71,3 +73,16 @@ def test_faults_are_both_shorter_than_the_timeout_and_long_enough_for_a_failover
     ]
     assert any(timeout_s - 2 < lasts < timeout_s for lasts in durations)
     assert any(lasts > timeout_s + 20 for lasts in durations)
+
+
+def test_fence_devices_confirm_a_power_loss_in_a_random_seed() -> None:
+    async def run(loop: SimulationLoop) -> Outcome:
+        simulation = Simulation(
+            loop, 27, Setting(kinds=("installed-pool", "fence-devices"), scenario_s=30.0)
+        )
+        simulation.faults = (PowerCut(at=15.0, lasts=12.0, host=2),)
+        return await simulation.run(0.0)
+
+    outcome = run_world(run)
+    assert not outcome.violations, str(outcome)
+    assert any("reports that its power is off" in line for line in outcome.trace)

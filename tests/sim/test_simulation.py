@@ -17,6 +17,7 @@ from simulator.runs.campaign import Summary
 from simulator.runs.simulation import simulate
 from simulator.world.setting import (
     CLASSIC,
+    FENCE_DEVICES,
     INSTALLED_POOL,
     KINDS,
     MERGES,
@@ -57,7 +58,7 @@ def run_batch(seeds: tuple[int, ...]) -> Summary:
     settings = [Setting()]
     if SEEDS >= ENOUGH and set(seeds) <= set(failed_before()):
         settings.append(Setting(kinds=CLASSIC))  # with the faults that there were then
-        newer = (*MERGES, *OUTAGES, *TIMEOUT_CHANGES, *INSTALLED_POOL)
+        newer = (*FENCE_DEVICES, *MERGES, *OUTAGES, *TIMEOUT_CHANGES, *INSTALLED_POOL)
         settings.append(Setting(kinds=tuple(kind for kind in KINDS if kind not in newer)))
     for setting in settings:
         for seed in seeds:
@@ -89,7 +90,7 @@ def test_what_is_dangerous_comes_up(situation: Situation) -> None:
     assert sum(summary.situations[situation] for summary in found().values()) > 0
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in FENCE_DEVICES])
 def test_every_kind_of_fault_comes_up(kind: str) -> None:
     named = KINDS[::-1]  # Not all of them are drawn unless they are named.
     others = Setting(kinds=tuple(other for other in named if other != kind))

@@ -16,7 +16,7 @@ import secrets
 import shutil
 import signal
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
@@ -117,14 +117,21 @@ class Fencing:
         devices: the devices in this master's configuration.
         key: the entry in which the masters share the key for fingerprints.
         wait_s_max: the time limit for one run of a fence agent.
+        new_key: generates the key for fingerprints; the simulator replaces it to be deterministic.
     """
 
     def __init__(
-        self, devices: Mapping[str, FenceDevice], key: KeyValue | None, *, wait_s_max: float
+        self,
+        devices: Mapping[str, FenceDevice],
+        key: KeyValue | None,
+        *,
+        wait_s_max: float,
+        new_key: Callable[[], str] = secrets.token_hex,
     ) -> None:
         self._devices = devices
         self._key = key
         self._wait_s_max = wait_s_max
+        self._new_key = new_key
 
     def is_possible(self, host_uuid: str) -> bool:
         """Return whether this host has a fence device."""
@@ -155,7 +162,7 @@ class Fencing:
             try:
                 if stored := await self._key.get(timeout_s=KEY_TIMEOUT_S):
                     return stored[1]
-                key = secrets.token_hex().encode()
+                key = self._new_key().encode()
                 await self._key.put(key, revision=0, timeout_s=KEY_TIMEOUT_S)
             except (BusUnavailable, WrongLastSequence) as error:
                 log.warning("fencing.key_unavailable", why=str(error))
