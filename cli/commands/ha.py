@@ -14,6 +14,7 @@ from client.output import views as view
 from client.output.render import Terminal, styled, table
 from client.output.sizes import parse_moment
 from client.pool_client import PoolClient
+from client.restarts import restart_lines
 from shared.protocol.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from shared.protocol.ranges import DELAY_RANGE
 
@@ -68,13 +69,11 @@ def plan(
         rows = [_row(client, vm, there) for vm, there in moves.items()]
         others = _unprotected(client, hosts, moves)
         awaited = view.awaited_hosts(record, client.call("host.get_all_records"))
+        pending = restart_lines(client)
     if terminal.is_json:
-        answer: dict[str, object] = {
-            "ha_enabled": bool(record["ha_enabled"]),
-            "bears_host_failures": bears,
-        }
-        answer["timeout_s"] = view.ha_timeout_s(record)
-        terminal.show({**answer, "awaited": awaited, "moves": rows, "others": others})
+        answer = {"ha_enabled": bool(record["ha_enabled"]), "bears_host_failures": bears}
+        more = {"timeout_s": view.ha_timeout_s(record), "pending_restarts": pending}
+        terminal.show({**answer, **more, "awaited": awaited, "moves": rows, "others": others})
         return
     wanted = int(record["ha_host_failures_to_tolerate"])
     terminal.out.print(_summary(record))
@@ -83,6 +82,8 @@ def plan(
         terminal.say(WHICH, "yellow")
     if awaited:
         terminal.say(view.awaited_text(awaited), "bold red")
+    for line in pending:
+        terminal.say(line, "yellow")
     if hosts and not rows:
         terminal.say("No protected VM runs on these hosts.")
     if rows:

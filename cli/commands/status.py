@@ -16,6 +16,7 @@ from client.output import views as view
 from client.output.render import STATE_STYLES, Terminal, bar, styled, table
 from client.output.sizes import format_size
 from client.pool_client import PoolClient
+from client.restarts import restart_lines
 from client.tables import read_tables
 
 VMS_SHOWN_MAX = 20
@@ -59,6 +60,7 @@ def read_pool(client: PoolClient) -> view.PoolView:
         awaited=view.awaited_hosts(pool, hosts),
         ha_timeout_s=view.ha_timeout_s(pool),
         ha_pause=view.pause_text(pool),
+        pending_restarts=restart_lines(client),
         without_storage=view.lacked_storage(
             client.call("SR.get_all_records"), client.call("PBD.get_all_records"), hosts, lost
         ),
@@ -115,6 +117,7 @@ def draw(pool: view.PoolView, server: str, terminal: Terminal) -> Group:
         parts.append(Text(f"High availability: {pool.ha_pause}", style="bold yellow"))
     if pool.awaited:
         parts.append(Text(view.awaited_text(pool.awaited), style="bold red"))
+    parts += [Text(f"  {line}", style="yellow") for line in pool.pending_restarts]
     if trouble := [row for row in pool.vms if row.is_lost][:VMS_SHOWN_MAX]:
         lines = [
             f"  {row.name} was {row.power_state} on {row.host}, which does not respond"

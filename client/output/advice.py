@@ -185,6 +185,12 @@ ADVICE_OF_ONE: Final[dict[str, str]] = {
     " or enable a host.",
 }
 
+# SR_BACKEND_FAILURE with the status DISK_LOCKED.
+DISK_LOCKED_ADVICE: Final = (
+    "a disk is locked by another process ({2}). After a host failure, an NFS server keeps that host's locks for about"
+    " 90 s: try again then. Otherwise stop the process that has the disk open."
+)
+
 
 class _Word(str):
     """A parameter of an error, with the formats of `ADVICE`."""
@@ -209,6 +215,8 @@ def explain(refusal: Refused) -> str:
     words = [_Word(refusal.names.get(word, word) or "empty") for word in refusal.description]
     of_one = ADVICE_OF_ONE.get(refusal.code) if len(words) == 2 else None
     known = of_one or ADVICE.get(refusal.code)
+    if words[:2] == ["SR_BACKEND_FAILURE", "DISK_LOCKED"]:
+        known = DISK_LOCKED_ADVICE
     if known is not None:
         try:
             return _one_line(f"{refusal.code}: {known.format(*words)}")

@@ -670,6 +670,18 @@ class UnsafeImage(SrBackendFailure):
         super().__init__(self.status, image, why)
 
 
+class DiskLocked(SrBackendFailure):
+    """SR_BACKEND_FAILURE [DISK_LOCKED, image, why]: another process has locked the image, possibly on a failed host.
+
+    `image` is empty if the hypervisor does not name it.
+    """
+
+    status: Final = "DISK_LOCKED"
+
+    def __init__(self, image: str, why: str) -> None:
+        super().__init__(self.status, image, why)
+
+
 class PbdExists(XenApiError):
     """PBD_EXISTS [sr, host, pbd]."""
 

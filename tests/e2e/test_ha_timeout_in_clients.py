@@ -11,6 +11,7 @@ from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT
 from tests.support.browser import needs_browser, open_view, region, signed_in
 from tests.support.cli import made, told, vmpool, xe_on
 from tests.support.pool import PATIENT, RunningPool, running_pool, until
+from tests.support.vms import halted_vm
 
 COUNTDOWN: Final = re.compile(r"unresponsive, failover in (\d+) s")
 
@@ -48,6 +49,19 @@ def test_the_cli_sets_the_timeout_and_changes_only_the_given_settings(ha_pool: R
     assert enable("--tolerate", "0") == ("90", 0)
     assert "timeout 90 s" in vmpool(ha_pool, "status").stdout
     assert "The timeout is 90 s." in vmpool(ha_pool, "ha", "plan").stdout
+
+
+def test_the_cli_shows_pending_restarts(ha_pool: RunningPool) -> None:
+    with ha_pool.session() as xenapi:
+        vm = halted_vm(xenapi, "waiting", ha_restart_priority="restart")
+        xenapi.pool.ha_prevent_restarts_for("600")
+        xenapi.pool.enable_ha([], {})
+        xenapi.VM.set_ha_always_run(vm, True)
+        until(xenapi.pool.ha_get_pending_restarts, what="the restart is scheduled")
+        for command in (("status",), ("ha", "plan"), ("vm", "show", "waiting")):
+            assert "it stopped, and no client" in vmpool(ha_pool, *command).stdout
+        xenapi.VM.destroy(vm)
+        xenapi.pool.ha_prevent_restarts_for("0")
 
 
 def test_xe_sets_the_timeout(ha_pool: RunningPool) -> None:

@@ -7,6 +7,7 @@ import re
 from enum import StrEnum
 from typing import Final
 
+from shared.protocol.disk_locks import lock_error
 from shared.protocol.sr_places import RBD_PREFIX
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import (
@@ -67,6 +68,8 @@ def error_of(code: int, text: str, *, vm_uuid: str, operation: Operation) -> Xen
     """Return the XenAPI error for one of libvirt's about a VM."""
     if code == NO_DOMAIN:
         return VmBadPowerState(vm_uuid, expected=(PowerState.RUNNING,), actual=PowerState.HALTED)
+    if operation is not Operation.MIGRATE and (locked := lock_error(text)):
+        return locked
     if operation is Operation.START:
         return _start_error(code, text, vm_uuid)
     # A change of a running guest: whatever the reason, the guest or its hypervisor does not support it now.

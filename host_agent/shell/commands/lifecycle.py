@@ -30,6 +30,7 @@ from shared.protocol.messages import (
     image_name,
 )
 from shared.xenapi.errors import (
+    DiskLocked,
     DomainExists,
     HostNotLive,
     InternalError,
@@ -134,7 +135,20 @@ async def _start(
     if paused or observation.state is not DomainState.PAUSED:
         return observation
     await pending.let_run()
-    return await host.hypervisor.unpause(config.vm_uuid, config.incarnation)
+    return await _run_new_domain(host, config)
+
+
+async def _run_new_domain(host: Host, config: DomainConfig) -> DomainObservation:
+    """Resume a domain that was started paused, and remove it if one of its disks is locked.
+
+    libvirt's lock manager acquires its locks only now. A domain that stayed paused would count as started.
+    """
+    try:
+        return await host.hypervisor.unpause(config.vm_uuid, config.incarnation)
+    except DiskLocked:
+        if not config.adopts:
+            await host.hypervisor.destroy(config.vm_uuid, config.incarnation)
+        raise
 
 
 async def _make_boot_images(host: Host, pending: PendingCommand, config: DomainConfig) -> None:
@@ -159,7 +173,7 @@ async def _finish_start(
     if host.has_lost_lease(pending):
         await host.hypervisor.destroy(config.vm_uuid, config.incarnation)
         raise HostNotLive
-    return await host.hypervisor.unpause(config.vm_uuid, config.incarnation)
+    return await _run_new_domain(host, config)
 
 
 async def forget(host: Host, vm_uuid: str, incarnation: int) -> None:

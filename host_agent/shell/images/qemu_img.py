@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 
 from host_agent.shell.ports.storage import KEY_ID, TLS_ID, TLS_OPTION, ImagePlace, Work, full
 from shared.process.confined import CHECK_S_MAX, start_confined
+from shared.protocol.disk_locks import lock_error
 from shared.protocol.sr_places import RbdAccess, host_and_port
 from shared.protocol.storage import DiskOrder, StorageConfig
 from shared.xenapi.errors import SrBackendFailure
@@ -180,7 +181,7 @@ async def run(
         text = f"it takes longer than {CHECK_S_MAX} s of a processor to read"
     if NO_SPACE in text:
         raise full(size, free.f_bavail * free.f_frsize)
-    raise SrBackendFailure(str(code), "", text[-500:])
+    raise lock_error(text[-500:]) or SrBackendFailure(str(code), "", text[-500:])
 
 
 def _files(arguments: Iterable[str | Path | ImagePlace]) -> Iterator[Path]:

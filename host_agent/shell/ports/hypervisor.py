@@ -190,7 +190,7 @@ class Hypervisor(Protocol):
         Raises:
             OperationNotAllowed: the domain cannot be adopted, or is not what `config` says; it is left as it is.
             DomainExists: another incarnation is active, or a newer one has been here; nothing was changed.
-            BootloaderFailed, DomainBuilderError, FailedToStartEmulator, InvalidValue, ValueNotSupported,
+            BootloaderFailed, DiskLocked, DomainBuilderError, FailedToStartEmulator, InvalidValue, ValueNotSupported,
             VmIncompatibleWithThisHost: nothing is left of it.
         """
         ...
@@ -208,6 +208,7 @@ class Hypervisor(Protocol):
 
         Raises:
             VmBadPowerState: the incarnation is not running or paused here.
+            DiskLocked: libvirt's lock manager has refused a disk; the domain stays paused.
         """
         ...
 

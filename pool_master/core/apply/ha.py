@@ -172,6 +172,23 @@ def _(pool: Pool, event: VmRestartWaitLimited, _recorded: ev.Recorded) -> Touche
 
 
 @applies_shapeless
+def _(pool: Pool, event: ev.VmRestartPostponed, recorded: ev.Recorded) -> Touched:
+    if (due := pool.restarts.get(event.vm)) is not None:
+        is_first = due.locked_since == EPOCH
+        pool.restarts[event.vm] = changed(
+            due,
+            tries=max(0, due.tries - 1),
+            tried=tuple(host for host in due.tried if host != event.host),
+            tried_at=EPOCH,
+            not_before=moment_from_us(event.not_before_us),
+            is_locked=True,
+            locked_image=event.image,
+            locked_since=moment_from_us(recorded.time_us) if is_first else due.locked_since,
+        )
+    return []
+
+
+@applies_shapeless
 def _(pool: Pool, event: ev.VmRestartEnded, _recorded: ev.Recorded) -> Touched:
     pool.restarts.pop(event.vm, None)
     return []

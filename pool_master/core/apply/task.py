@@ -188,6 +188,9 @@ def _end_on_vm(
     task, vm = operation.task, pool.vms.get(operation.vm)
     if vm is None:
         return homes
+    if (restart := pool.restarts.get(vm.ref)) is not None and restart.is_locked:
+        # If a disk is still locked, VmRestartPostponed follows.
+        pool.restarts[vm.ref] = changed(restart, is_locked=restart.task != task)
     others = EMPTY_MAP
     if len(vm.current_operations) > 1 or task not in vm.current_operations:
         others = {key: value for key, value in vm.current_operations.items() if key != task}

@@ -20,6 +20,7 @@ from pool_master.core.rules.vm_operations import restart_error
 from pool_master.core.schema.datamodel import BOOL, INT, STRING, map_of, query, ref_to
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
+from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import (
     HostNotEnoughFreeMemory,
     InvalidValue,
@@ -125,3 +126,16 @@ def _refusal(vm: Vm, *, has_host: bool) -> dict[str, str]:
         return {"error_code": error.code, "reason": "its blocked_operations contain start"}
     lack = HostNotEnoughFreeMemory if has_host else NoHostsAvailable
     return {"error_code": (error or lack).code}
+
+
+@call(query, returns=map_of(ref_to("VM"), STRING))
+def ha_get_pending_restarts(pool: Pool) -> dict[str, str]:
+    """vmpool's own: Return the halted VMs that the pool is going to restart, each with the reason and what it waits for."""
+    return {
+        restart.vm: "; ".join(filter(None, (restart.reason, restart.lock_wait)))
+        for restart in pool.restarts.values()
+        if (vm := pool.vms.get(restart.vm)) is not None
+        and vm.power_state is PowerState.HALTED
+        and (restart.is_locked or not restart.is_given_up)
+        and not isinstance(restart_error(vm), OperationBlocked)
+    }

@@ -184,6 +184,18 @@ class VmRestartWaitLimited(Event, frozen=True, kw_only=True):
     until_us: int
 
 
+class VmRestartPostponed(Event, frozen=True, kw_only=True):
+    """The last attempt at the restart, on `host`, found a disk locked and does not count.
+
+    The next attempt begins at `not_before_us` (UTC, microseconds). `image` is empty if the host has not named the disk.
+    """
+
+    vm: VmRef
+    host: HostRef
+    image: str
+    not_before_us: int
+
+
 class VmRestartEnded(Event, frozen=True, kw_only=True):
     """The scheduled restart is no longer needed."""
 

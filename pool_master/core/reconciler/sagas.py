@@ -11,6 +11,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.reconciler.inventory import BY_GUEST, SIGNALS, dropping, reconcile_change
 from pool_master.core.recovery.crashes import CRASH, after_crash
+from pool_master.core.recovery.locked_disks import postpone_if_locked
 from pool_master.core.recovery.restarts import after_change
 from pool_master.core.rules.domains import after_failure, error_of, has_machine, is_halted
 from pool_master.core.state import arguments as args
@@ -81,6 +82,8 @@ def decide_vm_answer(
         desired = desired_after_failure(pool, operation, vm, is_gone=is_gone)
     again = after_crash(pool, operation, vm, answer, effect=effect, context=context)
     events = [*effect, end, *left, *released, *desired, *again, *by_guest[1:]]
+    if isinstance(end, ev.TaskFailed) and not effect:
+        events += postpone_if_locked(pool, operation, end, context)
     if answer.observation is not None and _is_ended_unseen(vm, answer.observation):
         events += dropping(pool, operation.host, answer.observation, context)
     return events

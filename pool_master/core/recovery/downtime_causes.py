@@ -1,7 +1,7 @@
 """Explains why a protected VM is down, from the state of the pool. Nothing here affects restarts."""
 
 from collections.abc import Iterator
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
 from pool_master.core.ha.pause import is_paused
@@ -28,6 +28,7 @@ from shared.xenapi.errors import HostNotLive
 
 VMS_NAMED_MAX: Final = 5
 DETAIL_CHARACTERS_MAX: Final = 300
+LOCK_RETRY_MAX: Final = timedelta(minutes=1)
 IN_PROGRESS: Final = "in progress"
 
 
@@ -58,6 +59,11 @@ def cause_of(pool: Pool, vm: Vm, now: datetime) -> Cause:
 def _causes(pool: Pool, vm: Vm, now: datetime) -> Iterator[Cause]:
     restart = pool.restarts.get(vm.ref)
     yield from _host_causes(pool, vm)
+    # If no retry has followed, something else blocks the restart by now.
+    if restart is not None and restart.is_locked and now < restart.not_before + LOCK_RETRY_MAX:
+        text = f"Its restart is {restart.lock_wait}."
+        advice = "Check that no other process has the disk open."
+        yield Cause("disk locked", f"{text} {advice}", is_transient=True)
     yield from _operation_causes(pool, vm, now)
     if vm.power_state is PowerState.HALTED:
         yield from _start_causes(pool, vm, now)

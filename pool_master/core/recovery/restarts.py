@@ -13,13 +13,14 @@ Rules:
   (rules/needs.py). These waits are limited (restart_waits.py), and an internal error affects only its own VM.
 - A failed start is tried on a few other hosts at once, then after growing pauses, up to a limit: the cause may be the same
   on every host, and pass. A lack of memory does not count as a try.
+- A locked disk does not count as a try either (locked_disks.py). It delays only later orders of the same priority.
 - All but best-effort VMs are tried for another day: after a power failure their storage may take longer.
 - A VM whose disks were on lost hosts alone goes on with its newest replica (vm/replicas.py).
 - If more hosts are lost than the pool shall tolerate, few VMs start at a time: the fault may be the pool's own.
 """
 
 from collections.abc import Iterator, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 from enum import Enum
 from functools import partial
 from itertools import groupby
@@ -39,6 +40,7 @@ from pool_master.core.ha.restart_throttle import awaited
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.recovery.crashes import crash_due
+from pool_master.core.recovery.locked_disks import expects_release
 from pool_master.core.recovery.reset import reset
 from pool_master.core.recovery.restart_waits import (
     delays_later_orders,
@@ -74,8 +76,7 @@ from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
 
 # Tries on different hosts without a pause between them.
 QUICK_TRIES_MAX: Final = 3
-# Later tries wait from FIRST_PAUSE_S, doubled each time, to RETRY_S (XenAPI reference 6.4): a host's locks on its disks
-# outlive it, on NFS by 10 s at least.
+# Later tries wait from FIRST_PAUSE_S, doubled each time, to RETRY_S (XenAPI reference 6.4).
 FIRST_PAUSE_S: Final = 15.0
 RETRY_S: Final = 120.0
 TRIES_MAX: Final = 10
@@ -271,15 +272,12 @@ def _begin_starts(draft: Draft) -> None:
     unprotected = [restart.vm for restart in (*others, *with_host)]
     headroom = Headroom(draft.pool, unprotected, chance=draft.context.chance)
     starts = _Starts(draft, _starts_max(draft.pool) - in_flight, headroom)
-    is_held = False
-    for group in _by_order(draft.pool, protected):
-        is_held |= starts.begin(group, is_held=is_held)
+    is_held = starts.begin_in_order(protected, is_held=False)
     if not starts.is_short_of_room:
         starts.begin(others, is_held=is_held)
     # Hosts that are being evacuated need the memory: VMs without high availability wait.
     is_held |= bool(draft.pool.in_flight(Evacuation))
-    for group in _by_order(draft.pool, with_host):
-        is_held |= starts.begin(group, is_held=is_held)
+    starts.begin_in_order(with_host, is_held=is_held)
 
 
 def _by_claim(pool: Pool, owed: list[Restart]) -> tuple[list[Restart], ...]:
@@ -302,15 +300,19 @@ def _starts_max(pool: Pool) -> int:
 
 
 def _by_order(pool: Pool, owed: list[Restart]) -> Iterator[list[Restart]]:
-    """Yield the restarts in groups of equal `order`, lowest first and negative last; in each the biggest VM first."""
+    """Yield the restarts in groups of equal `order`, lowest first and negative last.
+
+    In each group the biggest VM is first. Retries for a lock are last, and take turns.
+    """
 
     def order(restart: Restart) -> StartOrder:
         return start_order(pool, pool.vms[restart.vm])
 
-    def size(restart: Restart) -> int:
-        return -memory_needed(pool.vms[restart.vm])
+    def rank(restart: Restart) -> tuple[datetime, int]:
+        retry_at = restart.not_before if restart.is_locked else EPOCH
+        return retry_at, -memory_needed(pool.vms[restart.vm])
 
-    for _, group in groupby(sorted(owed, key=lambda x: (order(x), size(x))), key=order):
+    for _, group in groupby(sorted(owed, key=lambda x: (order(x), rank(x))), key=order):
         yield list(group)
 
 
@@ -322,6 +324,14 @@ class _Starts:
         self._room = room
         self._headroom = headroom
         self.is_short_of_room = False
+
+    def begin_in_order(self, owed: list[Restart], *, is_held: bool) -> bool:
+        """Begin restarts by their start order; return whether restarts of a lower priority must wait."""
+        is_behind_lock = False
+        for group in _by_order(self._draft.pool, owed):
+            is_held |= self.begin(group, is_held=is_held or is_behind_lock)
+            is_behind_lock |= any(expects_release(x, self._draft.context.now) for x in group)
+        return is_held
 
     def begin(self, group: list[Restart], *, is_held: bool) -> bool:
         """Begin the starts that can begin; return whether later groups must wait for this one.
@@ -347,13 +357,15 @@ class _Starts:
         if turn is RestartAttempt.NO_ROOM:
             self.is_short_of_room = True
             self._explain(owed)
-        if turn is RestartAttempt.READY and self._room > 0:
+        # Retries for a lock leave one slot free, so that they cannot starve other restarts.
+        if turn is RestartAttempt.READY and self._room > (1 if owed.is_locked else 0):
             if (admitted := self._admit(owed, host)) == NULL_HOST:
                 self._explain(owed, HELD_BACK)
                 return False
             self._room -= 1
             self._start(owed, admitted)
-        return turn in {RestartAttempt.BUSY, RestartAttempt.ANSWER, RestartAttempt.READY}
+        is_busy = turn in {RestartAttempt.BUSY, RestartAttempt.ANSWER, RestartAttempt.READY}
+        return is_busy and not owed.is_locked
 
     def _turn(self, owed: Restart) -> tuple[RestartAttempt, HostRef]:
         pool, now = self._draft.pool, self._draft.context.now

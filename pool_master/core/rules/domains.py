@@ -12,6 +12,7 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
+from shared.protocol.disk_locks import lock_error
 from shared.protocol.fields import made_of
 from shared.protocol.messages import CommandFailed, DomainObservation, DomainState
 from shared.xenapi.enums import PowerState
@@ -134,6 +135,9 @@ def error_of(pool: Pool, operation: Operation, vm: Vm, answer: CommandFailed) ->
         text = answer.parameters[-1] if answer.parameters else ""
         failed = VmMigrateFailed(vm.ref, vm.resident_on, operation.destination, text)
         return tuple(failed.description)
+    # Agents of version 0.1.0 report a locked disk under other codes, with the hypervisor's text as the last parameter.
+    if answer.parameters and (locked := lock_error(answer.parameters[-1])):
+        return tuple(locked.description)
     known: dict[str, str] = {vm.uuid: vm.ref}
     known |= {host.uuid: host.ref for host in pool.hosts.values()}
     known |= {sr.uuid: sr.ref for sr in pool.srs.values()}

@@ -15,6 +15,8 @@ class Restart(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     is the number of attempts. `is_owed`: the pool itself had ended the guest, or its schedule says so: it starts whatever
     its priority. A record with `is_given_up` is kept, so that the restart is not scheduled again automatically.
     After `waits_until`, if that is set, the restart ignores the start order and `needs`.
+    `is_locked`: the last finished attempt was postponed because `locked_image` was locked. `locked_since` is the time of
+    the first such attempt.
     """
 
     vm: VmRef
@@ -29,3 +31,12 @@ class Restart(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     is_given_up: bool = False
     is_owed: bool = False
     waits_until: datetime = EPOCH
+    is_locked: bool = False
+    locked_image: str = ""
+    locked_since: datetime = EPOCH
+
+    @property
+    def lock_wait(self) -> str:
+        """A phrase that names the lock for which the restart waits; empty if there is none."""
+        text = f"waiting for the storage to release the lock on {self.locked_image or 'its disk'}"
+        return text if self.is_locked else ""

@@ -25,6 +25,7 @@ from shared.protocol.messages import (
     StartDomain,
     UnpauseDomain,
 )
+from shared.xenapi.errors import DiskLocked
 from simulator.memory.broker import LinkFaults
 from simulator.world.virtual_time import virtual
 from tests.support.agents import (
@@ -182,6 +183,17 @@ async def test_a_refusal_carries_its_xenapi_code_and_the_domain_as_it_is() -> No
         assert outcome.code == "VM_BAD_POWER_STATE"
         assert outcome.observation is not None
         assert outcome.observation.incarnation == 1
+
+
+@virtual
+async def test_a_start_whose_lock_is_refused_at_the_resume_leaves_no_domain() -> None:
+    async with one_host() as pool:
+        locked = DiskLocked("/srv/a.raw", "resource busy")
+        pool.faults = lambda point: locked if point == "unpause" else None
+        await pool.leader.send(HOST, START)
+        outcome = await pool.leader.outcome("start")
+        assert isinstance(outcome, CommandFailed)
+        assert (outcome.parameters[0], outcome.observation) == (DiskLocked.status, None)
 
 
 @virtual

@@ -352,6 +352,11 @@ def test_every_failure_of_the_api_has_its_advice() -> None:
     assert codes - ADVICE.keys() == set()
 
 
+def test_the_advice_for_a_locked_disk_names_the_image() -> None:
+    refusal = Refused(errors.DiskLocked("/srv/a.qcow2", "Failed to get lock").description)
+    assert "locked by another process (/srv/a.qcow2)" in explain(refusal)
+
+
 def test_advice_names_what_the_references_stand_for() -> None:
     refusal = Refused(["VM_BAD_POWER_STATE", "OpaqueRef:1", "halted", "running"])
     refusal.names["OpaqueRef:1"] = "web"

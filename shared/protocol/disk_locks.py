@@ -1,0 +1,28 @@
+"""Recognises the errors with which QEMU and libvirt refuse a disk that another process has locked.
+
+Neither has an error code for that, only a text. The agent uses this module to classify errors, and the master uses it for
+the errors of agents of version 0.1.0, which pass the text on under other codes.
+"""
+
+import re
+from typing import Final
+
+from shared.xenapi.errors import DiskLocked
+
+# QEMU's image locks. "No locks available" (ENOLCK) means that the file system does not support locks; waiting does not help.
+_QEMU_LOCK: Final = re.compile(
+    r'Failed to (?:get (?:shared )?"[a-z ]+" lock|lock byte \d+\b)(?!: No locks available)'
+)
+_QEMU_IMAGE: Final = re.compile(r"Is another process using the image \[(.+)\]\?")
+# libvirt's lock manager (virtlockd). The resource is the image's path, or a hash of that path.
+_LIBVIRT_LOCK: Final = re.compile(r"Lockspace resource '(.+)' is locked")
+
+
+def lock_error(text: str) -> DiskLocked | None:
+    """Return the error for a message of QEMU, qemu-img or libvirt about a locked disk, or None for any other message."""
+    if resource := _LIBVIRT_LOCK.search(text):
+        return DiskLocked(resource[1], text)
+    if _QEMU_LOCK.search(text):
+        image = _QEMU_IMAGE.search(text)
+        return DiskLocked(image[1] if image else "", text)
+    return None
