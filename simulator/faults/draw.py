@@ -33,6 +33,7 @@ from simulator.faults.schedule import (
     CopyUse,
     CutOff,
     DiskFull,
+    DiskLocks,
     DiskUse,
     FlakyLink,
     GuestActs,
@@ -55,6 +56,7 @@ from simulator.faults.schedule import (
     Protection,
     SlowDisk,
     Split,
+    StaleLocks,
     StorageStall,
     StorageTrouble,
     SwitchOutage,
@@ -72,6 +74,7 @@ from simulator.world.setting import (
     INSTALLED_POOL,
     KINDS,
     LATER,
+    LOCKS,
     MACHINE_COPIES,
     MACHINES,
     MERGES,
@@ -118,6 +121,8 @@ TRANSFER_POINTS: Final = (
 DISK_MOVES_SHARE: Final = 0.5
 TRANSFERS_SHARE: Final = 0.5
 COPIES_SHARE: Final = 0.5
+# Only some seeds have locks, because a lock prevents the split brain that the checks look for.
+LOCKS_SHARE: Final = 0.3
 # When a host is lost that has such a VM: after their first copies (shares of SCENARIO_S).
 LOST_AT: Final = (0.3, 0.4)
 # Some return before they are given up.
@@ -160,7 +165,7 @@ def draw_faults(seed: int, setting: Setting) -> tuple[Fault, ...]:
     if moves or transfers or "disks" in setting.kinds_of(seed):
         use = DiskUse(at=0.0, lasts=setting.duration_s(seed), moves=moves, transfers=transfers)
         faults.append(use)
-    faults += _copies(seed, setting)
+    faults += _copies(seed, setting) + _locks(seed, setting)
     copying = random.Random(f"machine copies/{seed}")
     faults += _Draw(copying, setting, seed).several(MACHINE_COPIES, (0, 1))
     # Only where they are named: known seeds go on to show what they did.
@@ -223,6 +228,19 @@ def _copies(seed: int, setting: Setting) -> list[Fault]:
         lasts = round(min(chance.uniform(*LOST_S) * scale, (number + 1) * span_s - at), 3)
         faults.append(HomeLost(at=at, lasts=lasts, which=chance.randint(0, 99)))
     return faults + _Draw(chance, setting, seed).several(COPIES[1:], (0, 2))
+
+
+def _locks(seed: int, setting: Setting) -> list[Fault]:
+    """Return a period with image locks. A host whose locks become stale loses its power or its network at that moment."""
+    chance = random.Random(f"locks/{seed}")
+    if chance.random() > LOCKS_SHARE:
+        return []
+    faults = _Draw(chance, setting, seed).so_many(LOCKS, 1)
+    for stale in [fault for fault in faults if isinstance(fault, StaleLocks)]:
+        lasts = round(stale.lasts * chance.uniform(0.6, 1.0), 3)
+        when: dict[str, Any] = {"at": stale.at, "lasts": lasts, "host": stale.host}
+        faults.append(chance.choice((PowerCut(**when), CableCut(loses_storage=True, **when))))
+    return faults
 
 
 class _Draw:
@@ -392,5 +410,13 @@ DRAWN: Final = {
         3, CableCut, at=_early, lasts=_around_the_timeout, loses_storage=_coin, host=_host
     ),
     "storage-stall": Kind(1, StorageStall, at=_early, lasts=_around_the_timeout, host=_host),
+    "disk-locks": Kind(1, DiskLocks, at=0.0, lasts=_to_the_end),
+    "stale-locks": Kind(
+        2,
+        StaleLocks,
+        at=lambda draw: round(draw.so_far["at"] / 4, 3),
+        lasts=_to_the_end,
+        host=_host,
+    ),
     "timeout-changes": Kind(1, TimeoutChanges, at=_early, lasts=_to_the_end),
 }

@@ -142,6 +142,18 @@ class StorageStall(Fault):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DiskLocks(Fault):
+    """Storage enforces image locks: a domain cannot start while the process of another domain has one of its disks open."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StaleLocks(DiskLocks):
+    """Storage also keeps the locks of a host's current domains until the end, even if the host or the domains die."""
+
+    host: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PeersCut(Fault):
     """A host and the other hosts cannot reach each other directly."""
 
@@ -334,6 +346,8 @@ def no_undo() -> None:
 
 def begin(cluster: Cluster, fault: Fault) -> Callable[[], None]:
     """Begin the fault, and record what it disrupts; return the function that ends it."""
+    if isinstance(fault, DiskLocks):
+        return _enforce_locks(cluster, fault)
     undo = _inject(cluster, fault)
     if undo is no_undo or (disruption := _disruption(cluster, fault)) is None:
         return undo
@@ -458,6 +472,21 @@ def _begin_partition(cluster: Cluster, fault: Split | PeersCut | PeersOneWay) ->
         cluster.isolated_peers.remove(host)
 
     return join
+
+
+def _enforce_locks(cluster: Cluster, fault: DiskLocks) -> Callable[[], None]:
+    locks = cluster.fabric.locks
+    hosts = [cluster.hosts[fault.host - 1]] if isinstance(fault, StaleLocks) else []
+    stale = [locks.locks_of(host.name) for host in hosts]
+    locks.enforcers += 1
+    locks.stale += stale
+
+    def release() -> None:
+        locks.enforcers -= 1
+        for held in stale:
+            locks.stale.remove(held)
+
+    return release
 
 
 def _lose_home(cluster: Cluster, fault: HomeLost) -> Callable[[], None]:

@@ -29,6 +29,7 @@ from simulator.faults.schedule import (
     ClockJump,
     CutOff,
     DiskFull,
+    DiskLocks,
     FlakyLink,
     HostPause,
     HypervisorHang,
@@ -41,6 +42,7 @@ from simulator.faults.schedule import (
     PowerCut,
     SlowDisk,
     Split,
+    StaleLocks,
     StorageStall,
     SwitchOutage,
 )
@@ -150,6 +152,8 @@ FAULTS: Final[dict[str, Verb]] = {
         optional=1,
     ),
     "storage-stall": Verb(("host",), lambda host: StorageStall(at=0.0, host=number_of(host))),
+    "disk-locks": Verb((), lambda: DiskLocks(at=0.0)),
+    "stale-locks": Verb(("host",), lambda host: StaleLocks(at=0.0, host=number_of(host))),
     "stall": Verb(("|".join(STALLED),), lambda stream: StreamStall(at=0.0, stream=stream)),
     "server-kill": Verb(
         (ANY_SERVER,), lambda server: ServerCrash(at=0.0, server=number_of(server))

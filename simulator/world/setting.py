@@ -53,6 +53,8 @@ MERGES: Final = ("merge-crash",)
 MACHINE_COPIES: Final = ("machine-copy",)
 # A machine loses its network; the storage of one host stalls.
 OUTAGES: Final = ("cable-cut", "storage-stall")
+# Storage enforces image locks; it keeps the locks of a host that has failed.
+LOCKS: Final = ("disk-locks", "stale-locks")
 # Not a fault: an operator changes the HA timeout, half of the time.
 TIMEOUT_CHANGES: Final = ("timeout-changes",)
 # Not a fault: some seeds use the topology and the times of an installed pool.
@@ -81,6 +83,7 @@ KINDS: Final = (
     *TIMEOUT_CHANGES,
     *INSTALLED_POOL,
     *FENCE_DEVICES,
+    *LOCKS,
 )
 INSTALLED_MACHINES: Final = 3
 # By HA timeout, the factor by which scenario and faults of an installed pool are longer, so that failovers still happen.

@@ -15,6 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from host_agent.shell.ports.hypervisor import MergeDisk
+from host_agent.shell.simulated.disk_locks import SimulatedLocks
 from host_agent.shell.simulated.fabric_store import FabricStore, MemoryStore, SimulatedDomain
 from host_agent.shell.simulated.merges import merge, take_back_merges
 from host_agent.shell.simulated.storage import copy_content, disk_key
@@ -58,6 +59,7 @@ class SimulatedFabric:
         disks: MutableMapping[str, bytes] | None = None,
     ) -> None:
         self.store: FabricStore = store or MemoryStore()
+        self.locks = SimulatedLocks(self.store)
         self._disks = disks
         self._clock = clock
         self._listeners: dict[str, Listener] = {}

@@ -206,6 +206,7 @@ class SimulatedHypervisor:
         def changed(domain: SimulatedDomain | None) -> SimulatedDomain:
             up = brought_up(domain, config, state)
             if up is not domain:
+                self._fabric.locks.assert_unlocked(self._host, config)
                 self._fabric.take_back_merges(self._host, config.disks)
             return up
 
