@@ -296,6 +296,7 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     `nics` has the MACs of its network interfaces in lower case. `disks` is None if they were not read. `ended` is how a
     domain that does not run has ended, if the host knows. `disk_error` names the disks that have paused it, and the reason.
+    A domain that has ended as FENCED has a `disk_error` if it was killed because its locks were revoked.
     """
 
     vm_uuid: str

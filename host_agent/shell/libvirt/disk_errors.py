@@ -1,16 +1,22 @@
 """Guests that their disks have stopped: QEMU stops a guest whose disk fails, and only the host can let it go on.
 
 Rules: QEMU repeats the request that has failed when the guest goes on, so the guest notices nothing but the time. One that
-somebody has paused stays paused.
+somebody has paused stays paused. A guest whose NFS locks were revoked can never continue: it is killed and reported as
+fenced, so that the pool starts it again.
 """
 
 import asyncio
 import contextlib
+import os
+import signal
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import libvirt
+import structlog
 
+from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
+from host_agent.shell.qemu.lost_locks import LostLockProbe
 from shared.protocol.messages import DomainObservation
 from shared.xenapi.errors import XenApiError
 
@@ -18,6 +24,8 @@ from shared.xenapi.errors import XenApiError
 _SETTLE_S: Final = 1.0
 _STOPPED: Final = (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_IOERROR)
 _TEXTS: Final = {libvirt.VIR_DOMAIN_DISK_ERROR_NO_SPACE: "no space left"}
+
+log = structlog.get_logger(__name__)
 
 
 def disk_error(domain: Any, state: int, reason: int) -> str:
@@ -31,16 +39,39 @@ def disk_error(domain: Any, state: int, reason: int) -> str:
     return ", ".join(texts) or "I/O error"
 
 
-async def go_on(
-    call: Callable[[Callable[[Any], None]], Awaitable[None]],
-    lock: asyncio.Lock,
-    seen: DomainObservation,
-) -> None:
-    """Let a domain go on that its disks have stopped."""
-    async with lock:
-        with contextlib.suppress(XenApiError):
-            await call(lambda link: link.on_domain(seen.vm_uuid, seen.incarnation, _resume))
-            await asyncio.sleep(_SETTLE_S)
+class DiskErrorRecovery:
+    """Resumes the guests that a disk error has paused, or kills them if they have lost their locks."""
+
+    def __init__(
+        self,
+        uri: str,
+        tracker: DomainChangeTracker,
+        *,
+        call: Callable[[Callable[[Any], None]], Awaitable[None]],
+        lock_of: Callable[[str], asyncio.Lock],
+    ) -> None:
+        self._probe = LostLockProbe(uri)
+        self._tracker = tracker
+        self._call = call
+        self._lock_of = lock_of
+
+    async def recover_due(self) -> None:
+        """Make one attempt for every such guest, if it is time for that."""
+        await asyncio.gather(*map(self._recover, self._tracker.stopped_by_disks()))
+
+    async def _recover(self, seen: DomainObservation) -> None:
+        vm_uuid = seen.vm_uuid
+        async with self._lock_of(vm_uuid):
+            if pid := await self._probe.process_with_lost_locks(vm_uuid):
+                log.warning("domain.locks_lost", vm=vm_uuid, disk_error=seen.disk_error)
+                self._tracker.mark_locks_lost(seen)
+                # QEMU could not flush its images in an orderly exit either.
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+                return
+            with contextlib.suppress(XenApiError):
+                await self._call(lambda link: link.on_domain(vm_uuid, seen.incarnation, _resume))
+                await asyncio.sleep(_SETTLE_S)
 
 
 def _resume(domain: Any) -> None:

@@ -30,6 +30,7 @@ class DomainChangeTracker:
         self._reported: dict[str, DomainObservation] = {}
         self._killed: dict[str, int] = {}
         self._fenced: dict[str, int] = {}
+        self._lost_locks: dict[str, int] = {}
         self._rebooted_at: dict[str, float] = {}
         self._disks_again_at = 0.0
         self._pending: dict[str, DomainChange | None] = {}
@@ -61,7 +62,7 @@ class DomainChangeTracker:
         if now < self._disks_again_at:
             return []
         self._disks_again_at = now + _DISKS_AGAIN_S
-        return [seen for seen in self._reported.values() if seen.disk_error]
+        return [seen for seen in self._reported.values() if seen.disk_error and seen.domid >= 0]
 
     def wake(self) -> None:
         """End `wait`, because the connection is lost."""
@@ -78,6 +79,7 @@ class DomainChangeTracker:
         if seen is None:
             self._reported.pop(vm_uuid, None)
             self._fenced.pop(vm_uuid, None)
+            self._lost_locks.pop(vm_uuid, None)
             self._rebooted_at.pop(vm_uuid, None)
         else:
             self._reported[vm_uuid] = seen
@@ -93,6 +95,10 @@ class DomainChangeTracker:
             if seen.vm_uuid not in unbound
             and (seen.domid >= 0 or seen.state is DomainState.CRASHED)
         }
+
+    def mark_locks_lost(self, seen: DomainObservation) -> None:
+        """Record that a guest is killed because it has lost its locks. Its end is reported as fenced, not as a crash."""
+        self._fenced[seen.vm_uuid] = self._lost_locks[seen.vm_uuid] = seen.incarnation
 
     def mark_killed(self, vm_uuid: str) -> None:
         """Record that the agent has killed a domain, which is shown as fenced from now on."""
@@ -113,11 +119,13 @@ class DomainChangeTracker:
         is_doomed = self._fenced.get(seen.vm_uuid) == seen.incarnation
         if not is_killed and not (is_doomed and seen.state is DomainState.CRASHED):
             return seen
+        has_lost_locks = self._lost_locks.get(seen.vm_uuid) == seen.incarnation
         return DomainObservation(
             vm_uuid=seen.vm_uuid,
             incarnation=seen.incarnation,
             state=DomainState.SHUTOFF,
             ended=DomainChange.FENCED,
+            disk_error="locks lost" if has_lost_locks else "",
         )
 
     async def wait(self, wait_s_max: float) -> list[tuple[str, DomainChange | None]]:

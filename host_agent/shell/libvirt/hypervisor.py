@@ -23,7 +23,7 @@ from host_agent.shell.libvirt.actions import send, tune
 from host_agent.shell.libvirt.adoption import adopted, find_domains
 from host_agent.shell.libvirt.connection import LibvirtConnection
 from host_agent.shell.libvirt.devices import change_device
-from host_agent.shell.libvirt.disk_errors import go_on
+from host_agent.shell.libvirt.disk_errors import DiskErrorRecovery
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
 from host_agent.shell.libvirt.guest import ask, vcpu_times
 from host_agent.shell.libvirt.image_chains import steps_of
@@ -103,6 +103,9 @@ class LibvirtHypervisor:
         self._migrations = ThreadPoolExecutor(settings.migrations_max, "libvirt-migration")
         self._locks: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
         self._tracker = DomainChangeTracker()
+        self._disk_errors = DiskErrorRecovery(
+            settings.uri, self._tracker, call=self._call, lock_of=self._lock
+        )
         # For each guest that migrates, whether it is said to have left: what libvirt shows of it then would count as stale.
         self._has_left: dict[str, bool] = {}
         self._connection: LibvirtConnection | None = None
@@ -476,8 +479,7 @@ class LibvirtHypervisor:
             for vm_uuid, hint in await self._tracker.wait(_LOOK_PERIOD_S):
                 if changed := await self._change_of(vm_uuid, hint):
                     yield changed
-            stopped = self._tracker.stopped_by_disks()
-            await asyncio.gather(*(go_on(self._call, self._lock(x.vm_uuid), x) for x in stopped))
+            await self._disk_errors.recover_due()
 
     async def _change_of(self, vm_uuid: str, hint: DomainChange | None) -> DomainChanged | None:
         try:

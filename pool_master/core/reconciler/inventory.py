@@ -53,6 +53,7 @@ REASONS: Final = {
     DomainChange.FENCED: "its host could not reach the pool, and had to stop it",
 }
 
+LOCKS_REVOKED: Final = "the storage server revoked its disk locks, so its host had to stop it"
 NOT_FOUND: Final = "its host no longer runs it"
 # What a guest's end looks like from its host if that was down itself.
 UNEXPLAINED: Final = (REASONS[DomainChange.DESTROYED], NOT_FOUND)
@@ -85,6 +86,8 @@ def reconcile_change(  # noqa: PLR0911 - one return a case
             is_restart = vm.config.actions_after_reboot is OnNormalExit.RESTART
             halted = _halted(vm, REASONS[changed.change])
             return ended(pool, halted, context, is_restart=is_restart)
+        case DomainChange.FENCED if seen.disk_error:
+            return [_halted(vm, LOCKS_REVOKED)]
         case DomainChange.DESTROYED | DomainChange.FENCED:
             return [_halted(vm, REASONS[changed.change])]
         case _:

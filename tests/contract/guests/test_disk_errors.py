@@ -1,6 +1,10 @@
-"""A guest on a real QEMU whose disk has no room left stands still, and goes on by itself when there is some."""
+"""A guest on a real QEMU whose disk has no room left stands still, and goes on by itself when there is some.
+
+A guest that has lost its locks is killed instead. test_nfs_locks.py shows that with a real NFS server.
+"""
 
 import asyncio
+import errno
 import os
 import struct
 from pathlib import Path
@@ -9,6 +13,7 @@ from typing import Final
 import pytest
 
 from host_agent.shell.libvirt import domain_changes
+from host_agent.shell.qemu import lost_locks
 from shared.protocol.messages import DomainChange, DomainState
 from shared.protocol.storage import DiskConfig
 from tests.contract.conftest import ROOM
@@ -58,3 +63,25 @@ async def test_a_guest_whose_disk_is_full_stops_and_goes_on_when_there_is_room(
         seen = await hypervisor.observe(wanted.vm_uuid)
         assert seen is not None
         assert (seen.state, seen.disk_error) == (DomainState.PAUSED, "")
+
+
+async def test_a_stopped_guest_that_has_lost_its_locks_is_killed_and_reported_as_fenced(
+    small: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read_errno(descriptor: int) -> int:
+        """Fail like an NFS client: only on the descriptors that held locks."""
+        return errno.EIO if "OFDLCK" in Path(f"/proc/self/fdinfo/{descriptor}").read_text() else 0
+
+    monkeypatch.setattr(domain_changes, "_DISKS_AGAIN_S", 0.0)
+    monkeypatch.setattr(lost_locks, "_read_errno", read_errno)
+    disk_that_writes(small / "disk")
+    (small / "filler").write_bytes(b"\1" * (ROOM - 4 * MIB))
+    wanted = config(disks=(DiskConfig(device="vda", source=str(small / "disk")),))
+
+    async with running_hypervisor("qemu") as hypervisor, asyncio.timeout(CHANGE_S_MAX):
+        await hypervisor.start(wanted, paused=False)
+        events = hypervisor.events()
+        assert (await anext(events)).change is DomainChange.PAUSED
+        killed = await anext(events)
+        assert (killed.change, killed.observation.domid) == (DomainChange.FENCED, -1)
+        assert killed.observation.disk_error

@@ -1,0 +1,117 @@
+"""Detects that an NFS server has revoked the image locks of a QEMU process.
+
+A server revokes a client's locks after a long outage. Linux then fails every read and write through the descriptors that
+held them with EIO, until they are closed. QEMU pauses the guest, and resuming it can never succeed.
+
+The kernel does not expose that state: /proc still lists the locks, and its log names only the server. The probe therefore
+duplicates QEMU's descriptor with pidfd_getfd(2) and reads one block through it. The locks are lost if that read fails with
+EIO both before and after the same block was read through a new descriptor. A failing server or disk affects both
+descriptors alike, and a full one affects neither.
+
+The probe only reads. It takes no lock, and closing a duplicate does not release QEMU's locks.
+"""
+
+import contextlib
+import ctypes
+import errno
+import mmap
+import os
+from pathlib import Path
+from typing import Final
+
+import anyio
+import anyio.to_thread
+import structlog
+
+from host_agent.shell.qemu.processes import find_guests
+
+PROBE_TIMEOUT_S: Final = 2.0
+_BLOCK_BYTES: Final = 4_096
+# The number is the same on all architectures that run KVM. Python has no wrapper for this system call.
+_SYS_PIDFD_GETFD: Final = 438
+
+log = structlog.get_logger(__name__)
+
+
+class LostLockProbe:
+    """Probes this host's guests. A probe blocks while the server is unreachable, so each guest has at most one."""
+
+    def __init__(self, uri: str) -> None:
+        self._uri = uri
+        self._in_progress: set[str] = set()
+
+    async def process_with_lost_locks(self, vm_uuid: str) -> int | None:
+        """Return the PID of the guest's QEMU if it has certainly lost its locks, otherwise None."""
+        if vm_uuid not in self._in_progress:
+            with anyio.move_on_after(PROBE_TIMEOUT_S):
+                return await anyio.to_thread.run_sync(self._probe, vm_uuid, abandon_on_cancel=True)
+        return None
+
+    def _probe(self, vm_uuid: str) -> int | None:
+        self._in_progress.add(vm_uuid)
+        try:
+            pid = find_guests(self._uri).get(vm_uuid)
+            return pid if pid is not None and has_lost_locks(pid) else None
+        except OSError as error:
+            log.warning("locks.probe_failed", vm=vm_uuid, why=str(error))
+            return None
+        finally:
+            self._in_progress.discard(vm_uuid)
+
+
+def has_lost_locks(pid: int) -> bool:
+    """Return whether the process has a locked image open whose locks were revoked. Blocks while the server is unreachable.
+
+    Raises:
+        OSError: the process has ended, or the agent lacks CAP_SYS_PTRACE.
+    """
+    for number in _locked_images(pid):
+        with open(_duplicate(pid, number), "rb", buffering=0) as held:
+            if _read_errno(held.fileno()) != errno.EIO:
+                continue
+            if _is_readable(f"/proc/{pid}/fd/{number}") and _read_errno(held.fileno()) == errno.EIO:
+                return True
+    return False
+
+
+def _locked_images(pid: int) -> list[int]:
+    """Return the descriptors through which a process holds locks. ISO images are left out: a guest survives their errors."""
+    numbers = []
+    for info in Path(f"/proc/{pid}/fdinfo").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # The descriptor was closed meanwhile.
+            path = os.readlink(f"/proc/{pid}/fd/{info.name}")
+            if "OFDLCK" in info.read_text() and not path.lower().endswith(".iso"):
+                numbers.append(int(info.name))
+    return numbers
+
+
+def _duplicate(pid: int, number: int) -> int:
+    """Return a descriptor that shares the open file description of another process's descriptor."""
+    process = os.pidfd_open(pid)
+    try:
+        duplicate = ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_GETFD, process, number, 0)
+        if duplicate < 0:
+            raise OSError(ctypes.get_errno(), f"pidfd_getfd: {os.strerror(ctypes.get_errno())}")
+        return int(duplicate)
+    finally:
+        os.close(process)
+
+
+def _is_readable(path: str) -> bool:
+    """Return whether the storage, not the page cache, delivers the file's first block through a new descriptor."""
+    try:
+        with open(os.open(path, os.O_RDONLY | os.O_DIRECT), "rb", buffering=0) as new:
+            return _read_errno(new.fileno()) == 0
+    except OSError:
+        return False
+
+
+def _read_errno(descriptor: int) -> int:
+    """Read the first block without moving the file offset; return the error number, or 0 on success."""
+    # O_DIRECT needs an aligned buffer.
+    with mmap.mmap(-1, _BLOCK_BYTES) as buffer:
+        try:
+            os.preadv(descriptor, [buffer], 0)
+        except OSError as error:
+            return error.errno or 0
+    return 0
