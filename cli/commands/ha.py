@@ -1,12 +1,13 @@
 """`vmpool ha`, `vmpool pool` and `vmpool vm protect`: whether VMs are restarted when their hosts fail."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Annotated, Any, Final
 
 import typer
 from rich.text import Text
 
+from cli.commands.host import ask_leader
 from client.errors import Misused
 from client.lookup import find
 from client.options import JsonFlag, VmNames, pool_of
@@ -34,6 +35,7 @@ OUTCOMES: Final = {
 }
 
 
+QUORUM_LOSS: Final = "pool.ha_compute_quorum_loss"
 WHICH: Final = "`vmpool ha plan --kill HOST` shows which VMs of a host could not restart, and why."
 NOWHERE: Final = (
     "`vmpool why VM` says what each host lacks. If that is the VM's disks, let the pool copy them:"
@@ -69,15 +71,22 @@ def plan(
         rows = [_row(client, vm, there) for vm, there in moves.items()]
         others = _unprotected(client, hosts, moves)
         awaited = view.awaited_hosts(record, client.call("host.get_all_records"))
+        quorum = _quorum_loss(client, record, bears, hosts)
         pending = restart_lines(client)
     if terminal.is_json:
         answer = {"ha_enabled": bool(record["ha_enabled"]), "bears_host_failures": bears}
-        more = {"timeout_s": view.ha_timeout_s(record), "pending_restarts": pending}
+        more = {
+            "timeout_s": view.ha_timeout_s(record),
+            "pending_restarts": pending,
+            "quorum": quorum,
+        }
         terminal.show({**answer, **more, "awaited": awaited, "moves": rows, "others": others})
         return
     wanted = int(record["ha_host_failures_to_tolerate"])
     terminal.out.print(_summary(record))
     terminal.say(f"The pool tolerates {bears} host failures; {wanted} are configured.")
+    if warning := quorum.get("warning"):
+        terminal.say(warning, "bold red" if hosts else "yellow")
     if bears < wanted and not hosts:
         terminal.say(WHICH, "yellow")
     if awaited:
@@ -86,6 +95,15 @@ def plan(
         terminal.say(line, "yellow")
     if hosts and not rows:
         terminal.say("No protected VM runs on these hosts.")
+    _print_moves(terminal, rows)
+    if any("awaits_hosts" in there for there in moves.values()):
+        terminal.say(WOULD_WAIT, "yellow")
+    for priority, outcome in OUTCOMES.items():
+        if names := [other["vm"] for other in others if other["priority"] == priority]:
+            terminal.say(f"{outcome}: {', '.join(names)}")
+
+
+def _print_moves(terminal: Terminal, rows: list[dict[str, str]]) -> None:
     if rows:
         made = table("VM", "WOULD RESTART ON", "BECAUSE")
         for row in rows:
@@ -94,11 +112,6 @@ def plan(
         terminal.out.print(made)
     for advice in dict.fromkeys(ADVICE.get(x["error"], NOWHERE) for x in rows if x["error"]):
         terminal.say(advice, "yellow")
-    if any("awaits_hosts" in there for there in moves.values()):
-        terminal.say(WOULD_WAIT, "yellow")
-    for priority, outcome in OUTCOMES.items():
-        if names := [other["vm"] for other in others if other["priority"] == priority]:
-            terminal.say(f"{outcome}: {', '.join(names)}")
 
 
 @app.command()
@@ -124,6 +137,22 @@ def resume(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     with pool_of(context) as client:
         client.call("pool.pause_ha", 0)
         _after(client, as_json=as_json)
+
+
+def _quorum_loss(
+    client: PoolClient, record: Mapping[str, Any], tolerated: int = 0, failed: Sequence[str] = ()
+) -> dict[str, str]:
+    """Return the result of pool.ha_compute_quorum_loss for the failures that a command reports on.
+
+    These are the `failed` hosts if there are any, and otherwise the configured number of failures, at least one.
+    If those keep the quorum, the result is for the smallest number up to `tolerated` that does not.
+    """
+    failures = 0 if failed else max(1, int(record["ha_host_failures_to_tolerate"]))
+    found = ask_leader(client, QUORUM_LOSS, failures, list(failed))
+    safe = int(found.get("tolerated_failures", tolerated))
+    if not failed and failures <= safe < tolerated:
+        return ask_leader(client, QUORUM_LOSS, safe + 1, [])
+    return found
 
 
 def _row(client: PoolClient, vm: str, there: Mapping[str, str]) -> dict[str, str]:
@@ -177,6 +206,9 @@ def enable_ha(
         if tolerate is not None:
             client.call("pool.set_ha_host_failures_to_tolerate", ref, tolerate)
         _after(client, as_json=as_json)
+        terminal = Terminal(is_json=as_json)
+        if warning := _quorum_loss(client, _pool(client)[1]).get("warning"):
+            terminal.say(warning, "yellow")
 
 
 @pool_app.command("disable-ha")

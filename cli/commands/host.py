@@ -52,21 +52,21 @@ def read_hosts(client: PoolClient) -> tuple[view.HostRow, ...]:
     rows = view.host_rows(hosts, metrics, promised, master)
     if not any(row.unresponsive for row in rows):
         return rows
-    statuses = _ask_leader(client, "host.get_unresponsive_hosts")
+    statuses = ask_leader(client, "host.get_unresponsive_hosts")
     return tuple(replace(row, unresponsive=statuses.get(row.ref, row.unresponsive)) for row in rows)
 
 
 def read_rejected_hosts(client: PoolClient) -> dict[str, dict[str, str]]:
     """Return the agents that the master rejects; none in the past."""
-    return _ask_leader(client, "host.get_rejected_hosts")
+    return ask_leader(client, "host.get_rejected_hosts")
 
 
-def _ask_leader(client: PoolClient, method: str) -> dict[str, Any]:
-    """Return a map that is not in the log. It is empty in a session that shows the past."""
+def ask_leader(client: PoolClient, method: str, *arguments: Any) -> dict[str, Any]:
+    """Return a map that is not in the log. It is empty in a session that shows the past, or if the leader is too old."""
     try:
-        return dict(client.call(method))
+        return dict(client.call(method, *arguments))
     except Refused as refusal:
-        if refusal.code != "OPERATION_NOT_ALLOWED":
+        if refusal.code not in {"OPERATION_NOT_ALLOWED", "MESSAGE_METHOD_UNKNOWN"}:
             raise
         return {}
 

@@ -156,7 +156,9 @@ def summary(pool: Pool, now: datetime) -> str:
         f"VMs: {running} of {len(vms)} are running",
     ]
     if pool.record.ha_enabled:
-        lines.append(f"High availability tolerates {pool.record.ha_plan_exists_for} host failures")
+        lines.append(
+            f"High availability has room for {pool.record.ha_plan_exists_for} host failures"
+        )
     lines += [
         f"Storage: {sr.name_label} is {sr.physical_utilisation / sr.physical_size:.0%} full"
         for sr in pool.srs.values()

@@ -30,6 +30,7 @@ from pool_master.core.hosts.data_sources import MeasurementRequest
 from pool_master.core.hosts.findings import GetFindings, GetHostFindings
 from pool_master.core.hosts.machine_orders import HostPowerOn, MachineOrder
 from pool_master.core.hosts.membership import GetServerCertificate
+from pool_master.core.hosts.quorum import ComputeQuorumLoss, quorum_loss
 from pool_master.core.hosts.unresponsive import GetUnresponsiveHosts
 from pool_master.core.reconciler.host_death import DeclareDead
 from pool_master.core.schema.marshal import field_value, record_builder
@@ -180,6 +181,9 @@ class ShellCalls:
                 return await self._answer_about_secrets(caller, request, services)
             case CreateJoinToken() | GetAuthority():
                 return await self._introduction(request, services)
+            case ComputeQuorumLoss():
+                masters = await services.leadership_transfer.masters()
+                return quorum_loss(pool, masters, request)
             case SendTestAlert():
                 return await services.alerts.test()
             case _:

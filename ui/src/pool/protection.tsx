@@ -6,6 +6,7 @@ import type { Pool, Vm } from "../api/records";
 import { attempt, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { Allowed } from "../allowed";
+import { useAnswer } from "../answer";
 import { ask } from "../ask";
 import { Why } from "../history/why";
 import { opensFirst } from "../opens-first";
@@ -14,6 +15,7 @@ import { Affected } from "./affected";
 import { formatMoment, guests, hosts, pool, timeOf } from "./view";
 
 const PAUSE_S = 3_600;
+const QUORUM_POLL_INTERVAL_MS = 10_000;
 /** The same values as in shared/protocol/ha_timeout.py. */
 const TIMEOUT_S = { default: 60, min: 10, max: 600 };
 
@@ -45,6 +47,7 @@ export function Protection() {
       </p>
       {isOn && <p>The timeout is {timeout} s. A host keeps its VMs through any shorter outage; failover follows only a longer one.</p>}
       <p class="detail">{stateOf(pool.value)}</p>
+      {!isPast && hosts.value.length > 1 && <QuorumWarning failures={Math.max(1, wanted)} />}
       <Why of={ref} shown={`${isOn} ${ha_overcommitted} ${ha_paused_until} ${hosts.value.map(({ live, enabled }) => live && enabled).join()}`} only={["High availability"]} />
       <Allowed to="pool.enable_ha">
         <div class="actions">
@@ -85,6 +88,13 @@ export function Protection() {
       <AllCopies />
     </section>
   );
+}
+
+/** A warning if some of the tolerated failures would leave too few masters to restart any VM. */
+function QuorumWarning({ failures }: { failures: number }) {
+  const live = hosts.value.filter((host) => host.live).length;
+  const loss = useAnswer(() => call<{ warning: string }>("pool.ha_compute_quorum_loss", failures, []), [failures, live], QUORUM_POLL_INTERVAL_MS);
+  return loss?.warning ? <p class="lacking" role="status">{loss.warning.replaceAll("`", "")}</p> : null;
 }
 
 /** Room is kept for one host, unless somebody has chosen: with none, nothing would tell which VMs could not start elsewhere. */

@@ -1,0 +1,142 @@
+"""Computes which host failures cost the pool its quorum.
+
+The failover plan (ha/planner.py) considers only capacity. But only a leader restarts VMs, and a leader
+needs a majority of the masters that store the log. Hosts usually run those masters too, so some of
+the failures that the plan tolerates leave no leader. Witnesses do not change this count: they are
+the same masters, and affect only how soon a new leader may restart VMs (ADR 19).
+
+The state of the masters is not in the log, so the API's shell supplies it.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import comb
+from typing import Final
+
+from pool_master.core.hosts.machines import UNREACHABLE
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.lookup import host_of
+from pool_master.core.schema.datamodel import STRING, map_of, shell_call
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.pool_record import machine_of
+from shared.xenapi.enums import Role
+from shared.xenapi.refs import HostRef
+
+# The fewest masters that keep a quorum when one fails.
+REDUNDANT_MASTERS: Final = 3
+# Larger numbers of combinations are described by a percentage.
+COMBINATIONS_SHOWN_MAX: Final = 1_000_000
+
+Masters = Mapping[str, Mapping[str, str]]
+
+
+@call(
+    shell_call, name="ha_compute_quorum_loss", returns=map_of(STRING, STRING), role=Role.READ_ONLY
+)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ComputeQuorumLoss:
+    """vmpool's own: Count the ways in which n more live hosts can fail, after failed_hosts, and how many of them lose the
+    quorum of masters. Without a quorum no VM is restarted, whatever the failover plan says.
+
+    The result has the keys failures (n, or the number of hosts if that is less), combinations,
+    combinations_without_quorum, tolerated_failures (the largest number of host
+    failures that never loses the quorum), and warning (a text for operators, empty if no combination loses the quorum).
+    The result has only a warning while the leader cannot tell which masters store the log.
+    """
+
+    n: int
+    failed_hosts: tuple[HostRef, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Quorum:
+    """The masters that count for the quorum, by name.
+
+    `needed` of all `voters` must work. `down` do not work now, and `on_hosts` are the working
+    masters that share a machine with a host.
+    """
+
+    voters: Sequence[str]
+    needed: int
+    down: Sequence[str]
+    on_hosts: Mapping[str, HostRef]
+
+
+def quorum_loss(pool: Pool, masters: Masters, request: ComputeQuorumLoss) -> dict[str, str]:
+    """Return the result of pool.ha_compute_quorum_loss; `masters` is that of pool.get_masters."""
+    failed = [host_of(pool, ref).ref for ref in request.failed_hosts]
+    if any(master["log_copy"] == "unknown" for master in masters.values()):
+        return {"warning": "The state of the masters is not known. Check the quorum again later."}
+    quorum = _quorum_of(pool, masters)
+    hosts = [ref for ref in pool.hosts if pool.is_reachable(ref) and ref not in failed]
+    failures = max(0, min(request.n, len(hosts)))
+    exposed = sum(host in hosts for host in quorum.on_hosts.values())
+    working = (
+        len(quorum.voters) - len(quorum.down) - sum(x in failed for x in quorum.on_hosts.values())
+    )
+    spare = working - quorum.needed
+    total = comb(len(hosts), failures)
+    fatal = sum(
+        comb(exposed, lost) * comb(len(hosts) - exposed, failures - lost)
+        for lost in range(max(0, spare + 1), min(exposed, failures) + 1)
+    )
+    warning = f"{_describe_loss(fatal, total, failures)} {_advice(quorum)}" if fatal else ""
+    return {
+        "failures": str(failures),
+        "combinations": str(total),
+        "combinations_without_quorum": str(fatal),
+        "tolerated_failures": str(max(0, spare) if exposed > spare else len(hosts)),
+        "warning": warning,
+    }
+
+
+def _quorum_of(pool: Pool, masters: Masters) -> Quorum:
+    voters = sorted(name for name, master in masters.items() if master["log_copy"] != "none")
+    living = sorted(name for name, master in masters.items() if master["state"] != UNREACHABLE)
+    if not voters:
+        # NATS does not name the masters: assume that each has a server. Of the unreachable masters, count only as many
+        # as a pool normally has, because the others may have been removed long ago.
+        unreachable = sorted(masters.keys() - living)
+        voters = [*living, *unreachable][: max(len(living), REDUNDANT_MASTERS)]
+    needed = len(voters) // 2 + 1
+    down = [name for name in voters if masters[name]["trouble"] or name not in living]
+    hosts = {x: _host_of_master(pool, x, masters[x]["address"]) for x in voters if x not in down}
+    on_hosts = {name: host for name, host in hosts.items() if host is not None}
+    return Quorum(voters=voters, needed=needed, down=down, on_hosts=on_hosts)
+
+
+def _host_of_master(pool: Pool, name: str, address: str) -> HostRef | None:
+    """Return the host on the master's machine, or None if that machine runs no guests.
+
+    A machine that joined with a token has its master's name. Others are recognized by their address.
+    """
+    names = {uuid: machine["name"] for uuid, machine in pool.record.machines.items()}
+    for host in pool.hosts.values():
+        if names[host.uuid] == name if host.uuid in names else host.address == machine_of(address):
+            return host.ref
+    return None
+
+
+def _describe_loss(fatal: int, total: int, failures: int) -> str:
+    consequence = "the quorum of masters, and then no VM is restarted."
+    if not failures:
+        return f"This failure loses {consequence}"
+    share = f"{fatal} of the {total}"
+    if total > COMBINATIONS_SHOWN_MAX:
+        share = f"About {100 * fatal / total:.2g} % of the".replace("1e+02", "100")
+    kind = "failures of one host" if failures == 1 else f"failures of {failures} hosts"
+    return f"{share} possible {kind} {'loses' if fatal == 1 else 'lose'} {consequence}"
+
+
+def _advice(quorum: Quorum) -> str:
+    voters = ", ".join(quorum.voters)
+    if len(quorum.voters) == 1:
+        facts = f"The pool depends on the master on {voters}."
+    else:
+        facts = f"The pool needs {quorum.needed} of the masters on {voters}."
+    if quorum.down:
+        return f"{facts} Repair or replace the failed master on {', '.join(quorum.down)}."
+    if len(quorum.voters) < REDUNDANT_MASTERS:
+        join = "a small one can join with `vmpool pool join --no-guests`"
+        return f"{facts} Add machines until there are three masters; {join}."
+    return f"{facts} Keep these machines on separate power supplies and switches, so that they do not fail together."

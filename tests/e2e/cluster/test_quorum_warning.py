@@ -1,0 +1,40 @@
+"""The CLI and the web UI warn about tolerated host failures that lose the quorum of real masters."""
+
+from typing import Final
+
+import pytest
+
+from tests.support.browser import needs_browser, open_view, region, running_browser, signed_in
+from tests.support.cli import vmpool_on
+from tests.support.cluster import PASSWORD, USER, RunningCluster
+
+pytestmark = pytest.mark.nats
+
+WARNING: Final = "3 of the 3 possible failures of 2 hosts lose the quorum of masters"
+
+
+def test_the_cli_warns_but_accepts_the_setting(cluster: RunningCluster) -> None:
+    def output(*words: str) -> str:
+        return " ".join(vmpool_on(cluster, *words).split())
+
+    assert "quorum" not in output("pool", "enable-ha", "--tolerate", "1")
+    # The pool has room for more failures than are configured, and the plan says so.
+    assert WARNING in output("ha", "plan")
+    assert WARNING in output("pool", "enable-ha", "--tolerate", "2")
+    assert "This failure loses the quorum" in output(
+        "ha", "plan", "--kill", "host1", "--kill", "host2"
+    )
+    assert "quorum" not in output("ha", "plan", "--kill", "host1")
+    output("pool", "enable-ha", "--tolerate", "0")
+
+
+@needs_browser
+def test_the_web_ui_warns(cluster: RunningCluster) -> None:
+    server = f"https://{cluster.addresses[cluster.awaited_leader()]}"
+    with running_browser() as browser, signed_in(browser, server, USER, PASSWORD) as page:
+        open_view(page, "Pool")
+        card = region(page, "High availability")
+        card.get_by_label("Keep room for").select_option("2")
+        card.get_by_text(WARNING).wait_for()
+        card.get_by_label("Keep room for").select_option("0")
+        card.get_by_text(WARNING).wait_for(state="detached")

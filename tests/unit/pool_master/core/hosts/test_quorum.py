@@ -1,0 +1,112 @@
+"""The number of host failure combinations that lose the quorum of masters."""
+
+from itertools import combinations
+from typing import Final
+
+import pytest
+
+from pool_master.core.hosts.quorum import ComputeQuorumLoss, quorum_loss
+from pool_master.core.log import events as ev
+from tests.support.facts import HOST, HOST_2, POOL, a_pool, host_ref, host_uuid
+from tests.support.spec import Example, given
+
+NOT_A_HOST: Final = "198.51.100.1"
+
+
+def master(example: Example, number: int, **changes: str) -> dict[str, str]:
+    """Return the entry in pool.get_masters for the master on this host, or on another machine."""
+    host = example.pool.hosts.get(host_ref(number))
+    address = f"{host.address if host else NOT_A_HOST}:443"
+    return {
+        "address": address,
+        "state": "follows",
+        "log_copy": "complete",
+        "trouble": "",
+        **changes,
+    }
+
+
+def three_masters(example: Example) -> dict[str, dict[str, str]]:
+    return {f"n{number}": master(example, number) for number in (1, 2, 3)}
+
+
+@pytest.mark.parametrize("hosts", [1, 2, 3, 5])
+@pytest.mark.parametrize("down", [(), ("n1",), ("n3",)])
+def test_the_count_equals_that_of_trying_every_combination(
+    hosts: int, down: tuple[str, ...]
+) -> None:
+    example = given(*a_pool(hosts))
+    masters = three_masters(example)
+    for name in down:
+        masters[name]["trouble"] = "it does not respond"
+    for n in range(hosts + 1):
+        cases = list(combinations([f"n{number + 1}" for number in range(hosts)], n))
+        fatal = sum(len(masters.keys() - {*case, *down}) < 2 for case in cases)
+        found = quorum_loss(example.pool, masters, ComputeQuorumLoss(n=n))
+        assert found["combinations"] == str(len(cases))
+        assert found["combinations_without_quorum"] == str(fatal)
+        assert bool(found["warning"]) == bool(fatal) == (n > int(found["tolerated_failures"]))
+        assert ("Repair or replace" in found["warning"]) == bool(fatal and down)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "n", "start"),
+    [
+        (5, 2, "3 of the 10 possible failures of 2 hosts lose the quorum"),
+        (100, 2, "3 of the 4950 possible"),
+        (100, 50, "About 50 % of the possible failures of 50 hosts"),
+        (100, 95, "About 99 % of the"),
+        (3, 10**12, "1 of the 1 possible failures of 3 hosts"),
+    ],
+)
+def test_the_warning_gives_the_share(hosts: int, n: int, start: str) -> None:
+    example = given(*a_pool(hosts))
+    found = quorum_loss(example.pool, three_masters(example), ComputeQuorumLoss(n=n))
+    assert found["warning"].startswith(start)
+
+
+def test_two_machines_depend_on_the_one_that_stores_the_log() -> None:
+    example = given(*a_pool(2))
+    masters = {"n1": master(example, 1), "n2": master(example, 2, log_copy="none")}
+    warning = quorum_loss(example.pool, masters, ComputeQuorumLoss(n=1))["warning"]
+    assert warning.startswith("1 of the 2 possible failures of one host loses the quorum")
+    assert "depends on the master on n1. Add machines" in warning
+
+
+@pytest.mark.parametrize(("number", "fatal"), [(1, "1"), (9, "0")])
+def test_a_single_master_counts_only_if_it_is_on_a_host(number: int, fatal: str) -> None:
+    example = given(*a_pool(3))
+    masters = {"only": master(example, number, log_copy="none")}
+    found = quorum_loss(example.pool, masters, ComputeQuorumLoss(n=1))
+    assert found["combinations_without_quorum"] == fatal
+
+
+def test_without_known_copies_each_master_is_assumed_to_store_the_log() -> None:
+    example = given(*a_pool(3))
+    masters = {f"n{number}": master(example, number, log_copy="none") for number in (1, 2, 3)}
+    masters["removed"] = master(example, 9, log_copy="none", state="unreachable")
+    assert quorum_loss(example.pool, masters, ComputeQuorumLoss(n=1))["tolerated_failures"] == "1"
+    masters["n3"]["state"] = "unreachable"
+    assert quorum_loss(example.pool, masters, ComputeQuorumLoss(n=1))["tolerated_failures"] == "0"
+
+
+def test_named_failures_are_checked() -> None:
+    example = given(*a_pool(5))
+    for hosts, is_fatal in (((HOST, HOST_2), True), ((HOST, host_ref(5)), False)):
+        request = ComputeQuorumLoss(n=0, failed_hosts=hosts)
+        warning = quorum_loss(example.pool, three_masters(example), request)["warning"]
+        assert warning.startswith("This failure loses the quorum") is is_fatal
+
+
+def test_a_machine_that_joined_is_recognized_by_its_name_at_any_address() -> None:
+    machines = {host_uuid(number): {"name": f"n{number}"} for number in (1, 2, 3)}
+    joined = ev.FieldSet(object_class="pool", ref=POOL, field="machines", value=machines)
+    example = given(*a_pool(3), joined)
+    masters = {name: master(example, 9) for name in ("n1", "n2", "n3")}
+    assert quorum_loss(example.pool, masters, ComputeQuorumLoss(n=2))["tolerated_failures"] == "1"
+
+
+def test_an_unknown_state_of_the_masters_is_not_reported_as_safe() -> None:
+    example = given(*a_pool(3))
+    masters = {"n1": master(example, 1, log_copy="unknown")}
+    assert "not known" in quorum_loss(example.pool, masters, ComputeQuorumLoss(n=1))["warning"]
