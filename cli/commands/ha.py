@@ -35,6 +35,11 @@ OUTCOMES: Final = {
 }
 
 
+UNRESPONSIVE: Final = (
+    "{host} is unresponsive, and may not have received these settings. If high availability was off until now, its VMs"
+    " are not restarted elsewhere until it has responded again, or `vmpool host declare-dead {host}` confirms that"
+    " it is off."
+)
 QUORUM_LOSS: Final = "pool.ha_compute_quorum_loss"
 WHICH: Final = "`vmpool ha plan --kill HOST` shows which VMs of a host could not restart, and why."
 NOWHERE: Final = (
@@ -209,6 +214,9 @@ def enable_ha(
         terminal = Terminal(is_json=as_json)
         if warning := _quorum_loss(client, _pool(client)[1]).get("warning"):
             terminal.say(warning, "yellow")
+        for host in client.call("host.get_all_records").values():
+            if host.get("is_unresponsive"):
+                terminal.say(UNRESPONSIVE.format(host=host["name_label"]), "yellow")
 
 
 @pool_app.command("disable-ha")

@@ -65,7 +65,7 @@ def show_state(client: PoolClient, ref: str, terminal: Terminal, *, seconds: flo
         return
     place = f" on {row.host}" if row.host else ""
     took = f" ({seconds:.1f} s)" if seconds is not None else ""
-    state = styled("lost" if row.is_lost else row.power_state, row.state)
+    state = styled(row.style, row.state)
     terminal.out.print(Text.assemble(f"{row.name} is ", state, place, (took, "dim")))
 
 

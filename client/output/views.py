@@ -41,6 +41,7 @@ class VmRow:
     vcpus: int
     memory: int
     operations: tuple[str, ...]
+    is_host_unresponsive: bool = False
     # What its storage does not do, if the guest stands still for that.
     storage_error: str = ""
     # Whose copy it is, or until when it is kept as one.
@@ -53,7 +54,20 @@ class VmRow:
             return "snapshot"
         if self.is_template:
             return "template"
-        return f"{self.power_state}? host unreachable" if self.is_lost else self.power_state
+        if self.is_lost:
+            return f"{self.power_state}? host unreachable"
+        return (
+            f"{self.power_state}? host unresponsive"
+            if self.is_host_unresponsive
+            else self.power_state
+        )
+
+    @property
+    def style(self) -> str:
+        """The key of the style in which the state is shown."""
+        if self.is_lost:
+            return "lost"
+        return UNRESPONSIVE if self.is_host_unresponsive else self.power_state
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -241,6 +255,7 @@ def _vm_row(ref: str, vm: Mapping[str, Any], hosts: Records, lost: frozenset[str
         power_state=vm["power_state"],
         host=_name(hosts, home if home != NULL else planned),
         is_lost=home in lost,
+        is_host_unresponsive=bool(hosts.get(home, {}).get("is_unresponsive")),
         # XenAPI counts a snapshot as a template too.
         is_template=bool(vm["is_a_template"]) and not vm["is_a_snapshot"],
         is_snapshot=bool(vm["is_a_snapshot"]),

@@ -118,6 +118,12 @@ def test_all_clients_count_down_to_the_failover(browser: Any, ha_pool: RunningPo
             for words in (("status",), ("host", "list"), ("why", "host2"), ("why", "web")):
                 assert seconds_in(vmpool(pool, *words).stdout) <= first
             until(lambda: seconds_in(badge.inner_text()) < first, what="the page counts down")
+            assert "Running? host unresponsive" in vmpool(pool, "vm", "list").stdout
+            page.get_by_role("img", name="Running? host unresponsive").wait_for()
+            assert (
+                "host2 is unresponsive"
+                in vmpool(pool, "pool", "enable-ha", "--tolerate", "0").stdout
+            )
             page.get_by_role("link", name="host2").click()
             page.wait_for_timeout(1500)
         finally:

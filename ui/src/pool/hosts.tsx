@@ -14,6 +14,7 @@ import { found, isHostFound, query } from "./search";
 import { statusOf } from "./unresponsive";
 import {
   activityOf,
+  hostProblemOf,
   atRest,
   formatBytes,
   go,
@@ -218,5 +219,7 @@ function Shortcut({ vm }: { vm: Vm }) {
 }
 
 export function PowerState({ vm }: { vm: Vm }) {
-  return <span class={`state ${vm.power_state.toLowerCase()}`} role="img" aria-label={vm.power_state} title={vm.power_state} />;
+  const problem = hostProblemOf(vm);
+  const label = problem ? `${vm.power_state}? ${problem}` : vm.power_state;
+  return <span class={`state ${problem ? "unknown" : vm.power_state.toLowerCase()}`} role="img" aria-label={label} title={label} />;
 }

@@ -161,6 +161,14 @@ export function memoryOf(vm: Vm): number {
   return Math.max(vm.memory_static_min, Math.min(vm.memory_static_max, vm.memory_dynamic_min));
 }
 
+/** Why the VM's power state may be out of date; "" if its host responds. */
+export function hostProblemOf(vm: Vm): string {
+  const host = records.host.value.get(vm.resident_on);
+  if (!host) return "";
+  if (records.host_metrics.value.get(host.metrics)?.live === false) return "host unreachable";
+  return host.is_unresponsive ? "host unresponsive" : "";
+}
+
 /** What is being done to a VM, for example "migrating to host2"; "" for nothing. */
 export function activityOf(vm: Vm): string {
   const operation = Object.values(vm.current_operations)[0];

@@ -17,7 +17,7 @@ import { tagged, Tags } from "./tags";
 import { Schedules } from "./schedules";
 import { Templates } from "./templates";
 import { found } from "./search";
-import { activityOf, change, guests, linkTo, openVm, place } from "./view";
+import { activityOf, change, guests, hostProblemOf, linkTo, openVm, place } from "./view";
 
 const ROW_PX = 40;
 /** Rows that are there above and below those in sight. */
@@ -117,7 +117,7 @@ function Row({ vm, number, columns, hasAction }: { vm: Vm; number: number; colum
           <input type="checkbox" aria-label={`Select ${name}`} checked={isSelected(vm)} onChange={(event) => select([vm], event.currentTarget.checked)} />
           <PowerState vm={vm} />
           <Name vm={vm} />
-          <span class="activity">{activityOf(vm)}</span>
+          <span class="activity">{activityOf(vm) || hostProblemOf(vm)}</span>
         </div>
       </th>
       {columns.map((id) => {

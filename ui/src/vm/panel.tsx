@@ -8,7 +8,7 @@ import { Story } from "../history/story";
 import { Menu } from "../menu";
 import { Panel, type Tab } from "../panel";
 import { PowerState } from "../pool/hosts";
-import { activityOf, go, hosts, nameOf } from "../pool/view";
+import { activityOf, go, hostProblemOf, hosts, nameOf } from "../pool/view";
 import { act, ACTIONS, fits, HARSH_ACTIONS, obstacleTo, RARE_ACTIONS, WAYS_ON, wayTo, type Action } from "./actions";
 import { deleteVm } from "./changes";
 import { Console } from "./console";
@@ -41,7 +41,7 @@ export function VmPanel({ vm }: { vm: Vm }) {
 
 function statusOf(vm: Vm): string {
   const host = nameOf(vm.resident_on);
-  const activity = activityOf(vm);
+  const activity = activityOf(vm) || hostProblemOf(vm);
   return `${vm.power_state}${host && ` on ${host}`}${activity && `, ${activity}`}`;
 }
 

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-J2WLFLGH.js";import"./chunk-BICTTYL5.js";import"./chunk-RE2BMSPZ.js";import"./chunk-KTVA33C6.js";import"./chunk-VEGDSVYE.js";import"./chunk-FAK2LKIJ.js";import"./chunk-ESV5QRLS.js";import"./chunk-QJVPJPTW.js";import"./chunk-ITJODTFQ.js";export{a as CreateVm,c as images,b as isos};
