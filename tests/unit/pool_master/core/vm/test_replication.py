@@ -17,6 +17,7 @@ from pool_master.core.vm import copies
 from pool_master.core.vm.copies import decide_copies, decide_turns
 from pool_master.core.vm.disk_migration import MOVES_DISKS
 from pool_master.core.vm.protection import decide_late_copies
+from pool_master.core.vm.replicas import failover_due
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostAction
 from shared.protocol.storage import (
     DeleteDisk,
@@ -242,6 +243,17 @@ def test_a_copy_waits_for_its_host_that_is_lost_since_it_was_begun() -> None:
     example = example.and_given(ev.HostLost(host=HOST_2, evidence="no lease"))
     assert not [event for event in step(example) if isinstance(event, AlertRaised)]
     assert record(example, "VM", VM)["replication"]["problem"] == "host-2 does not respond"
+
+
+def test_a_huge_max_loss_in_an_old_log_does_not_prevent_the_failover() -> None:
+    example = ordered()
+    go_on(example)
+    order = example.vm().replication
+    assert order is not None
+    huge = ev.VmReplicationOrdered(vm=VM, replication=replace(order, loss_s_max=10**18))
+    example.and_given(huge, ev.HostLost(host=HOST, evidence="x"), ev.VmReset(vm=VM, evidence="x"))
+    events = failover_due(example.pool, example.vm(), example.next_context("failover"))
+    assert "VM_FAILED_OVER" in [x.name for x in events if isinstance(x, AlertRaised)]
 
 
 def test_copies_go_on_as_soon_as_their_host_is_back_however_long_it_was_away() -> None:
