@@ -90,6 +90,8 @@ def _cause_to_report(draft: Draft, vm: Vm, downtime: Downtime) -> Cause | None:
 
 def _report(vm: Vm, downtime: Downtime, cause: Cause, context: Context) -> list[Event]:
     text = f"has been down since {downtime.since:%Y-%m-%d %H:%M:%S} UTC. {cause.text}"
+    if cause.awaited:
+        text += " `vmpool why VM` gives the names."
     reported = changed(
         downtime, alerts=downtime.alerts + 1, alerted_at=context.now, cause=cause.key
     )

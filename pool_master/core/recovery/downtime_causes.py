@@ -37,11 +37,14 @@ class Cause(NamedTuple):
 
     `key` changes only when the reason changes materially. `text` consists of whole sentences.
     `is_transient` means that the pool normally gets past the cause without an operator.
+    `awaited` names the VMs for which it waits. An alert must omit them, because users with rights
+    for only this VM can read it (I32).
     """
 
     key: str
     text: str
     is_transient: bool = False
+    awaited: str = ""
 
 
 UNKNOWN: Final = Cause(
@@ -150,13 +153,13 @@ def _waiting_causes(pool: Pool, vm: Vm, restart: Restart, now: datetime) -> Iter
             x for x in needed_by(pool, vm) if not (is_running(pool, x) and has_answered(pool, x))
         ]
         yield Cause(
-            "needs", f"It waits for VMs that it needs: {_names(needed)}.", is_transient=True
+            "needs", "It waits for a VM that it needs.", is_transient=True, awaited=_names(needed)
         )
     order = start_order(pool, vm)
     others = (pool.vms[ref] for ref in pool.restarts if ref in pool.vms)
     if earlier := [x for x in others if is_protected(x) and start_order(pool, x) < order]:
-        text = f"It waits for VMs that come earlier in the start order: {_names(earlier)}."
-        yield Cause("start order", text, is_transient=True)
+        text = "It waits for VMs that come earlier in the start order."
+        yield Cause("start order", text, is_transient=True, awaited=_names(earlier))
 
 
 def _names(vms: list[Vm]) -> str:

@@ -4,6 +4,7 @@ from typing import Any, Final
 
 import pytest
 
+from pool_master.core.api.reasons import reasons_of
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostSilent
 from pool_master.core.recovery import downtime_alerts
@@ -60,6 +61,7 @@ def test_a_blocked_start_is_reported_once_even_if_the_alert_is_dismissed() -> No
 def test_a_lack_of_memory_is_reported() -> None:
     example = a_loss(*erp(**memory(10_000)), hosts=2)
     assert_one_alert(example, 30, "No host can start it: host-2 has too little free memory")
+    assert "host-2 has too little free memory" in reasons_of(example.pool, ERP)[0].advice
 
 
 def test_missing_storage_is_reported() -> None:
@@ -99,8 +101,8 @@ def test_the_wait_after_many_host_failures_is_reported() -> None:
 @pytest.mark.parametrize(
     ("config", "reason"),
     [
-        ({"other_config": {"needs": uuid("db")}}, "VMs that it needs: db."),
-        ({"order": 1}, "earlier in the start order: db."),
+        ({"other_config": {"needs": uuid("db")}}, "a VM that it needs."),
+        ({"order": 1}, "earlier in the start order."),
     ],
 )
 def test_a_wait_for_another_vm_is_reported_later(config: dict[str, Any], reason: str) -> None:
@@ -108,6 +110,8 @@ def test_a_wait_for_another_vm_is_reported_later(config: dict[str, Any], reason:
     after(example, 0)
     started_there(example, vm_ref("db"))
     assert_one_alert(example, 120, reason)
+    assert "db" not in alerts(example, DOWN)[0], "it may be outside the reader's scope"
+    assert "not ready: db." in reasons_of(example.pool, ERP)[0].advice
 
 
 def test_a_start_that_hangs_is_reported() -> None:
