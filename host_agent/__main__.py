@@ -66,7 +66,7 @@ from host_agent.shell.own_commands import OwnCommands
 from host_agent.shell.ports.journal import open_journal, set_journal_aside
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.watchdog import Watchdog
-from host_agent.shell.qemu.processes import guest_images, guest_mounts
+from host_agent.shell.qemu.processes import guest_images, guest_mounts, shared_mounts
 from host_agent.shell.questions import answering
 from host_agent.shell.reports.storage_watch import GuestFiles
 from host_agent.shell.storage.probe import probe_storage
@@ -93,7 +93,7 @@ AUTO: Final = "auto"
 JOURNAL: Final = "journal.sqlite"
 INSTALLED: Final = Path("/var/lib/vmpool/agent")
 WATCHDOG_DEVICE: Final = Path("/dev/watchdog")
-GUEST_FILES: Final = GuestFiles(guest_mounts, guest_images)
+GUEST_FILES: Final = GuestFiles(guest_mounts, guest_images, shared_mounts)
 
 log = structlog.get_logger(__name__)
 

@@ -86,7 +86,7 @@ class MasterConfig:
         "how often hosts renew their leases; a lease lasts for 3 heartbeats, and at least 3.5 s (seconds)",
     )
     fence_s: float = setting(
-        _TIMES.fence_s, "how long a host without lease may take to kill its guests (seconds)"
+        _TIMES.fence_s, "how long a host without lease may take to stop its guests (seconds)"
     )
     margin_s: float = setting(_TIMES.margin_s, "what clocks and schedulers may be off by (seconds)")
     authority_s: float = setting(

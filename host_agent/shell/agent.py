@@ -7,7 +7,7 @@ what is true.
 """
 
 import sqlite3
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -29,6 +29,7 @@ from host_agent.shell.images.image_map import QEMU_IMAGES
 from host_agent.shell.lease.loop import LeaseKeeper
 from host_agent.shell.lease.notes import Notes
 from host_agent.shell.lease.peers import Peers
+from host_agent.shell.lease.self_fencing import SelfFencing
 from host_agent.shell.ports.hypervisor import Hypervisor, HypervisorUnavailable
 from host_agent.shell.ports.images import Images, ReceivedFiles
 from host_agent.shell.ports.journal import Journal
@@ -70,7 +71,6 @@ from shared.protocol.messages import (
     StopMachine,
 )
 from shared.protocol.migration import Arrival
-from shared.protocol.unbound import UnboundGuests
 
 HYPERVISOR_PAUSE_S: Final = 1.0
 PROGRESS_PAUSE_S: Final = 1.0
@@ -130,16 +130,9 @@ class Agent:
         self._machine, self._guest_files, self.metrics = machine, guest_files, metrics or Metrics()
         self.defects = Defects(self._note_defect, fatal=FATAL, foreseen=FORESEEN)
         self._untold, self._defect_noted = list[CommandFailed](), Notifier()
-        self._reporter = Reporter(
-            host=config.host_uuid,
-            boot_id=machine.boot_id,
-            topic=self._topics.reports(config.host_uuid),
-            bus=bus,
-            journal=journal,
-            metrics=self.metrics,
-            reported_vms=self._reported_vms,
-            wall_clock=wall_clock,
-            batch_reports_max=config.batch_reports_max,
+        self._reporter = self._create_reporter(wall_clock)
+        self._storage_watch = StorageWatch(
+            guest_files.mounts if guest_files else dict, self._reporter.report
         )
         self.lease = self._lease_keeper(watchdog, notes)
         self.transfers = self._disk_transfers(storage, images, files)
@@ -163,6 +156,7 @@ class Agent:
                 loops: tuple[Callable[[], Awaitable[None]], ...] = (
                     self._reporter.run,
                     self._report_changes,
+                    self._report_fencing,
                     self._report_inventories,
                     self._report_progress,
                     self._report_defects,
@@ -206,7 +200,7 @@ class Agent:
         files, report = self._guest_files, self._reporter.report
         if files is None:
             return []
-        return [StorageWatch(files.mounts, report).run, partial(watch_usage, files.images, report)]
+        return [self._storage_watch.run, partial(watch_usage, files.images, report)]
 
     async def _let_guests_leave(self) -> None:
         """If the machine is being stopped, have the pool empty it first, for as long as that can hear it."""
@@ -214,11 +208,26 @@ class Agent:
             await self.lease.ask_for_time()
             return
         log.info("agent.guests_leave")
+        # systemd sends SIGCONT to the processes that it stops, which would thaw frozen guests.
+        await self.lease.disable_freezing()
         with anyio.move_on_after(self._config.leave_s_max):
             while not self._may_stop.is_set() and self.lease.may_start():
                 await self._reporter.report(MachineStops())
                 with anyio.move_on_after(LEAVE_AGAIN_S):
                     await self._may_stop.wait()
+
+    def _create_reporter(self, wall_clock: Callable[[], int]) -> Reporter:
+        return Reporter(
+            host=self._config.host_uuid,
+            boot_id=self._machine.boot_id,
+            topic=self._topics.reports(self._config.host_uuid),
+            bus=self._bus,
+            journal=self._journal,
+            metrics=self.metrics,
+            reported_vms=self._reported_vms,
+            wall_clock=wall_clock,
+            batch_reports_max=self._config.batch_reports_max,
+        )
 
     def _disk_transfers(
         self, storage: Storage, images: Images, files: ReceivedFiles | None
@@ -241,10 +250,23 @@ class Agent:
             heartbeat_s=self._config.heartbeat_s,
             first_lease_s=self._config.first_lease_s,
             first_fence_s=self._config.first_fence_s,
-            kill_guests=self._kill_guests,
+            fencing=SelfFencing(
+                self._hypervisor,
+                responding_storage=self._responding_shared_storage,
+                heartbeat_folder=self._config.storage_folder,
+            ),
             on_reply=self._on_lease_reply,
             notes=notes,
         )
+
+    def _responding_shared_storage(self, vm_uuids: Iterable[str]) -> dict[str, dict[str, float]]:
+        """Return, by VM, since when each shared file system with files of its guest has responded."""
+        shared = self._guest_files.shared_mounts() if self._guest_files else ()
+        found = {vm: self._storage_watch.responding_since(vm, loop_time()) for vm in vm_uuids}
+        return {
+            vm_uuid: {mount: since for mount, since in mounts.items() if mount in shared}
+            for vm_uuid, mounts in found.items()
+        }
 
     def _command_runner(self, storage: Storage) -> CommandRunner:
         config = self._config
@@ -366,22 +388,34 @@ class Agent:
                 EfiVariablesSeen(vm_uuid=vm_uuid, incarnation=incarnation, variables=variables)
             )
 
-    async def _kill_guests(self, unbound: UnboundGuests) -> None:
-        killed = await self._hypervisor.destroy_all_fast(unbound)
-        if killed:
-            log.error("lease.fenced", killed=killed)
-        self._domains_changed.notify()
-        for vm_uuid in killed:
-            observation: DomainObservation | None = None
-            with suppress(HypervisorUnavailable):
-                observation = await self._hypervisor.observe(vm_uuid)
-            if observation is None:
-                incarnation = self._journal.state.incarnations.get(vm_uuid, 0)
-                observation = DomainObservation(
-                    vm_uuid=vm_uuid, incarnation=incarnation, state=DomainState.SHUTOFF
-                )
-            fenced = DomainChanged(change=DomainChange.FENCED, observation=observation)
-            await self._reporter.report(fenced)
+    async def _report_fencing(self) -> None:
+        """Report the guests that self-fencing has killed or thawed. Lease renewals do not wait for this."""
+        fencing = self.lease.fencing
+        while True:
+            self._domains_changed.notify()
+            if fencing.unreported_kills:
+                vm_uuid = fencing.unreported_kills[0]
+                with self.defects.within(f"the report that VM {vm_uuid} was killed"):
+                    await self._report_kill(vm_uuid)
+                fencing.unreported_kills.remove(vm_uuid)
+                self.lease.changed.notify()
+            elif fencing.unreported_thaws:
+                await self._reporter.report(fencing.unreported_thaws.popleft())
+            else:
+                await fencing.changed.wait()
+
+    async def _report_kill(self, vm_uuid: str) -> None:
+        observation: DomainObservation | None = None
+        with suppress(HypervisorUnavailable):
+            observation = await self._hypervisor.observe(vm_uuid)
+        if observation is None:
+            incarnation = self._journal.state.incarnations.get(vm_uuid, 0)
+            observation = DomainObservation(
+                vm_uuid=vm_uuid, incarnation=incarnation, state=DomainState.SHUTOFF
+            )
+        await self._reporter.report(
+            DomainChanged(change=DomainChange.FENCED, observation=observation)
+        )
 
     # --- inventories ----------------------------------------------------------------------------
 

@@ -185,9 +185,14 @@ def _simulated_targets(folder: Path, unbound: UnboundGuests) -> Targets:
         return Targets()
     # Needs no lock, which a frozen agent may hold, and no time for imports.
     script = (
-        'cd "$0" && for vm in *; do case " $* " in *" $vm "*) ;; *) rm -f -- "$vm" ;; esac; done'
+        'cd "$0" && for vm in *; do case " $* " in *" $vm "*) ;; *) {} rm -f -- "$vm" ;; esac; done'
     )
-    return Targets(command=("sh", "-c", script, str(folder), *unbound.vms))
+    arguments = (str(folder), *unbound.vms)
+    return Targets(
+        command=("sh", "-c", script.format(""), *arguments),
+        # Only the agent can freeze a simulated guest.
+        freeze_command=("sh", "-c", script.format('grep -q is_frozen "$vm" ||'), *arguments),
+    )
 
 
 def libvirt_targets(uri: str, unbound: UnboundGuests) -> Targets:

@@ -31,6 +31,13 @@ class StorageStalled(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=
     mounts: tuple[str, ...] = ()
 
 
+class GuestsThawed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """The host has resumed these guests, which it had frozen for `frozen_s` seconds for lack of a lease."""
+
+    vm_uuids: tuple[str, ...]
+    frozen_s: float
+
+
 class GuestLoaded(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """The load of each VCPU of a guest since the last measurement, from 0 to 1; sent only when it has changed enough."""
 

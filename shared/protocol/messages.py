@@ -27,6 +27,7 @@ from shared.protocol.firmware import UefiConfig as UefiConfig
 from shared.protocol.guest import GuestChanged as GuestChanged
 from shared.protocol.guest import GuestLoaded as GuestLoaded
 from shared.protocol.guest import GuestSight as GuestSight
+from shared.protocol.guest import GuestsThawed as GuestsThawed
 from shared.protocol.guest import StorageStalled as StorageStalled
 from shared.protocol.machine import Machine
 from shared.protocol.memory_images import DiscardImage as DiscardImage
@@ -411,6 +412,7 @@ ReportBody = (
     | HostInventory
     | GuestChanged
     | GuestLoaded
+    | GuestsThawed
     | EfiVariablesSeen
     | FreeMemoryChanged
     | StorageStalled
@@ -466,7 +468,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     `host_epoch` is that of the last grant, and `unbound_known` the version of the list of unbound guests by which the host
     acts. `returns`: this agent ends now, and the next one comes soon.
     `promised_s`: for so long the host starts nothing, as it has promised its peers while it had no lease (seconds).
-    `promised_to` are the uuids of these peers.
+    `has_frozen_guests`: the host may have frozen guests, which it wants to resume.
     `is_lease_expired`: the host has no valid lease by its own clock. Agents of version 0.1.0 never report that.
     `keeps_s_min`: the lease plus grace period that the host needs from a leader of version 0.1.0 (seconds); later
     leaders ignore it and apply the HA timeout.
@@ -490,7 +492,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_copy: bool = False
     is_lease_expired: bool = False
     promised_s: float = 0.0
-    promised_to: tuple[str, ...] = ()
+    has_frozen_guests: bool = False
 
 
 class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -500,7 +502,9 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     already. `wants_inventory` requests an inventory, because this leader has none yet. For `host_epoch` see HostCommand.
     `arrivals` answers `arriving`: empty if no such VM may come. `extra_s` is the grace period: for so long after
     the lease the host may keep its guests, but start none. `unbound` are the guests that need not be stopped at all,
-    None if the host knows that already. `dead_peers` are the peers in `promised_to` that were declared dead.
+    None if the host knows that already. `dead_hosts` maps the uuids of hosts that are declared dead to their
+    host epochs. `may_thaw` is False if the host's frozen guests may have been restarted elsewhere, even
+    though `host_epoch` is unchanged.
     """
 
     term: int
@@ -513,13 +517,15 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     arrivals: tuple[Arrival, ...] = ()
     extra_s: float = 0.0
     unbound: UnboundGuests | None = None
-    dead_peers: tuple[str, ...] = ()
+    dead_hosts: dict[str, int] = field(default_factory=dict)
+    may_thaw: bool = False
 
 
 # Reasons to refuse a lease that the agent or its machine is to know.
 OTHER_MACHINE: Final = "other_machine"
 OTHER_BOOT: Final = "other_boot"
 OLD_JOURNAL: Final = "old_journal"
+REPLACED: Final = "replaced"
 
 
 class LeaseRefused(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -535,6 +541,7 @@ class LeaseRefused(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     - old_journal: the host's disk is as it was before, as from a backup: its agent does not know what it has done since.
     - other_boot: an earlier boot of the host's machine, or the machine whose place this one takes, may still have a lease.
     - other_machine: the host is another machine, and this one has a copy of its disk.
+    - replaced: another machine or boot has acted as this host meanwhile, so the frozen guests must be killed.
     """
 
     term: int

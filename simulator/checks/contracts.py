@@ -44,7 +44,9 @@ from simulator.memory.streams import Stream, matches
 from simulator.world.cluster import Cluster, Host
 
 LEASES: Final = "12 a host that is given up runs no guests"
-KILLS: Final = "13 guests are killed only by a command for them, or without lease and failsafe"
+KILLS: Final = (
+    "13 guests are frozen or killed only by a command for them, or without lease and failsafe"
+)
 JOURNAL: Final = "14 a host begins only commands that its journal has, and no outdated ones"
 PUBLISHED: Final = "15 every event is published on NATS exactly once"
 ENDS: Final = "16 the log has the reason why each guest ended"
@@ -70,6 +72,7 @@ def runs(domain: SimulatedDomain) -> bool:
     return (
         domain.state in ACTIVE_STATES
         and not domain.comes_from
+        and not domain.is_frozen
         # After an interrupted hand-over it is paused until the agent decides.
         and not domain.is_undecided
         # Started paused and never resumed, it has written nothing.
@@ -106,14 +109,18 @@ class Contracts:
         self._reachable_since: dict[str, float] = {}
         self._leaseless_since: dict[str, float] = {}
         self._published: dict[int, tuple[int, bytes, float]] = {}
+        # The host's epoch when it froze a guest, by host and VM.
+        self._frozen_guests: dict[tuple[str, str], int] = {}
         self._ends: dict[tuple[str, int], DomainChange] = {}
-        # Receives the host and the VM's uuid when a host that was not declared dead kills a guest.
+        # Receives the host and the VM's uuid when a host that was not declared dead stops a guest.
         self.on_self_fenced: Callable[[str, str], None] = lambda _host, _vm_uuid: None
         cluster.broker.on_key = self._key_seen
         cluster.broker.on_answer = self._answered
         cluster.network.on_lost = self._question_lost
         cluster.store.on_built = self._built
         cluster.store.on_ended = self._ended
+        cluster.store.on_frozen = self._frozen
+        cluster.store.on_thawed = self._thawed
         cluster.store.on_removed = self._removed
         for host in cluster.hosts:
             host.disk.on_flushed = lambda host=host: self._read_journal(host)  # type: ignore[misc]
@@ -216,11 +223,31 @@ class Contracts:
     def _ended(self, name: str, domain: SimulatedDomain) -> None:
         """Note how a guest ended."""
         self._ends[domain.config.vm_uuid, domain.config.incarnation] = domain.last_change
-        if domain.last_change is DomainChange.FENCED:
-            self._killed(name, domain)
+        was_frozen = self._frozen_guests.pop((name, domain.config.vm_uuid), None) is not None
+        if domain.last_change is DomainChange.FENCED and not was_frozen:
+            self._self_fenced(name, domain)
 
-    def _killed(self, name: str, domain: SimulatedDomain) -> None:
-        """Check that an agent or a watchdog was right to kill this guest."""
+    def _frozen(self, name: str, domain: SimulatedDomain) -> None:
+        agent = self._hosts[name].agent
+        host_epoch = -1 if agent is None else agent.lease.host_epoch()
+        self._frozen_guests[name, domain.config.vm_uuid] = host_epoch
+        self._self_fenced(name, domain)
+
+    def _thawed(self, name: str, domain: SimulatedDomain) -> None:
+        """Check that a frozen guest continues only with a lease, and only if the pool still expects it here."""
+        host, who = self._hosts[name], f"{domain.config.vm_uuid} on {name}"
+        host_epoch = self._frozen_guests.pop((name, domain.config.vm_uuid))
+        known = self._pool.host_of_uuid(host.uuid)
+        if known is None or known.lost_count > host_epoch:
+            self._fail(LEASES, f"{who} is thawed, although the host was declared dead")
+        if (
+            self._now
+            > self._granted.get(host.uuid, 0.0) + self._cluster.lease_times.lease_s * SLOWEST
+        ):
+            self._fail(LEASES, f"{who} is thawed without a valid lease")
+
+    def _self_fenced(self, name: str, domain: SimulatedDomain) -> None:
+        """Check that an agent or a watchdog was right to freeze or kill this running guest."""
         host = self._hosts[name]
         if host.agent is None:
             return
@@ -233,11 +260,11 @@ class Contracts:
             self.on_self_fenced(name, domain.config.vm_uuid)
         who = f"{domain.config.vm_uuid} on {name}"
         if domain.config.vm_uuid in guard.unbound:
-            self._fail(KILLS, f"{who} is killed, though nobody would start it elsewhere")
+            self._fail(KILLS, f"{who} is stopped, though nobody would start it elsewhere")
         if now < guard.kept_until:
-            self._fail(KILLS, f"{who} is killed {guard.kept_until - now:.2f} s too early")
+            self._fail(KILLS, f"{who} is stopped {guard.kept_until - now:.2f} s too early")
         if self._had_peer_promises(name, guard):
-            self._fail(KILLS, f"{who} is killed, though no other host has had a lease for long")
+            self._fail(KILLS, f"{who} is stopped, though no other host has had a lease for long")
 
     def _had_peer_promises(self, name: str, guard: LeaseGuard) -> bool:
         """Return whether all peers must have answered in time that they have no lease.

@@ -190,7 +190,7 @@ class Observer:
 
     def _watchdog(self, host: Host) -> None:
         running = (x for x in self._cluster.store.domains(host.name) if x.state in ACTIVE_STATES)
-        if any(x.config.vm_uuid not in host.watchdog.unbound for x in running):
+        if any(x.config.vm_uuid not in host.watchdog.options.unbound for x in running):
             self._count(Situation.FENCED_BY_WATCHDOG, host.name)
 
     # --- the log

@@ -70,11 +70,11 @@ class FencingChecks:
         return max(timeout_s for _, timeout_s in self._timeouts) + RECONNECT_S
 
     def check_kill(self, host: str, vm_uuid: str) -> None:
-        """Check a guest that was killed just now by a host that has not been declared dead."""
+        """Check a guest that was frozen or killed just now by a host that has not been declared dead."""
         now, masters = self._cluster.loop.time(), len(self._cluster.masters)
         outage = last_outage(self._cluster.disruptions, host, masters=masters, now=now)
         if outage is None or now > outage.recovered_at:
-            self._fail(FENCING, f"{host} killed {vm_uuid}, although no fault prevented renewals")
+            self._fail(FENCING, f"{host} stopped {vm_uuid}, although no fault prevented renewals")
             return
         elapsed_s = now - outage.began_at
         if self._has_fixed_times:
@@ -87,7 +87,7 @@ class FencingChecks:
         if duration_s < timeout_s or elapsed_s * CLOCK_RATE_MAX < timeout_s + reconnect_s:
             self._fail(
                 FENCING,
-                f"{host} killed {vm_uuid} {elapsed_s:.1f} s after the start of an outage that"
+                f"{host} stopped {vm_uuid} {elapsed_s:.1f} s after the start of an outage that"
                 f" lasted {duration_s:.1f} s; the timeout is {timeout_s:.0f} s",
             )
 

@@ -18,6 +18,8 @@ from simulator.checks.log_checks import NOT_TWICE, ONCE, Guest, LogChecks
 from simulator.checks.replicas import Replicas
 from simulator.world.cluster import Cluster, MasterHost
 
+Placed = tuple[str, SimulatedDomain]
+
 
 class Violation(AssertionError):
     """An invariant does not hold."""
@@ -38,6 +40,8 @@ class Checks(LogChecks):
         self._verified: dict[str, ReplicaRecord] = {}
         self._replicas = Replicas(cluster.loop.time, self.fail)
         self._outrun: dict[str, set[str]] = {}
+        # The hosts and domain IDs of frozen guests whose VM has run elsewhere since, by VM.
+        self._outdated: dict[str, set[tuple[str, int]]] = {}
         cluster.broker.on_store = self._stored
         cluster.broker.on_commands = self.contracts.commanded
         cluster.store.on_changed = self._domains_changed
@@ -72,6 +76,18 @@ class Checks(LogChecks):
                 where = ", ".join(_shown(host, domain) for host, domain in running)
                 self.fail(ONCE, f"{vm_uuid} runs on {where}")
             self._look_for_old_copies(vm_uuid, dict(found))
+            self._check_frozen_guests(vm_uuid, found, running)
+
+    def _check_frozen_guests(
+        self, vm_uuid: str, found: list[Placed], running: list[Placed]
+    ) -> None:
+        """Check that a frozen guest never runs again after its VM has run elsewhere."""
+        outdated = self._outdated.setdefault(vm_uuid, set())
+        for host, domain in running:
+            if (host, domain.domid) in outdated:
+                self.fail(ONCE, f"{vm_uuid} was thawed on {host} after it had run elsewhere")
+        frozen = {(host, domain.domid) for host, domain in found if domain.is_frozen}
+        self._outdated[vm_uuid] = frozen if running else outdated & frozen
 
     def _look_for_old_copies(self, vm_uuid: str, there: dict[str, SimulatedDomain]) -> None:
         """Check that a paused copy never runs after its guest has continued elsewhere, as its memory is outdated."""
@@ -156,6 +172,11 @@ class Checks(LogChecks):
                 for host, x in self._domains()
                 if x.domid < 0 and host in members
             ),
+            *(
+                f"{host} still has {x.config.vm_uuid} frozen"
+                for host, x in self._domains()
+                if x.is_frozen
+            ),
             *self.contracts.unpublished(),
         ]
 
@@ -165,6 +186,7 @@ def _shown(host: str, domain: SimulatedDomain) -> str:
         f"from {domain.comes_from}" if domain.comes_from else "",
         f"to {domain.moves_to}" if domain.moves_to else "",
         "undecided" if domain.is_undecided else "",
+        "frozen" if domain.is_frozen else "",
     ]
     extra = " ".join(mark for mark in marks if mark)
     return f"{host}/{domain.config.incarnation} {domain.state.value} {extra}".strip()

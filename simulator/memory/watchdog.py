@@ -3,17 +3,19 @@
 import asyncio
 import contextvars
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from typing import Any
 
-from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
+from host_agent.shell.ports.hypervisor import Hypervisor
+from host_agent.shell.ports.watchdog import KILL_ALL, FencingOptions
 
 
 class MemoryWatchdog:
-    """The watchdog of one host; `kill` kills its guests at once, but the unbound ones."""
+    """The watchdog of one host, whose simulated `hypervisor` stops guests without waiting."""
 
-    def __init__(self, kill: Callable[[UnboundGuests], object]) -> None:
-        self._kill = kill
-        self.unbound = NONE_UNBOUND
+    def __init__(self, hypervisor: Hypervisor) -> None:
+        self._hypervisor = hypervisor
+        self.options = KILL_ALL
         self._deadline: float | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.kills = 0
@@ -25,33 +27,43 @@ class MemoryWatchdog:
     async def start(self) -> float | None:
         return self._deadline
 
-    async def set_deadline(
-        self,
-        deadline: float,
-        _last_s: float = 0.0,
-        unbound: UnboundGuests = NONE_UNBOUND,
-        _device_timeout_s: int = 0,
-    ) -> None:
-        if not self.is_enabled:
-            return
-        self.unbound, self._deadline = unbound, deadline
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        if not math.isinf(deadline):
-            loop = asyncio.get_running_loop()
-            self._timer = loop.call_at(deadline, self._fire, context=self.context)
+    async def set_deadline(self, deadline: float, options: FencingOptions = KILL_ALL) -> None:
+        if self.is_enabled:
+            self.options, self._deadline = options, deadline
+            self._fire_at(deadline)
+
+    def is_up_to_date(self) -> bool:
+        return True
 
     async def close(self) -> None:
         pass
 
+    def _fire_at(self, moment: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if not math.isinf(moment):
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_at(moment, self._fire, context=self.context)
+
     def _fire(self) -> None:
-        self.kills += 1
-        self.on_kill()
-        self._kill(self.unbound)
+        if asyncio.get_running_loop().time() < self.options.kill_at:
+            _run_in_one_step(self._hypervisor.freeze_guests(self.options.unbound))
+            self._fire_at(self.options.kill_at)
+        else:
+            self.kills += 1
+            self.on_kill()
+            _run_in_one_step(self._hypervisor.destroy_all_fast(self.options.unbound))
 
     def unplug(self) -> None:
         """Stop it, as the host has lost its power."""
-        if self._timer is not None:
-            self._timer.cancel()
+        self._fire_at(math.inf)
         self._deadline = None
+
+
+def _run_in_one_step(call: Coroutine[Any, Any, object]) -> None:
+    try:
+        call.send(None)
+    except StopIteration:
+        return
+    raise AssertionError("a simulated hypervisor must stop guests without waiting")

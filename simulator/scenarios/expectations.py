@@ -111,6 +111,7 @@ class Expectations:
             if domain.config.vm_uuid == vm.uuid
             and (seen := PRESERVED.get(domain.state, domain.state)) in STATES
             and domain.domid >= 0
+            and not domain.is_frozen
         )
         if vm.power_state in (PowerState.RUNNING, PowerState.PAUSED):
             believed = f"{state} on {home}"

@@ -47,7 +47,6 @@ from pool_master.shell.transfers.vms import send_tar
 from shared.messaging.topics import Topics
 from shared.protocol.machine import Hardware, Machine
 from shared.protocol.messages import LeaseRequest, StopMachine
-from shared.protocol.unbound import UnboundGuests
 from shared.xenapi.errors import SrBackendFailure, VmMigrateFailed, XenApiError
 from shared.xenapi.refs import derive
 from simulator.memory.broker import LinkFaults
@@ -198,6 +197,7 @@ class Cluster:
         self.store = WatchedStore()
         self.storage: dict[str, bytes] = {}
         self.fabric = SimulatedFabric(self.store, disks=self.storage)
+        self.fabric.locks.reaches_storage = self._reaches_storage
         self.isolated_peers: list[str] = []
         # Source and destination of lost direct messages.
         self.cut_paths: list[tuple[str, str]] = []
@@ -235,28 +235,24 @@ class Cluster:
             merge_s=random.Random(f"merges/{seed}").choice((1.0, 4.0, 10.0)),
         )
 
+    def _reaches_storage(self, name: str) -> bool:
+        """Return whether the host reaches shared storage even when its other network is down."""
+        hosts = (host for host in self.hosts if host.name == name)
+        return self.notes.is_there and not any(host.storage_stall.is_active for host in hosts)
+
     def _peers_reach(self, asker: str, answerer: str) -> bool:
         if asker in self.isolated_peers or answerer in self.isolated_peers:
             return False
         return (asker, answerer) not in self.cut_paths
 
     def _host(self, number: int, name: str, uuid: str) -> Host:
-        killer = SimulatedHypervisor(self.fabric, name)
         chance = random.Random(f"{name}/{self.random.random()}")
-
-        def kill(unbound: UnboundGuests) -> None:
-            try:
-                killer.destroy_all_fast(unbound).send(None)
-            except StopIteration:
-                return
-            raise AssertionError("destroy_all_fast must not wait")
-
         return Host(
             number=number,
             name=name,
             uuid=uuid,
             disk=MemoryJournalDisk(f"journal{number}", flush_s=self.random.choice((0.0, 0.004))),
-            watchdog=WorldWatchdog(kill),
+            watchdog=WorldWatchdog(SimulatedHypervisor(self.fabric, name)),
             trouble=lambda point: self._fault_at(point, name, chance),
         )
 

@@ -23,7 +23,6 @@ from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTiming
 from shared.messaging.bus import Handler
 from shared.protocol.codec import decode, encode
 from shared.protocol.messages import DomainState, LeaseGranted
-from shared.protocol.unbound import UnboundGuests
 from simulator.memory.broker import LinkFaults, MemoryBroker
 from simulator.memory.bus import MemoryBus, MemoryService
 from simulator.memory.full_disk import JournalFull
@@ -170,6 +169,8 @@ class WatchedStore(MemoryStore):
         self.on_built: Callable[[str, SimulatedDomain], None] = _nobody_looks
         self.on_ended: Callable[[str, SimulatedDomain], None] = _nobody_looks
         self.on_removed: Callable[[str, SimulatedDomain], None] = _nobody_looks
+        self.on_frozen: Callable[[str, SimulatedDomain], None] = _nobody_looks
+        self.on_thawed: Callable[[str, SimulatedDomain], None] = _nobody_looks
         self.on_restored: Callable[[str, SimulatedDomain], None] = _nobody_looks
         # The image that was read last, and when: a domain resumed from it is created in the same step.
         self._read = ("", "", -1.0)
@@ -238,6 +239,8 @@ class WatchedStore(MemoryStore):
         was_active = before is not None and before.state in ACTIVE_STATES
         if was_active and domain.domid < 0:
             self.on_ended(host, domain)
+        if before is not None and before.is_frozen != domain.is_frozen and domain.domid >= 0:
+            (self.on_frozen if domain.is_frozen else self.on_thawed)(host, domain)
 
     def read_image(self, image: str) -> SimulatedDomain | None:
         """Return an image, and remember that a domain may be resumed from it."""
@@ -362,10 +365,10 @@ class WorldHypervisor(SimulatedHypervisor):
 
 
 class WorldWatchdog(MemoryWatchdog):
-    """A watchdog that survives its agent, and kills repeatedly until it gets a new deadline, like the real one."""
+    """A watchdog that survives its agent, and stops guests repeatedly until it gets a new deadline, like the real one."""
 
-    def __init__(self, kill: Callable[[UnboundGuests], object]) -> None:
-        super().__init__(kill)
+    def __init__(self, hypervisor: SimulatedHypervisor) -> None:
+        super().__init__(hypervisor)
         self.context = WORLD
         self._is_stopped = self._is_due = False
 
@@ -385,5 +388,4 @@ class WorldWatchdog(MemoryWatchdog):
             self._is_due = True
             return
         super()._fire()
-        loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(KILL_PAUSE_S, self._fire, context=WORLD)
+        self._fire_at(asyncio.get_running_loop().time() + KILL_PAUSE_S)

@@ -16,7 +16,6 @@ import pytest
 
 from deploy.lab.hosts import Lab, LabConfig, LabHost
 from deploy.lab.preflight import lab_unavailable_reason
-from host_agent.shell.libvirt import hypervisor as libvirt_hypervisor
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.settings import LibvirtSettings
 from host_agent.shell.ports.hypervisor import Hypervisor
@@ -31,7 +30,6 @@ from shared.protocol.messages import (
     DomainObservation,
     MigrateDomain,
 )
-from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
 from tests.support.lab.networks import own_network
 from tests.support.quick_libvirt import completed, quick_hypervisor
 
@@ -45,6 +43,8 @@ SIMULATED = (MEMORY, FOLDER)
 LAB_HOST = pytest.param(DAEMON, marks=[pytest.mark.libvirt, pytest.mark.lab])
 # Their guests react as if they had an operating system, which QEMU's here have not.
 RESPONSIVE = (*SIMULATED, pytest.param(TEST_DRIVER, marks=pytest.mark.libvirt))
+# The test's process can freeze their guests.
+FREEZING = (*SIMULATED, pytest.param(EMBEDDED, marks=pytest.mark.libvirt))
 # They attach devices to running guests.
 PLUGGING = (*SIMULATED, LAB_HOST)
 ALL = (
@@ -138,10 +138,8 @@ def _settings(uri: str, images: str) -> LibvirtSettings:
 class _SeenFromOutside(LibvirtHypervisor):
     """An agent runs on its host, and kills the guests that it finds there. Here it would find those of other tests."""
 
-    async def destroy_all_fast(self, unbound: UnboundGuests = NONE_UNBOUND) -> tuple[str, ...]:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(libvirt_hypervisor, "kill_guests", lambda *_: ())
-            return await super().destroy_all_fast(unbound)
+    async def _on_processes(self, *_: object) -> tuple[str, ...]:
+        return ()
 
 
 @functools.cache

@@ -15,6 +15,7 @@ from shared.protocol.messages import (
     MigrateDomain,
     NicConfig,
 )
+from shared.protocol.unbound import UnboundGuests
 from shared.xenapi.errors import (
     BootloaderFailed,
     DomainExists,
@@ -24,6 +25,7 @@ from shared.xenapi.errors import (
 from tests.contract.hypervisors import (
     ALL,
     EMBEDDED,
+    FREEZING,
     PLUGGING,
     RESPONSIVE,
     SIMULATED,
@@ -196,6 +198,27 @@ async def test_a_guest_that_powers_off_is_told_and_leaves_its_definition(kind: s
         assert await hypervisor.inventory() == (seen,)
         await hypervisor.destroy(guest.vm_uuid, 7)
         assert await hypervisor.inventory() == ()
+
+
+@pytest.mark.parametrize("kind", FREEZING)
+async def test_frozen_guests_continue_unchanged_or_are_killed(kind: str) -> None:
+    async with running_hypervisor(kind) as hypervisor, listening(hypervisor) as listener:
+        resumed, killed, unbound = [await hypervisor.start(config(), paused=False) for _ in "123"]
+        bound = tuple(sorted((resumed.vm_uuid, killed.vm_uuid)))
+
+        for _ in range(2):
+            assert await hypervisor.freeze_guests(UnboundGuests(vms=(unbound.vm_uuid,))) == bound
+        assert await hypervisor.frozen_guests() == bound
+        assert await hypervisor.observe(resumed.vm_uuid) == resumed
+        doomed = (killed.vm_uuid, unbound.vm_uuid)
+        assert await hypervisor.destroy_frozen(doomed) == (killed.vm_uuid,)
+        assert await hypervisor.thaw_guests() == (resumed.vm_uuid,)
+
+        assert await hypervisor.frozen_guests() == ()
+        ends = {seen.vm_uuid: seen.ended for seen in await hypervisor.inventory() if seen.domid < 0}
+        assert ends == {killed.vm_uuid: DomainChange.FENCED}
+        assert (await hypervisor.pause(resumed.vm_uuid, 1)).domid == resumed.domid
+        assert DomainChange.CRASHED not in listener.changes
 
 
 @on_every_hypervisor

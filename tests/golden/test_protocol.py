@@ -8,7 +8,8 @@ KNOWN = json.loads(PROTOCOL.read_text(encoding="utf-8"))
 # Optional members that version 0.1.0 sends and later versions ignore. They must not be used again.
 RETIRED = {
     "HeldHosts": {"hosts", "all_s"},
-    "LeaseRequest": {"late_s"},
+    "LeaseGranted": {"dead_peers"},
+    "LeaseRequest": {"late_s", "promised_to"},
     "WitnessAnswer": {"held"},
     "WitnessQuestion": {"held_host"},
 }

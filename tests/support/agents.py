@@ -7,7 +7,7 @@ hears.
 """
 
 import random
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from typing import Any
@@ -48,7 +48,9 @@ from shared.protocol.unbound import UnboundGuests
 from simulator.memory.broker import LinkFaults, MemoryBroker
 from simulator.memory.bus import MemoryBus
 from simulator.memory.journal import MemoryJournalDisk, open_memory_journal
+from simulator.memory.notes import MemoryNotes, SharedNotes
 from simulator.memory.peers import MemoryPeers, PeerNetwork
+from simulator.memory.stall import StorageStall
 from simulator.memory.watchdog import MemoryWatchdog
 
 POOL = "lab"
@@ -107,6 +109,8 @@ class Leader:
 
     def __init__(self, bus: MemoryBus | NatsBus) -> None:
         self.host_epoch = 0
+        self.may_thaw = True
+        self.dead_hosts: dict[str, int] = {}
         self.extra_s = 0.0
         self.unbound: UnboundGuests | None = None
         self.arrivals: tuple[Arrival, ...] = ()
@@ -141,6 +145,8 @@ class Leader:
             fence_s=FENCE_S,
             peers=dict(self.peers),
             host_epoch=self.host_epoch,
+            may_thaw=self.may_thaw,
+            dead_hosts=self.dead_hosts,
             # As much as is asked for by an agent that is restarted.
             extra_s=self.extra_s or (PLANNED_RESTART_S if request.returns else 0.0),
             unbound=self.unbound,
@@ -207,6 +213,7 @@ class Stage:
         self.faults: Faults = never_fails
         self.hypervisor: type[SimulatedHypervisor] = SimulatedHypervisor
         self.power = Power()
+        self.notes = SharedNotes(random.Random(1))
         self.config = AgentConfig(pool=POOL, nats_urls=("memory",), host_uuid=host_uuid(1))
 
     def _fault_at(self, point: str) -> Exception | None:
@@ -214,6 +221,10 @@ class Stage:
 
     def running(self) -> list[str]:
         return [guest.vm_uuid for guest in self.fabric.running()]
+
+    def frozen(self) -> list[str]:
+        """Return the VMs of the first host's frozen guests."""
+        return [x.config.vm_uuid for x in self.fabric.domains("host1") if x.is_frozen]
 
     @asynccontextmanager
     async def agent(self, number: int = 1) -> AsyncIterator[Agent]:
@@ -225,7 +236,7 @@ class Stage:
         bus = MemoryBus(self.broker, name)
         disk = self.disks.setdefault(number, MemoryJournalDisk(f"journal{number}"))
         hypervisor = self.hypervisor(self.fabric, name, timings=self.timings, faults=self._fault_at)
-        watchdog = self.watchdogs.setdefault(number, MemoryWatchdog(_killer(hypervisor)))
+        watchdog = self.watchdogs.setdefault(number, MemoryWatchdog(hypervisor))
         agent = Agent(
             replace(self.config, host_uuid=host_uuid(number)),
             bus=bus,
@@ -236,6 +247,7 @@ class Stage:
             watchdog=watchdog,
             wall_clock=lambda: 0,
             power=self.power,
+            notes=MemoryNotes(self.notes, host_uuid(number), StorageStall()),
         )
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(agent.run)
@@ -252,19 +264,6 @@ class Stage:
 
     def mend(self) -> None:
         self.broker.clear_faults()
-
-
-def _killer(hypervisor: SimulatedHypervisor) -> Callable[[UnboundGuests], object]:
-    def kill(unbound: UnboundGuests) -> None:
-        destroying = hypervisor.destroy_all_fast(unbound)
-        # The simulated one never waits: one step kills all.
-        try:
-            destroying.send(None)
-        except StopIteration:
-            return
-        raise AssertionError("killing took more than a step")
-
-    return kill
 
 
 @asynccontextmanager

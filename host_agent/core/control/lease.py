@@ -10,7 +10,8 @@ Time alone leads from each state to the next, and a grant leads back to the firs
 - `Failsafe`, until `kept_until`: guests run, but none is started. This is the grace period, which
   covers the pool's HA timeout. Promises of peers can extend it.
 - `Lapsed`, until `fence_at`: the same, for a last attempt to get a lease or promises.
-- `MustFence`: the agent kills the guests. If it has not done so by `watchdog_at`, the watchdog does.
+- `MustFence`: the agent stops the guests. If it has not done so by `watchdog_at`, the watchdog does.
+  The guests are frozen, so that they can resume if the whole network was down (ADR 62).
 
 Safety:
 - A lease begins when its request was sent, so it always ends here before it ends at the leader.
@@ -18,10 +19,12 @@ Safety:
   to start nothing for `promise_s`, even if it gets a lease meanwhile. If *all* peers promise that, no
   guest of this host can run elsewhere, and the host keeps its guests for another lease and grace
   period from the time of the question. One missing answer, or one peer with a lease, extends nothing.
-- Guests that are not bound to the lease (`unbound`) are never killed, because the pool does not
+- Guests that are not bound to the lease (`unbound`) are never stopped, because the pool does not
   restart them automatically. If a peer with a lease does not know this host, the pool has removed
   the host or was restored from an older backup. It may then start any guest without waiting for the
   grace period, so the host kills all its guests immediately.
+- Frozen guests resume only with a lease that proves that the host was not declared dead. They keep
+  their disk locks, so the host kills them when a peer reports a failover (`with_peer_report`).
 - The only host of a pool needs no promises. A host that does not know its peers is not alone.
 - A host that the pool has forgotten kills its guests, alone or not.
 - `losses` counts how often the leader may have declared this host dead. A command that was waiting
@@ -79,7 +82,7 @@ class Failsafe:
 class Lapsed:
     """Neither lease nor promises are left.
 
-    The guests are killed at `fence_at`. Keep asking, start nothing.
+    The guests are stopped at `fence_at`. Keep asking, start nothing.
     """
 
     fence_at: float
@@ -87,7 +90,7 @@ class Lapsed:
 
 @dataclass(frozen=True, slots=True)
 class MustFence:
-    """Kill every guest that is bound to the lease now, and again as long as this is the result."""
+    """Freeze or kill every guest that is bound to the lease now, and again as long as this is the result."""
 
 
 LeaseStatus = Valid | Expiring | Failsafe | Lapsed | MustFence
@@ -108,13 +111,16 @@ class PeerAnswer(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The answer: `has_lease`, or a promise to start nothing for the time that was asked for.
 
     Not `knows_asker`: by its last lease, the other is not in this host's pool. A promise lasts for
-    `promise_s_max` at most.
+    `promise_s_max` at most. `leased_s` is the time for which the peer has held leases without a gap.
+    `asker_epoch` is the asker's host epoch if the peer knows that the asker is declared dead.
     """
 
     host: str
     has_lease: bool
     knows_asker: bool = True
     promise_s_max: float = UNSTATED_PROMISE_S_MAX
+    leased_s: float = 0.0
+    asker_epoch: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,6 +132,9 @@ class LeaseGuard:
     `grace_s` is the grace period of the newest grant. From `asks_from` on, the host asks for promises.
     `promises` are until when this host has promised each peer to start nothing.
     `unbound` are the guests that outlive the lease.
+    `leased_since` is the start of the newest series of leases without a gap.
+    `dead_hosts` is the newest grant's.
+    `must_kill`: the pool may be restarting this host's guests, so they must not be frozen.
     """
 
     host: str
@@ -142,6 +151,9 @@ class LeaseGuard:
     promises: Mapping[str, float] = field(default_factory=dict)
     losses: int = 0
     unbound: UnboundGuests = NONE_UNBOUND
+    leased_since: float = math.inf
+    dead_hosts: Mapping[str, int] = field(default_factory=dict)
+    must_kill: bool = False
 
     @property
     def is_alone(self) -> bool:
@@ -150,12 +162,12 @@ class LeaseGuard:
 
     @property
     def fence_at(self) -> float:
-        """When the agent kills the guests."""
+        """When the agent stops the guests."""
         return math.inf if self.is_alone else self.kept_until + self.fence_s / 3
 
     @property
     def watchdog_at(self) -> float:
-        """When the watchdog kills the guests if the agent has not: a third of the fence time before they must be dead."""
+        """When the watchdog stops the guests if the agent has not: a third of the fence time before the limit."""
         return math.inf if self.is_alone else self.kept_until + self.fence_s * 2 / 3
 
     @property
@@ -172,13 +184,31 @@ class LeaseGuard:
         return max(timeout_s, TIMEOUT_S_DEFAULT + RECONNECT_S if never_fences else TIMEOUT_S_MIN)
 
     @property
+    def tolerated_outage_s(self) -> float:
+        """The time for which one grant lets the guests run: the HA timeout and the time to reconnect."""
+        return self.lease_s + self.grace_s
+
+    @property
+    def may_freeze(self) -> bool:
+        """Whether self-fencing freezes the guests. Without a host epoch, no lease could resume them."""
+        return self.host_epoch >= 0 and not self.must_kill
+
+    def may_thaw(self, grant: LeaseGranted) -> bool:
+        """Return whether the grant proves that no frozen guest was restarted elsewhere."""
+        return self.may_freeze and grant.may_thaw and grant.host_epoch == self.host_epoch
+
+    def leased_s(self, now: float) -> float:
+        """Return the time for which the host has held leases without a gap; 0 if it holds none."""
+        return now - self.leased_since if now < self.valid_until else 0.0
+
+    @property
     def _promise_margin_s(self) -> float:
         return self.fence_s + PROMISE_MARGIN_S + CLOCK_DRIFT * self.grace_s
 
     @property
     def promise_s(self) -> float:
         """The length of the promises that this host asks for: another lease and grace period, and a margin."""
-        return max(self.lease_s + self.grace_s, PROMISED_S_MIN) + self._promise_margin_s
+        return max(self.tolerated_outage_s, PROMISED_S_MIN) + self._promise_margin_s
 
     def needs_peers(self, now: float) -> bool:
         """Return whether the host has to ask its peers: it has no fresh lease, and little time left."""
@@ -307,6 +337,9 @@ class LeaseGuard:
             others=others,
             losses=self.losses + is_lost,
             unbound=self._unbound_after(grant),
+            leased_since=self.leased_since if sent_at < self.valid_until else sent_at,
+            dead_hosts=grant.dead_hosts,
+            must_kill=False,
         )
 
     @property
@@ -316,7 +349,7 @@ class LeaseGuard:
 
     def with_promises(self, promise_s: float, *, asked_at: float) -> "LeaseGuard":
         """Return the state once all peers have promised, at `asked_at` or later, to start nothing for `promise_s`."""
-        if not self.others or asked_at >= self.fence_at:
+        if not self.others or asked_at >= self.fence_at or self.must_kill:
             return self
         kept_until = asked_at + promise_s - self._promise_margin_s
         return replace(self, kept_until=max(self.kept_until, kept_until))
@@ -340,23 +373,44 @@ class LeaseGuard:
         self, answers: Mapping[str, PeerAnswer | None], promise_s: float, *, asked_at: float
     ) -> "LeaseGuard":
         """Return the state after asking all peers at `asked_at` for a promise of `promise_s`; None is no answer."""
-        if any(x is not None and x.has_lease and not x.knows_asker for x in answers.values()):
-            return self._disowned(asked_at)
+        leased = [answer for answer in answers.values() if answer and answer.has_lease]
+        if any(not answer.knows_asker for answer in leased):
+            no_guests = structs.replace(self.unbound, vms=())
+            return replace(self.with_failover(asked_at), unbound=no_guests)
+        if leased:
+            leased_s = max(answer.leased_s for answer in leased)
+            host_epoch = max(answer.asker_epoch for answer in leased)
+            return self.with_peer_report(leased_s, host_epoch, made_after=asked_at)
         for uuid in self.others or ():
             answer = answers.get(uuid)
-            if answer is None or answer.host != uuid or answer.has_lease:
+            if answer is None or answer.host != uuid:
                 return self
             promise_s = min(promise_s, answer.promise_s_max)
         return self.with_promises(promise_s, asked_at=asked_at)
 
-    def _disowned(self, asked_at: float) -> "LeaseGuard":
-        """Return the state after a peer with a lease has answered that this host is not in its pool."""
-        ends_at = max(asked_at, self.valid_until)
+    def with_peer_report(
+        self, leased_s: float, host_epoch: int, *, made_after: float
+    ) -> "LeaseGuard":
+        """Return the state after a report of a peer, by network or by storage heartbeat.
+
+        Args:
+            leased_s: the time for which the peer has held leases without a gap.
+            host_epoch: this host's epoch if the peer knows that it is declared dead, otherwise 0.
+            made_after: a time before which the peer had not made the report.
+        """
+        is_declared_dead = 0 <= self.host_epoch < host_epoch
+        # An older report proves nothing, because the peer may have lost its lease just after this host.
+        is_overdue = made_after >= self.fence_at and leased_s >= self.tolerated_outage_s
+        return self.with_failover(made_after) if is_declared_dead or is_overdue else self
+
+    def with_failover(self, now: float) -> "LeaseGuard":
+        """Return the state in which the guests are killed when the lease ends, without a grace period."""
+        ends_at = max(now, self.valid_until)
         return replace(
             self,
             kept_until=min(self.kept_until, ends_at),
             counted_until=min(self.counted_until, ends_at),
-            unbound=structs.replace(self.unbound, vms=()),
+            must_kill=True,
         )
 
     def without_promises_to(self, dead: Mapping[str, float]) -> "LeaseGuard":
@@ -377,6 +431,8 @@ class LeaseGuard:
             has_lease=has_lease,
             knows_asker=knows_asker,
             promise_s_max=PROMISE_S_MAX,
+            leased_s=self.leased_s(now),
+            asker_epoch=self.dead_hosts.get(question.asker, 0),
         )
         if question.is_release:
             kept = {asker: x for asker, x in self.promises.items() if asker != question.asker}

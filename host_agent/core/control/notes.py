@@ -27,13 +27,16 @@ QUESTIONS_MAX: Final = 5_000
 class HostNote(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One host's storage heartbeat: its request for a promise of `promise_s`, and its answers to peers.
 
-    Each answer is a promise that lasts for `promise_s_max` at most.
+    Each answer is a promise that lasts for `promise_s_max` at most. `leased_s` and `dead_hosts` let a host
+    with frozen guests detect a failover, as in `LeaseGuard.with_peer_report`. Version 0.1.0 omits them.
     """
 
     question: str
     promise_s: float = 0.0
     answers: dict[str, str] = {}
     promise_s_max: float = UNSTATED_PROMISE_S_MAX
+    leased_s: float | None = None
+    dead_hosts: dict[str, int] = {}
 
 
 class Promise(NamedTuple):
@@ -69,15 +72,15 @@ class NoteExchange:
             promise_s_max=PROMISE_S_MAX,
         )
 
-    def to_answer(self, notes: Mapping[str, HostNote]) -> dict[str, HostNote]:
-        """Return those of the others' notes, by host, that have a question which must be answered."""
+    def updated(self, notes: Mapping[str, HostNote]) -> dict[str, HostNote]:
+        """Return the peers' notes, by host, that are newer than the ones that were read before."""
         changed = {
             host: note
             for host, note in notes.items()
             if _is_newer(note.question, self.seen.setdefault(host, note.question))
         }
         self.seen.update({host: note.question for host, note in changed.items()})
-        return {host: note for host, note in changed.items() if note.promise_s > 0}
+        return changed
 
     def shortest_promise(
         self, notes: Mapping[str, HostNote], others: Iterable[str], me: str

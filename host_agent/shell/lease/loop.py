@@ -1,16 +1,20 @@
-"""Renews the host's lease, and kills its guests when it is lost (I13).
+"""Renews the host's lease, and self-fences when the lease is lost (I13).
 
-Does what `LeaseGuard` decides in loops of their own (leader, peers, peers by storage, guests), so that none waits for
-another's timeout.
+`LeaseGuard` makes the decisions. Separate tasks talk to the leader, to the peers and to the shared
+storage, write the journal, and stop or resume the guests, so that no task waits for another.
 
-Rules: a promise to a peer is durable before it is sent; the watchdog's deadline moves only after a grant or
-the peers' answers, never because the agent is alive.
+- A grant takes effect as soon as it arrives, and grants are never queued. The only wait is for the
+  kill of guests that may have been restarted elsewhere. Grants that arrive meanwhile are dropped.
+- The journal is written in the background. Requests report only the peers and the guest list that
+  are durable, because the leader relies on them even after a restart of the agent.
+- A promise to a peer is durable before it is sent.
+- The watchdog's deadline moves only after a grant or the peers' answers, never because the agent is alive.
 """
 
 import asyncio
 import functools
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, cast
 
@@ -18,29 +22,31 @@ import anyio
 import structlog
 from msgspec import structs
 
-from host_agent.core.control.journal_state import NoteKept, TermSeen
 from host_agent.core.control.lease import (
     PROMISE_LEAD_S,
-    UNSTATED_PROMISE_S_MAX,
     Expiring,
     LeaseGuard,
+    LeaseStatus,
     MustFence,
     PeerAnswer,
     PeerQuestion,
     Valid,
 )
 from host_agent.core.control.notes import NO_PROMISE
-from host_agent.shell.lease.notes import HOSTS_MAX, NoteQuestions, Notes
+from host_agent.shell.lease.lease_journal import LeaseJournal
+from host_agent.shell.lease.notes import HOSTS_MAX, Notes, StorageHeartbeat
 from host_agent.shell.lease.peers import Peers
+from host_agent.shell.lease.self_fencing import SelfFencing
 from host_agent.shell.ports.journal import Journal
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.notifier import Notifier
-from host_agent.shell.ports.watchdog import Watchdog
+from host_agent.shell.ports.watchdog import FencingOptions, Watchdog
 from shared.messaging.bus import Bus, BusUnavailable
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.ha_timeout import PLANNED_RESTART_S, RECONNECT_S, TIMEOUT_S_MIN
 from shared.protocol.machine import Machine
 from shared.protocol.messages import (
+    REPLACED,
     Arrival,
     LeaderReply,
     LeaseGranted,
@@ -50,16 +56,8 @@ from shared.protocol.messages import (
     LeaseRequest,
 )
 from shared.protocol.peers import addresses_digest, peers_digest
-from shared.protocol.unbound import EVERY, NONE_UNBOUND, UnboundGuests
+from shared.protocol.unbound import EVERY
 
-LEASE_NOTE: Final = "lease"
-# The boot ID with which the host last received a lease.
-BOOT_NOTE: Final = "leased boot"
-# Not empty if the log is known to say that this host has no watchdog.
-NO_WATCHDOG_NOTE: Final = "no watchdog"
-PROMISES_NOTE: Final = "promises"
-# The key in that note under which the longest remaining time is stored; all other keys are peers.
-LONGEST_PROMISE: Final = ""
 # A leader that fails has a successor by then. How often it was asked says nothing: without one, the answer may come at once.
 ARRIVAL_S_MAX: Final = 25.0
 # A leader may be late by so much before its answers count as lost.
@@ -68,6 +66,11 @@ ANSWER_S_MIN: Final = 2.0
 TIME_S_MAX: Final = 4.0
 # How often the storage heartbeat is written and read while the host has no lease.
 NOTES_PAUSE_S: Final = 0.2
+# The same in a pool with more than HOSTS_MAX hosts, in which each exchange reads many files.
+LARGE_POOL_NOTES_PAUSE_S: Final = 2.0
+# How often a host with a lease writes its storage heartbeat.
+LEASE_REPORT_INTERVAL_S: Final = 2.0
+WATCHDOG_POLL_INTERVAL_S: Final = 0.02
 # A peer connects by TLS, and writes its promise to disk.
 PEER_S_MIN: Final = 0.5
 # How often a host in its grace period checks that its peers still know it. A restored pool waits
@@ -86,18 +89,6 @@ def read_reply(data: bytes) -> LeaseReply:
         DecodeError: it is not a valid answer.
     """
     return decode(data, LEASE_REPLY)
-
-
-def _persisted(guard: LeaseGuard) -> tuple[object, ...]:
-    """Return what an agent needs of the last grant after a restart."""
-    return (
-        guard.others,
-        guard.lease_s,
-        guard.fence_s,
-        guard.grace_s,
-        guard.host_epoch,
-        guard.unbound.vms,
-    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +124,7 @@ class LeaseKeeper:
         heartbeat_s: float,
         first_lease_s: float,
         first_fence_s: float,
-        kill_guests: Callable[[UnboundGuests], Awaitable[None]],
+        fencing: SelfFencing,
         on_reply: Callable[[LeaderReply], None],
         notes: Notes | None = None,
     ) -> None:
@@ -148,7 +139,7 @@ class LeaseKeeper:
         self._metrics = metrics
         self._clock = clock
         self._heartbeat_s = heartbeat_s
-        self._kill_guests = kill_guests
+        self.fencing = fencing
         self._on_reply = on_reply
         self.guard = LeaseGuard(
             host=host, lease_s=first_lease_s, fence_s=first_fence_s, kept_until=-math.inf
@@ -157,35 +148,16 @@ class LeaseKeeper:
         self._promised_by_peers_until = -math.inf
         self._released: set[str] = set()
         life = f"{journal.state.journal}/{journal.state.epoch}"
-        self._by_storage = None if notes is None else NoteQuestions(notes, host, life)
+        self._by_storage = None if notes is None else StorageHeartbeat(notes, host, life)
         self._answers_received = 0
-        self._reply_lock = asyncio.Lock()
+        self._is_killing = False
         self._known_peers = _KnownPeers()
-        # The version of the list by which this host acts for certain, also after a restart.
-        self._unbound_known = NONE_UNBOUND.version
+        self._stored = LeaseJournal(journal, self.guard, machine.boot_id)
 
     async def prepare(self) -> None:
         """Restore the lease times, promises and deadline that the previous agent left."""
         now = self._clock()
-        if note := self._journal.state.notes.get(LEASE_NOTE):
-            grant = decode(bytes.fromhex(note), LeaseGranted)
-            others = {uuid: to for uuid, to in grant.peers.items() if uuid != self._host}
-            self.guard = replace(
-                self.guard,
-                lease_s=grant.lease_s,
-                fence_s=grant.fence_s,
-                grace_s=grant.extra_s,
-                others=others,
-                host_epoch=grant.host_epoch,
-                unbound=grant.unbound or NONE_UNBOUND,
-            )
-            self._unbound_known = self.guard.unbound.version
-        if note := self._journal.state.notes.get(PROMISES_NOTE):
-            promises = decode(bytes.fromhex(note), dict[str, float])
-            # A reboot resets the clock, but no promise can have more time left than when it was stored.
-            longest_s = promises.pop(LONGEST_PROMISE, UNSTATED_PROMISE_S_MAX)
-            capped = {asker: min(until, now + longest_s) for asker, until in promises.items()}
-            self.guard = replace(self.guard, promises=capped)
+        self.guard = self._stored.restore(now)
         grace_s = await self._grace_without_watchdog_s()
         deadline = await self._watchdog.start()
         if deadline is None or math.isinf(deadline):
@@ -195,11 +167,10 @@ class LeaseKeeper:
             # The previous agent may have obtained promises, and had no time to release them.
             self._expect_promises(now)
         # After a reboot no guest runs until the first lease. Promises would only block the peers' starts.
-        boot_id = self._machine.boot_id
-        has_rebooted = self._journal.state.notes.get(BOOT_NOTE, boot_id) != boot_id
-        asks_from = math.inf if has_rebooted else kept_until - PROMISE_LEAD_S
+        asks_from = math.inf if self._stored.has_rebooted else kept_until - PROMISE_LEAD_S
         self.guard = replace(self.guard, kept_until=kept_until, asks_from=asks_from)
         await self._update_watchdog()
+        await self.fencing.find_frozen_guests(self.guard, now)
 
     async def _grace_without_watchdog_s(self) -> float:
         """Return the grace period that a new agent may count from its own start.
@@ -207,11 +178,12 @@ class LeaseKeeper:
         A watchdog carries the deadline from one agent to the next. Without one the deadline is lost,
         but the leader then never declares the host dead by timeout, so a new grace period is safe.
         """
-        if not self._journal.state.notes.get(NO_WATCHDOG_NOTE):
+        if not self._stored.had_no_watchdog:
             return 0.0
         if not self._watchdog.is_enabled:
             return self.guard.grace_s
-        await self._journal.write(NoteKept(name=NO_WATCHDOG_NOTE, value=""))
+        self._stored.record_watchdog(is_enabled=True)
+        await self._journal.write()
         return 0.0
 
     async def run(self) -> None:
@@ -220,12 +192,20 @@ class LeaseKeeper:
             tasks.start_soon(self._ask_leader)
             tasks.start_soon(self._ask_peers)
             if self._by_storage is not None:
-                tasks.start_soon(self._ask_by_storage, self._by_storage)
+                tasks.start_soon(self._exchange_heartbeats, self._by_storage)
+            tasks.start_soon(self._stored.run)
             tasks.start_soon(self._watch)
 
     def may_start(self) -> bool:
         """Return whether a guest may be started now."""
-        return self.guard.may_start(self._clock())
+        # The report of a kill observes the VM's domain, and must not find a new guest there.
+        return self.guard.may_start(self._clock()) and not self.fencing.unreported_kills
+
+    async def disable_freezing(self) -> None:
+        """Kill the frozen guests, and from now on kill guests instead of freezing them."""
+        self.fencing.is_freezing_enabled = False
+        await self._update_watchdog()
+        await self.fencing.kill_frozen_guests()
 
     def host_epoch(self) -> int:
         """Return how often the leader has given up this host, according to the newest grant."""
@@ -247,13 +227,17 @@ class LeaseKeeper:
         return answer
 
     async def _keep_promises(self, guard: LeaseGuard) -> None:
+        if self._set_promises(guard):
+            await self._journal.write()
+
+    def _set_promises(self, guard: LeaseGuard) -> bool:
+        """Adopt a state that differs only in its promises; return whether they have changed."""
         is_new = guard.promises != self.guard.promises
         self.guard = guard
         if is_new:
-            longest_s = max(0.0, guard.promised_until - self._clock())
-            kept = encode({**guard.promises, LONGEST_PROMISE: longest_s})
-            await self._journal.write(NoteKept(name=PROMISES_NOTE, value=kept.hex()))
+            self._stored.record_promises(guard, self._clock())
             self.changed.notify()
+        return is_new
 
     # --- the leader -----------------------------------------------------------------------------
 
@@ -298,8 +282,9 @@ class LeaseKeeper:
     async def _ask_leader_once(
         self, sent_at: float, arriving: str = "", *, returns: bool = False
     ) -> LeaseReply | None:
-        if self._known_peers.others is not self.guard.others:
-            self._known_peers = _KnownPeers.of(self._host, self._peers.address, self.guard.others)
+        others = self.guard.others if self.guard.others == self._stored.durable.others else None
+        if self._known_peers.others is not others:
+            self._known_peers = _KnownPeers.of(self._host, self._peers.address, others)
         known, promises = self._known_peers, self.guard.promises
         request = structs.replace(
             self._request(),
@@ -318,11 +303,10 @@ class LeaseKeeper:
             self._metrics.undecodable.inc()
             log.warning("lease.undecodable", why=str(error))
             return None
-        async with self._reply_lock:
-            await self._handle_reply(reply, sent_at, known)
-        if isinstance(reply, LeaseGranted) and reply.dead_peers:
-            dead = {peer: until for peer, until in promises.items() if peer in reply.dead_peers}
-            await self._keep_promises(self.guard.without_promises_to(dead))
+        await self._handle_reply(reply, sent_at, known)
+        if isinstance(reply, LeaseGranted) and reply.dead_hosts:
+            dead = {peer: until for peer, until in promises.items() if peer in reply.dead_hosts}
+            self._set_promises(self.guard.without_promises_to(dead))
         return reply
 
     def _request(self) -> LeaseRequest:
@@ -335,12 +319,12 @@ class LeaseKeeper:
             addresses_known=self._known_peers.addresses,
             has_watchdog=self._watchdog.is_enabled,
             host_epoch=self.guard.host_epoch,
-            unbound_known=self._unbound_known,
+            unbound_known=self._stored.durable.unbound.version,
             keeps_s_min=float(TIMEOUT_S_MIN + RECONNECT_S),
             machine=self._machine,
             is_lease_expired=self._clock() >= self.guard.valid_until,
             promised_s=max(0.0, self.guard.promised_until - self._clock()),
-            promised_to=tuple(self.guard.promises),
+            has_frozen_guests=self.fencing.may_have_frozen_guests and not self._stored.has_rebooted,
         )
 
     async def _handle_reply(self, reply: LeaseReply, sent_at: float, known: _KnownPeers) -> None:
@@ -349,59 +333,63 @@ class LeaseKeeper:
             await self._update_watchdog()
             self.changed.notify()
             return
-        self._answers_received += 1
         is_outdated = reply.term < self._journal.state.highest_term
-        if reply.term > self._journal.state.highest_term:
-            await self._journal.write(TermSeen(term=reply.term))
+        self._stored.record_term(reply.term)
         match reply:
             case LeaseGranted():
+                if not await self._kill_outdated_guests(reply):
+                    return
                 await self._handle_grant(reply, sent_at, known)
             case LeaseRefused(reason=reason):
                 log.warning("lease.refused", reason=reason, term=reply.term)
-                if reason == "forgotten" and not is_outdated:
-                    self.guard = self.guard.forgotten(self._clock())
-                    await self._update_watchdog()
-                    self.changed.notify()
+                if not is_outdated:
+                    await self._handle_refusal(reason)
+        self._answers_received += 1
         self._on_reply(reply)
 
+    async def _handle_refusal(self, reason: str) -> None:
+        if reason == "forgotten":
+            self.guard = self.guard.forgotten(self._clock())
+        elif reason == REPLACED:
+            self.guard = self.guard.with_failover(self._clock())
+        else:
+            return
+        await self._update_watchdog()
+        self.changed.notify()
+
+    async def _kill_outdated_guests(self, grant: LeaseGranted) -> bool:
+        """Kill the guests that must not outlive this grant; return False if the grant has to be dropped."""
+        if self._is_killing:
+            return False
+        if self.fencing.must_kill_before(self.guard, grant):
+            self._is_killing = True
+            try:
+                await self.fencing.kill_outdated_guests(self.guard, grant)
+            finally:
+                self._is_killing = False
+        return True
+
     async def _handle_grant(self, grant: LeaseGranted, sent_at: float, known: _KnownPeers) -> None:
-        if self.guard.was_given_up(grant):
-            # In failsafe they may have lived longer than the leader assumes.
-            await self._kill_guests(self.guard.kept_by(grant))
         if self._by_storage is not None:
             self._by_storage.forget()
-        before = self.guard
-        was_valid = isinstance(before.result(self._clock()), Valid)
-        self.guard = before.granted(grant, sent_at=sent_at, named=known.others)
-        is_other = _persisted(self.guard) != _persisted(before)
-        # First: from the next request, which lists the peers, the leader relies on this host to kill its guests.
+        was_valid = isinstance(self.guard.result(self._clock()), Valid)
+        self.guard = self.guard.granted(grant, sent_at=sent_at, named=known.others)
+        self._stored.record_watchdog(is_enabled=self._watchdog.is_enabled)
+        is_changed = self._stored.record_grant(grant, self.guard)
         await self._update_watchdog()
-        no_watchdog = "" if self._watchdog.is_enabled else "yes"
-        for name, value in ((BOOT_NOTE, self._machine.boot_id), (NO_WATCHDOG_NOTE, no_watchdog)):
-            if self._journal.state.notes.get(name, "") != value:
-                self._journal.write_behind(NoteKept(name=name, value=value))
-        if is_other:
-            peers = dict(self.guard.others or {})
-            kept = structs.replace(
-                grant,
-                peers=peers,
-                keeps_peers=False,
-                wants_inventory=False,
-                arrivals=(),
-                dead_peers=(),
-                unbound=self.guard.unbound,
-            )
-            await self._journal.write(NoteKept(name=LEASE_NOTE, value=encode(kept).hex()))
-        self._unbound_known = self.guard.unbound.version
         # Nobody waits for an extension: waiters look again when the lease would have ended.
-        if is_other or not was_valid:
+        if is_changed or not was_valid:
             self.changed.notify()
 
     async def _update_watchdog(self) -> None:
         guard = self.guard
-        await self._watchdog.set_deadline(
-            guard.watchdog_at, guard.fence_s / 3, guard.unbound, guard.hardware_timeout_s
+        options = FencingOptions(
+            last_s=guard.fence_s / 3,
+            unbound=guard.unbound,
+            device_timeout_s=guard.hardware_timeout_s,
+            kill_at=self.fencing.watchdog_kill_at(guard, self._clock()),
         )
+        await self._watchdog.set_deadline(guard.watchdog_at, options)
 
     # --- the peers ------------------------------------------------------------------------------
 
@@ -418,7 +406,7 @@ class LeaseKeeper:
             )
             if self.guard.promises and now >= self.guard.promised_until:
                 # An expired promise left in the journal would block starts after the next reboot.
-                await self._keep_promises(replace(self.guard, promises={}))
+                self._set_promises(replace(self.guard, promises={}))
             # Also after self-fencing: the other guests must stop, too, if the pool does not know this host.
             elif (is_check_due or self.guard.needs_peers(now)) and self.guard.others:
                 checked_at = now
@@ -435,6 +423,8 @@ class LeaseKeeper:
         question = self._question(now)
         answers = await self._ask_all(others, question)
         self.guard = self.guard.with_peer_answers(answers, question.promise_s, asked_at=now)
+        if all(answer is not None and not answer.has_lease for answer in answers.values()):
+            self.fencing.no_peer_had_lease_at = now
         await self._update_watchdog()
         self.changed.notify()
 
@@ -468,21 +458,42 @@ class LeaseKeeper:
         answers = await self._ask_all(peers, release)
         self._released |= {uuid for uuid, answer in answers.items() if answer and answer.has_lease}
 
-    async def _ask_by_storage(self, questions: NoteQuestions) -> None:
-        """Ask and answer the peers through shared storage while renewals are missing: the whole network may be down."""
+    async def _exchange_heartbeats(self, heartbeat: StorageHeartbeat) -> None:
+        """Report the lease on shared storage. While renewals are missing, ask and answer the peers there."""
+        reported_at = -math.inf
         while True:
-            now, others = self._clock(), tuple(self.guard.others or ())
-            if now < self.guard.late_at or not 0 < len(others) < HOSTS_MAX:
-                questions.forget()
-                left_s = self.guard.late_at - now
-                await anyio.sleep(max(NOTES_PAUSE_S, min(left_s, self._heartbeat_s)))
+            now, guard, others = self._clock(), self.guard, tuple(self.guard.others or ())
+            if others and now >= guard.late_at:
+                await self._ask_by_storage(heartbeat, others, now)
+                is_small = len(others) < HOSTS_MAX
+                await anyio.sleep(NOTES_PAUSE_S if is_small else LARGE_POOL_NOTES_PAUSE_S)
                 continue
-            promise = await questions.ask(others, self._question(now), self._promise, now=now)
-            if promise != NO_PROMISE:
-                self.guard = self.guard.with_promises(promise.promise_s, asked_at=promise.asked_at)
-                await self._update_watchdog()
-                self.changed.notify()
-            await anyio.sleep(NOTES_PAUSE_S)
+            heartbeat.forget()
+            is_needed = others and EVERY not in guard.unbound.vms
+            if is_needed and now >= reported_at + LEASE_REPORT_INTERVAL_S:
+                reported_at = now
+                await heartbeat.report_lease(guard, now)
+            left_s = self.guard.late_at - self._clock()
+            await anyio.sleep(max(NOTES_PAUSE_S, min(left_s, self._heartbeat_s)))
+
+    async def _ask_by_storage(
+        self, heartbeat: StorageHeartbeat, others: tuple[str, ...], now: float
+    ) -> None:
+        result = await heartbeat.ask(others, self._question(now), self._promise, now=now)
+        if result.is_working:
+            self.fencing.heartbeat_worked_at = now
+        guard = self.guard
+        for note in result.updated:
+            host_epoch = note.dead_hosts.get(self._host, 0)
+            guard = guard.with_peer_report(
+                note.leased_s or 0.0, host_epoch, made_after=result.previous_read_at
+            )
+        if result.promise != NO_PROMISE:
+            guard = guard.with_promises(result.promise.promise_s, asked_at=result.promise.asked_at)
+        if guard is not self.guard:
+            self.guard = guard
+            await self._update_watchdog()
+            self.changed.notify()
 
     async def _promise(self, asker: str, promise_s: float) -> None:
         await self._keep_promises(self.guard.promising(asker, promise_s, self._clock()))
@@ -514,8 +525,20 @@ class LeaseKeeper:
                 log.info("lease.changed", status=str(result))
                 if isinstance(result, MustFence):
                     self._metrics.fencings.inc()
+            await self._act_on(result)
+
+    async def _act_on(self, result: LeaseStatus) -> None:
+        """Stop or resume the guests if the status requires it, and wait until the next check is due."""
+        if not isinstance(result, Valid | Expiring):
+            # Tells the watchdog that the agent still responds. The deadline does not move.
+            await self._update_watchdog()
             if isinstance(result, MustFence):
-                await self._kill_guests(self.guard.unbound)
-                await self.changed.wait(timeout_s=self._heartbeat_s)
-            else:
-                await self.wait_changed(timeout_s=math.inf)
+                await self.fencing.fence(self.guard, self._clock())
+            await self.wait_changed(timeout_s=self._heartbeat_s)
+        elif not self.fencing.may_have_frozen_guests:
+            await self.wait_changed(timeout_s=math.inf)
+        # A watchdog that still acts on the previous deadline would kill a thawed guest.
+        elif self._watchdog.is_up_to_date() and not self._is_killing:
+            await self.fencing.thaw(self._clock())
+        else:
+            await anyio.sleep(WATCHDOG_POLL_INTERVAL_S)

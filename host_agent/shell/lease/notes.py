@@ -5,22 +5,26 @@ that NFS clients ask their server. One that is incomplete or damaged counts as n
 """
 
 import contextlib
+import math
 import os
 import zlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from itertools import islice
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import anyio
 import anyio.to_thread
+from msgspec import structs
 
-from host_agent.core.control.lease import PeerQuestion
+from host_agent.core.control.lease import LeaseGuard, PeerQuestion
 from host_agent.core.control.notes import HostNote, NoteExchange, Promise
 from shared.protocol.codec import DecodeError, decode, encode
 
-# More hosts would keep the storage busy, and one of them is always away.
-HOSTS_MAX: Final = 16
 NOTE_BYTES_MAX: Final = 4_096
+# The limits on the answers and on the dead hosts in a note, with which it fits into NOTE_BYTES_MAX.
+HOSTS_MAX: Final = 16
+DEAD_HOSTS_MAX: Final = 50
 EXCHANGE_S_MAX: Final = 2.0
 
 
@@ -32,13 +36,41 @@ class Notes(Protocol):
         ...
 
 
-class NoteQuestions:
-    """Asks the other hosts by notes, and answers them. `life` is different for each start of the agent."""
+class ExchangeResult(NamedTuple):
+    """The result of one exchange of storage heartbeats.
+
+    Attributes:
+        promise: the peer's promise that ends first, or `NO_PROMISE` if a peer has given none.
+        updated: the notes that peers have written since `previous_read_at`.
+        previous_read_at: the start of the previous exchange that read any note.
+        is_working: whether a peer would report its leases here.
+    """
+
+    promise: Promise
+    updated: Collection[HostNote]
+    previous_read_at: float
+    is_working: bool
+
+
+class StorageHeartbeat:
+    """Writes this host's note and reads those of its peers. `life` is different for each start of the agent."""
 
     def __init__(self, notes: Notes, host: str, life: str) -> None:
         self._notes, self._host = notes, host
         self._exchange = NoteExchange(life)
+        self._read_at = -math.inf
         self.forget = self._exchange.forget
+
+    async def report_lease(self, guard: LeaseGuard, now: float) -> None:
+        """Write the note of a host that holds a lease, without reading any."""
+        dead_hosts = dict(islice(guard.dead_hosts.items(), DEAD_HOSTS_MAX))
+        note = structs.replace(
+            self._exchange.ask(0.0, now),
+            answers={},
+            leased_s=guard.leased_s(now),
+            dead_hosts=dead_hosts,
+        )
+        await self._exchanged(note, ())
 
     async def ask(
         self,
@@ -47,16 +79,23 @@ class NoteQuestions:
         promise: Callable[[str, float], Awaitable[None]],
         *,
         now: float,
-    ) -> Promise:
-        """Ask once; return the peer's promise that ends first, which is `NO_PROMISE` if a peer has given none.
-
-        Their own questions are answered by `promise(host, promise_s)`.
-        """
-        found = await self._exchanged(self._exchange.ask(question.promise_s, now), others)
-        for asker, note in self._exchange.to_answer(found).items():
-            await promise(asker, note.promise_s)
-            self._exchange.answers[asker] = note.question
-        return self._exchange.shortest_promise(found, others, self._host)
+    ) -> ExchangeResult:
+        """Exchange notes as a host without a lease; `promise(host, promise_s)` stores a promise to a peer."""
+        promise_s = question.promise_s if len(others) < HOSTS_MAX else 0.0
+        note = structs.replace(self._exchange.ask(promise_s, now), leased_s=0.0)
+        found = await self._exchanged(note, others)
+        updated = self._exchange.updated(found)
+        for asker, each in updated.items():
+            if each.promise_s > 0:
+                await promise(asker, each.promise_s)
+                self._exchange.answers[asker] = each.question
+        previous_read_at, self._read_at = self._read_at, now if found else self._read_at
+        return ExchangeResult(
+            self._exchange.shortest_promise(found, others, self._host),
+            updated.values(),
+            previous_read_at,
+            is_working=any(each.leased_s is not None for each in found.values()),
+        )
 
     async def _exchanged(self, mine: HostNote, others: Collection[str]) -> dict[str, HostNote]:
         found = {}

@@ -1,15 +1,23 @@
-"""The watchdog process, which kills the guests of a frozen or dead agent when the deadline passes.
+"""The watchdog process, which stops the guests at the deadline, even if the agent hangs or is dead.
 
-Rules: only the standard library, and nothing that waits for the agent. Orders are lines of JSON on the standard input, each
-answered with a line: `deadline` (CLOCK_MONOTONIC, null for none), `last_s` (the guests must be dead so long after it),
-`pid_files` (patterns), `spared` (those of their files whose guests run on), `pids`, `process_name` (prefix of the processes'
-names), `command` (kills by other means), `device_timeout_s` (see below). It outlives its agent: the deadline stays in force
-until it has passed or another watchdog, which reads it from the state file, takes over. After a pause of this process, those
-that wait are read before the deadline is checked; time in which the machine was suspended counts.
+The process uses only the standard library, and never waits for the agent or for libvirt. It reads
+orders as lines of JSON from its standard input, and acknowledges each with a line:
 
-A hardware watchdog, if there is one, resets the machine when it has not been fed for its timeout. It is fed only while the
-reset would still come before the guests must be dead, or while there are no guests. Its timeout follows the
-order's `device_timeout_s`, and so the pool's HA timeout.
+- `deadline`: when to stop the guests (CLOCK_MONOTONIC; null for never).
+- `last_s`: the guests must have stopped this long after the deadline.
+- `kill_at`: until this time the guests are frozen instead of killed. The agent keeps moving it, so
+  frozen guests do not outlive the agent, which alone can thaw them.
+- `pid_files` (patterns), `spared` (the files of guests that keep running), `pids` and `process_name`
+  (a prefix) select the processes. `command` and `freeze_command` stop guests that are not processes.
+- `device_timeout_s`: the timeout of the hardware watchdog, which follows the pool's HA timeout.
+
+The watchdog outlives its agent. Its order stays in force until another watchdog reads it from the
+state file and takes over. Pending orders are read before the deadline is checked, and the time in
+which the machine was suspended counts.
+
+A hardware watchdog, if there is one, resets the machine when it has not been fed for its timeout. It is
+fed only while the reset would still come before the guests must have stopped, or while no guest runs.
+Frozen guests count as stopped.
 """
 
 import contextlib
@@ -48,6 +56,7 @@ BUSY_S_MAX = 1.0
 # A shortened timeout of the device leaves this much time to feed it again.
 DEVICE_SLACK_S = 1.0
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+LIBC = ctypes.CDLL(None)
 
 
 def suspended_s() -> float:
@@ -59,6 +68,49 @@ def log(text: str) -> None:
     """Write a line to the agent's log."""
     with contextlib.suppress(OSError):
         os.write(2, f"watchdog: {text}\n".encode())
+
+
+def freeze_process(pid: int) -> bool:
+    """Stop all threads of a process; return whether that succeeded.
+
+    A signal for the whole process is assigned to one thread, which may be blocked on storage while the
+    guest's CPUs keep running. Each thread therefore gets its own signal.
+    """
+    try:
+        threads = [int(name) for name in os.listdir(f"/proc/{pid}/task")]
+        results = [LIBC.tgkill(pid, thread, signal.SIGSTOP) for thread in threads]
+    except (OSError, AttributeError):
+        return False
+    # Other threads may have exited. New ones stop together with their process.
+    return 0 in results
+
+
+def is_frozen(pid: int) -> bool:
+    """Return whether no thread of the process can execute another instruction before SIGCONT."""
+    has_pending_stop = []
+    for path in glob.iglob(f"/proc/{pid}/task/*/status"):
+        with contextlib.suppress(OSError):
+            status = Path(path).read_bytes()
+            # The first thread that stops has told all others to stop, too.
+            if b"\nState:\tT" in status:
+                return True
+            pending = int(status.partition(b"\nSigPnd:")[2].split()[0], 16)
+            has_pending_stop.append(bool(pending >> (signal.SIGSTOP - 1) & 1))
+    return bool(has_pending_stop) and all(has_pending_stop)
+
+
+def kill_process(pid: int) -> None:
+    """Send SIGKILL, which ends a frozen process without letting it run."""
+    log(f"the deadline has passed, killing {pid}")
+    with contextlib.suppress(OSError):
+        os.kill(pid, signal.SIGKILL)
+
+
+def run_command(command: list[str] | None) -> None:
+    """Run a command of the agent's order, if there is one, and ignore its errors."""
+    if command:
+        with contextlib.suppress(OSError, subprocess.SubprocessError):
+            subprocess.run(command, timeout=2, check=False)  # noqa: S603 - the agent's order
 
 
 def signal_former(state: dict[str, Any], signum: int) -> None:
@@ -113,7 +165,7 @@ class KernelDevice:
 
 
 class Watchdog:
-    """What to kill, and when."""
+    """Carries out the agent's last order."""
 
     def __init__(self, folder: Path) -> None:
         self.state_file = folder / "watchdog.json"
@@ -122,6 +174,7 @@ class Watchdog:
         self.was_taken_over, self.suspended = False, suspended_s()
         self.is_agent_there, self.unread = True, b""
         self.ends_at = math.inf
+        self.freeze_command_ran_for: float | None = None
         with contextlib.suppress(OSError, ValueError):
             self.take_over(json.loads(self.state_file.read_text()))
         self.remember()
@@ -153,7 +206,7 @@ class Watchdog:
         # Setting a timeout feeds the device, too, so each new timeout must fit the time left.
         left_s = self.left_s() + float(self.order.get("last_s", 0.0))
         wanted_s = max(int(self.order.get("device_timeout_s", 0)), self.first_timeout_s)
-        if left_s < max(wanted_s, self.timeout_s) and not self.targets():
+        if left_s < max(wanted_s, self.timeout_s) and all(map(is_frozen, self.targets())):
             left_s = math.inf
         if wanted_s <= left_s and wanted_s != self.requested_timeout_s:
             self.change_timeout(self.device, wanted_s)
@@ -233,10 +286,19 @@ class Watchdog:
         """Return the time until the deadline, infinity for none."""
         if self.order["deadline"] is None:
             return math.inf
-        return float(self.order["deadline"]) - time.monotonic() - (suspended_s() - self.suspended)
+        return self.seconds_until(self.order["deadline"])
+
+    def seconds_until(self, moment: float) -> float:
+        """Return the time until a moment of the last order."""
+        return moment - time.monotonic() - (suspended_s() - self.suspended)
+
+    def must_kill(self) -> bool:
+        """Return whether the deadline has passed, and the guests must not stay frozen."""
+        kill_at = self.order.get("kill_at")
+        return self.left_s() <= 0 and (kill_at is None or self.seconds_until(kill_at) <= 0)
 
     def targets(self) -> list[int]:
-        """Return the processes to kill. Pid files may be stale, so the process behind each number is checked."""
+        """Return the processes to stop. Pid files may be stale, so the process behind each number is checked."""
         found = list(self.order.get("pids", []))
         for pattern in self.order.get("pid_files", []):
             for path in glob.iglob(pattern):
@@ -253,15 +315,25 @@ class Watchdog:
             return rest.split()[0] != "Z" and name.startswith(self.order["process_name"])
         return False
 
+    def freeze(self) -> None:
+        """Freeze every guest. Kill a guest that cannot be frozen, or that runs when it must have stopped."""
+        is_overdue = self.left_s() + float(self.order.get("last_s", 0.0)) <= 0
+        for pid in self.targets():
+            if is_frozen(pid):
+                continue
+            if not is_overdue and freeze_process(pid):
+                log(f"the deadline has passed, froze {pid}")
+            else:
+                kill_process(pid)
+        if self.freeze_command_ran_for != self.order["deadline"]:
+            self.freeze_command_ran_for = self.order["deadline"]
+            run_command(self.order.get("freeze_command"))
+
     def kill(self) -> None:
         """Kill every guest."""
         for pid in self.targets():
-            log(f"the deadline has passed, killing {pid}")
-            with contextlib.suppress(OSError):
-                os.kill(pid, signal.SIGKILL)
-        if command := self.order.get("command"):
-            with contextlib.suppress(OSError, subprocess.SubprocessError):
-                subprocess.run(command, timeout=2, check=False)  # noqa: S603 - the agent's order
+            kill_process(pid)
+        run_command(self.order.get("command"))
 
     def listen(self, pause_s: float) -> None:
         """Wait for orders at most that long, then read all that have arrived."""
@@ -279,7 +351,7 @@ class Watchdog:
                     os.write(1, b"ok\n")
 
     def run(self) -> None:
-        """Run until the agent is dead and the deadline has passed. While a guest outlives it, the device is not fed."""
+        """Run until the agent is dead and the guests are killed."""
         while time.monotonic() < self.ends_at:
             slept_at, left_s = time.monotonic(), self.left_s()
             usual_s = IDLE_PAUSE_S if self.order["deadline"] is None else LOOP_PAUSE_S
@@ -287,10 +359,13 @@ class Watchdog:
             self.listen(pause_s)
             if time.monotonic() - slept_at > pause_s + STOPPED_S:
                 log(f"was stopped for {time.monotonic() - slept_at:.1f} s")
-            if self.left_s() <= 0:
+            must_kill = self.must_kill()
+            if must_kill:
                 self.kill()
+            elif self.left_s() <= 0:
+                self.freeze()
             # The same if there is no deadline: the state file keeps that for the next agent.
-            if self.left_s() <= 0 or self.order["deadline"] is None:
+            if must_kill or self.order["deadline"] is None:
                 lingers_until = min(self.ends_at, slept_at + LINGER_S)
                 self.ends_at = math.inf if self.is_agent_there else lingers_until
             self.feed_device()
@@ -314,7 +389,7 @@ def main() -> None:
     # With a handler, even an empty one, SIGCONT interrupts the wait, and the clock is read again at once.
     signal.signal(signal.SIGCONT, lambda *_: None)
     with contextlib.suppress(OSError, AttributeError):
-        ctypes.CDLL(None).mlockall(LOCK_CURRENT_AND_FUTURE_MEMORY)
+        LIBC.mlockall(LOCK_CURRENT_AND_FUTURE_MEMORY)
         os.nice(-20)
     threading.stack_size(STACK_BYTES)
     watchdog = Watchdog(Path(sys.argv[1]))

@@ -1,7 +1,7 @@
 """The agent's side of the watchdog: starts the process, sends it deadlines, replaces it when it fails.
 
-Rules: only the start waits for the watchdog; one that has not answered for a while, or whose pipe is
-broken or full, is replaced, and the new one takes over the deadline.
+Only `start` waits for the watchdog, so a slow watchdog never delays a lease renewal. A watchdog that has
+not answered for a while, or whose pipe is broken or full, is replaced, and the new one takes over the deadline.
 """
 
 import contextlib
@@ -17,14 +17,16 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-import anyio.to_thread
+import anyio
 import structlog
 
 from host_agent.shell.lease import watchdog as watchdog_program
-from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
+from host_agent.shell.ports.watchdog import KILL_ALL, FencingOptions
+from shared.protocol.unbound import UnboundGuests
 
 ANSWER_WAIT_S_MAX: Final = 3.0
-START_WAIT_S_MAX: Final = 10.0
+START_WAIT_S_MAX: Final = 30.0
+START_POLL_INTERVAL_S: Final = 0.01
 # An order names each guest that runs on. More than this Linux gives to root only.
 ORDERS_BYTES_MAX: Final = 1 << 20
 
@@ -36,7 +38,7 @@ class Targets:
     """How the guests' processes are found.
 
     `pid_files` are patterns, and `spared` those of their files whose guests run on; `process_name` is the prefix of their
-    names; `command` kills them by other means.
+    names; `command` kills them by other means, and `freeze_command` stops those that are not frozen yet.
     """
 
     pid_files: tuple[str, ...] = ()
@@ -44,6 +46,7 @@ class Targets:
     pids: tuple[int, ...] = ()
     process_name: str = ""
     command: tuple[str, ...] = ()
+    freeze_command: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,7 +83,12 @@ class PipeWatchdog:
         self._pid = 0
         self._orders = -1
         self._answers = -1
-        self._asked_at = math.inf
+        self._unread = b""
+        self._unanswered_orders = 0
+        # When the process was started, or has last answered, or was given an order while it had none.
+        self._waiting_since = math.inf
+        self._is_ready = False
+        self._inherited_deadline: float | None = None
 
     async def start(self) -> float | None:
         """Start the process, which replaces a previous one, and return the deadline of that one.
@@ -89,39 +97,27 @@ class PipeWatchdog:
             WatchdogError: it does not start, or the required device is unsuitable.
         """
         self._spawn()
-        return await self._wait_ready()
+        while self._is_responsive() and not self._is_ready:  # noqa: ASYNC110 - a plain pipe
+            await anyio.sleep(START_POLL_INTERVAL_S)
+        return self._inherited_deadline
 
-    async def _wait_ready(self) -> float | None:
-        line = await anyio.to_thread.run_sync(self._read_ready)
-        if not line.startswith("ready "):
-            raise WatchdogError("the watchdog process does not start")
-        os.set_blocking(self._answers, False)
-        self._asked_at = math.inf
-        deadline, refusal = json.loads(line.removeprefix("ready "))
-        if refusal and self._hardware is not None:
-            if self._hardware.is_required:
-                raise WatchdogError(f"watchdog_device {self._hardware.device}: {refusal}")
-            log.warning("watchdog.no_device", device=self._hardware.device, why=refusal)
-        if deadline == "none":
-            return None
-        return math.inf if deadline is None else float(deadline)
+    async def set_deadline(self, deadline: float, options: FencingOptions = KILL_ALL) -> None:
+        """Send a deadline; infinity is none.
 
-    async def set_deadline(
-        self,
-        deadline: float,
-        last_s: float = 0.0,
-        unbound: UnboundGuests = NONE_UNBOUND,
-        device_timeout_s: int = 0,
-    ) -> None:
-        """Send a deadline; infinity is none."""
-        order = self._order(deadline, last_s, unbound, device_timeout_s)
+        Raises:
+            WatchdogError: a replacement for the watchdog has failed to start.
+        """
+        order = self._order(deadline, options)
         if not self._is_responsive() or not self._send(order):
             log.error("watchdog.replaced", pid=self._pid)
             self._drop()
             self._spawn()
-            # At once: it begins with the old deadline, which may have passed, and would kill the guests.
+            # The new process begins with the old deadline, which may have passed. It reads this order first.
             self._send(order)
-            await self._wait_ready()
+
+    def is_up_to_date(self) -> bool:
+        """Return whether the watchdog has acknowledged all orders."""
+        return self._is_responsive() and not self._unanswered_orders
 
     async def close(self) -> None:
         """Disconnect; the process keeps its last deadline."""
@@ -146,6 +142,9 @@ class PipeWatchdog:
         finally:
             os.close(orders_read)
             os.close(answers_write)
+        self._unread, self._unanswered_orders, self._is_ready = b"", 0, False
+        self._waiting_since = time.monotonic()
+        os.set_blocking(self._answers, False)
         os.set_blocking(self._orders, False)
         with contextlib.suppress(
             OSError
@@ -156,37 +155,50 @@ class PipeWatchdog:
         hardware = self._hardware
         return [] if hardware is None else [hardware.device, str(hardware.timeout_s)]
 
-    def _read_ready(self) -> str:
-        gives_up_at = time.monotonic() + START_WAIT_S_MAX
-        os.set_blocking(self._answers, False)
-        data = b""
-        while b"\n" not in data and time.monotonic() < gives_up_at:
-            with contextlib.suppress(BlockingIOError):
-                part = os.read(self._answers, 4_096)
-                if not part:
-                    break
-                data += part
-                continue
-            time.sleep(0.01)
-        return data.decode().partition("\n")[0]
-
     def _is_responsive(self) -> bool:
-        """Return whether it has answered its orders in time: a stopped watchdog protects nobody."""
-        now = time.monotonic()
-        with contextlib.suppress(BlockingIOError):
-            if not os.read(self._answers, 65_536):
-                return False
-            self._asked_at = math.inf
-        return now - self._asked_at < ANSWER_WAIT_S_MAX
+        """Read the watchdog's answers, and return whether it has answered in time.
 
-    def _order(
-        self, deadline: float, last_s: float, unbound: UnboundGuests, device_timeout_s: int
-    ) -> bytes:
+        Raises:
+            WatchdogError: it has failed to start, or the required device is unsuitable.
+        """
+        is_open = self._read_answers()
+        waited_s = time.monotonic() - self._waiting_since
+        if self._is_ready:
+            return is_open and (not self._unanswered_orders or waited_s < ANSWER_WAIT_S_MAX)
+        if not is_open or waited_s >= START_WAIT_S_MAX:
+            raise WatchdogError("the watchdog process does not start")
+        return True
+
+    def _read_answers(self) -> bool:
+        """Process the lines that have arrived; return False if the watchdog has exited."""
+        with contextlib.suppress(BlockingIOError):
+            while data := os.read(self._answers, 65_536):
+                self._waiting_since = time.monotonic()
+                *lines, self._unread = (self._unread + data).split(b"\n")
+                for line in lines:
+                    if line.startswith(b"ready "):
+                        self._handle_ready(*json.loads(line.removeprefix(b"ready ")))
+                    else:
+                        self._unanswered_orders -= 1
+            return False
+        return True
+
+    def _handle_ready(self, deadline: float | str | None, refusal: str) -> None:
+        if refusal and self._hardware is not None:
+            if self._hardware.is_required:
+                raise WatchdogError(f"watchdog_device {self._hardware.device}: {refusal}")
+            log.warning("watchdog.no_device", device=self._hardware.device, why=refusal)
+        self._is_ready = True
+        if deadline != "none":
+            self._inherited_deadline = math.inf if deadline is None else float(deadline)
+
+    def _order(self, deadline: float, options: FencingOptions) -> bytes:
         order = {
             "deadline": None if math.isinf(deadline) else deadline,
-            "last_s": last_s,
-            "device_timeout_s": device_timeout_s,
-            **asdict(self._targets(unbound)),
+            "kill_at": None if math.isinf(options.kill_at) else options.kill_at,
+            "last_s": options.last_s,
+            "device_timeout_s": options.device_timeout_s,
+            **asdict(self._targets(options.unbound)),
         }
         return json.dumps(order).encode() + b"\n"
 
@@ -195,7 +207,9 @@ class PipeWatchdog:
             is_sent = os.write(self._orders, line) == len(line)
         except OSError:
             return False
-        self._asked_at = min(self._asked_at, time.monotonic())
+        if self._is_ready and not self._unanswered_orders:
+            self._waiting_since = time.monotonic()
+        self._unanswered_orders += 1
         return is_sent
 
     def _drop(self) -> None:
@@ -227,10 +241,12 @@ class NoWatchdog:
             watchdog_program.signal_former(state, signal.SIGUSR1)
         return None
 
-    async def set_deadline(
-        self, deadline: float, last_s: float, unbound: UnboundGuests, device_timeout_s: int
-    ) -> None:
+    async def set_deadline(self, deadline: float, options: FencingOptions = KILL_ALL) -> None:
         """Do nothing."""
+
+    def is_up_to_date(self) -> bool:
+        """Return True."""
+        return True
 
     async def close(self) -> None:
         """Do nothing."""

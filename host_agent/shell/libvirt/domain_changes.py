@@ -100,6 +100,11 @@ class DomainChangeTracker:
         """Record that a guest is killed because it has lost its locks. Its end is reported as fenced, not as a crash."""
         self._fenced[seen.vm_uuid] = self._lost_locks[seen.vm_uuid] = seen.incarnation
 
+    def clear_fenced(self, vm_uuids: tuple[str, ...]) -> None:
+        """Record that these guests were thawed, so that a later crash is reported as a crash."""
+        for vm_uuid in vm_uuids:
+            self._fenced.pop(vm_uuid, None)
+
     def mark_killed(self, vm_uuid: str) -> None:
         """Record that the agent has killed a domain, which is shown as fenced from now on."""
         if seen := self._reported.get(vm_uuid):

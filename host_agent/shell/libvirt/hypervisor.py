@@ -9,11 +9,12 @@ about to return.
 import asyncio
 import contextlib
 import weakref
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from signal import SIGCONT, SIGKILL
 from typing import Any, Final, TypeVar
 
 from host_agent.core.domains.state import DomainStatus
@@ -59,7 +60,7 @@ from host_agent.shell.qemu.accelerator import probe_accelerator
 from host_agent.shell.qemu.departure import has_left
 from host_agent.shell.qemu.firmware import read_nvram
 from host_agent.shell.qemu.pid_files import embedded_root
-from host_agent.shell.qemu.processes import kill_guests
+from host_agent.shell.qemu.processes import freeze_guests, kill_guests, signal_frozen_guests
 from shared.protocol.found_domains import DomainsFound, FindDomains
 from shared.protocol.messages import (
     ConnectNetwork,
@@ -112,6 +113,10 @@ class LibvirtHypervisor:
         self._connecting = asyncio.Lock()
         self._emulation = DomainEmulation(driver="")
         self.vtpms = own_vtpms(settings)
+        # Self-fencing must not wait for a thread behind calls that hang on libvirt or on storage.
+        self._signals = ThreadPoolExecutor(1, "guest-signals")
+        # A query of a frozen QEMU would block the domain in libvirt until the guest is thawed.
+        self.has_frozen_guests = False
 
     # The host.
 
@@ -441,16 +446,52 @@ class LibvirtHypervisor:
     async def destroy_all_fast(self, unbound: UnboundGuests = NONE_UNBOUND) -> tuple[str, ...]:
         """Kill all guests but the `unbound`: through libvirt for a moment, then by signal."""
         self._tracker.mark_fenced(unbound)
-        killed: dict[str, None] = {}
+        # libvirt would send SIGTERM first, which a frozen process cannot handle.
+        frozen = [vm_uuid for vm_uuid in await self.frozen_guests() if vm_uuid not in unbound]
+        killed = dict.fromkeys(await self.destroy_frozen(frozen) if frozen else ())
         with contextlib.suppress(TimeoutError, XenApiError, OSError):
             async with asyncio.timeout(_KILL_GRACE_S):
                 await self._kill_by_libvirt(killed, unbound)
-        if self._emulation.driver == "qemu":
-            with contextlib.suppress(OSError):
-                for vm_uuid in await asyncio.to_thread(kill_guests, self._settings.uri, unbound):
-                    self._tracker.mark_killed(vm_uuid)
-                    killed[vm_uuid] = None
+        for vm_uuid in await self._on_processes(kill_guests, unbound):
+            self._tracker.mark_killed(vm_uuid)
+            killed[vm_uuid] = None
         return tuple(sorted(killed))
+
+    async def freeze_guests(self, unbound: UnboundGuests) -> tuple[str, ...]:
+        """Stop the guests' QEMU processes with SIGSTOP."""
+        self._tracker.mark_fenced(unbound)
+        frozen = await self._on_processes(freeze_guests, unbound)
+        self.has_frozen_guests = bool(frozen)
+        return frozen
+
+    async def frozen_guests(self) -> tuple[str, ...]:
+        """Return the VMs whose QEMU processes are stopped."""
+        frozen = await self._on_processes(signal_frozen_guests, 0)
+        self.has_frozen_guests = bool(frozen)
+        return frozen
+
+    async def thaw_guests(self) -> tuple[str, ...]:
+        """Continue the stopped QEMU processes with SIGCONT."""
+        thawed = await self._on_processes(signal_frozen_guests, SIGCONT)
+        self._tracker.clear_fenced(thawed)
+        self.has_frozen_guests = False
+        return thawed
+
+    async def destroy_frozen(self, vm_uuids: Collection[str]) -> tuple[str, ...]:
+        """Kill stopped QEMU processes with SIGKILL."""
+        killed = await self._on_processes(signal_frozen_guests, SIGKILL, vm_uuids)
+        for vm_uuid in killed:
+            self._tracker.mark_killed(vm_uuid)
+        return killed
+
+    async def _on_processes(
+        self, action: Callable[..., tuple[str, ...]], *arguments: object
+    ) -> tuple[str, ...]:
+        """Run `action(uri, *arguments)` without libvirt; only QEMU's guests are processes."""
+        if self._emulation.driver != "qemu":
+            return ()
+        loop = asyncio.get_running_loop()
+        return await loop.run_in_executor(self._signals, action, self._settings.uri, *arguments)
 
     async def _kill_by_libvirt(self, killed: dict[str, None], unbound: UnboundGuests) -> None:
         connection = self._connection

@@ -36,6 +36,8 @@ class LibvirtMeter:
 
     async def read(self) -> Reading:
         """Return the present values."""
+        if self._hypervisor.has_frozen_guests:
+            raise HypervisorUnavailable("guests are frozen until the host has a lease again")
         found = await self._hypervisor.on_libvirt(_read)
         if isinstance(found, libvirt.libvirtError):
             raise HypervisorUnavailable(str(found)) from found

@@ -5,7 +5,7 @@ be repeated: what is already done counts as success. A refusal is a XenApiError;
 effect of the call is unknown until the domain is observed.
 """
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -135,7 +135,11 @@ class HostDescription:
 
 
 class Hypervisor(Protocol):
-    """The hypervisor of one host. Every method but `close` and `destroy_all_fast` may raise HypervisorUnavailable."""
+    """The hypervisor of one host.
+
+    Every method may raise HypervisorUnavailable, except `close` and the methods for self-fencing:
+    `destroy_all_fast`, `freeze_guests`, `frozen_guests`, `thaw_guests` and `destroy_frozen`.
+    """
 
     async def open(self) -> None:
         """Connect; may be called again after `close`."""
@@ -370,6 +374,26 @@ class Hypervisor(Protocol):
 
         Definitions are kept for later inventories. `events` does not report the kills.
         """
+        ...
+
+    async def freeze_guests(self, unbound: UnboundGuests) -> tuple[str, ...]:
+        """Freeze vmpool's guests on this host but the `unbound`, and return the VMs that are frozen now.
+
+        A frozen guest executes nothing, keeps its memory and its disk locks, and is still observed in
+        its previous state. Calls that change it wait or fail. A guest that cannot be frozen keeps running.
+        """
+        ...
+
+    async def frozen_guests(self) -> tuple[str, ...]:
+        """Return the VMs whose guests are frozen, by any agent or by the watchdog."""
+        ...
+
+    async def thaw_guests(self) -> tuple[str, ...]:
+        """Let all frozen guests continue, and return their VMs."""
+        ...
+
+    async def destroy_frozen(self, vm_uuids: Collection[str]) -> tuple[str, ...]:
+        """Kill the frozen guests of these VMs without letting them run, and return the VMs as `destroy_all_fast` does."""
         ...
 
     def events(self) -> AsyncIterator[DomainChanged]:

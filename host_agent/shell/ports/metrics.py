@@ -33,7 +33,7 @@ class Metrics:
         )
         self.fencings = Counter(
             "vmpool_agent_fencings",
-            "Times that the agent killed its guests because its lease had expired",
+            "Times that the agent froze or killed its guests because its lease had expired",
             registry=registry,
         )
         self.lease_valid = Gauge(

@@ -1,12 +1,34 @@
-"""The interface to what kills the guests of a host when its agent cannot."""
+"""The interface to the watchdog, which stops the guests of a host when its agent cannot."""
 
-from typing import Protocol
+import math
+from dataclasses import dataclass
+from typing import Final, Protocol
 
-from shared.protocol.unbound import UnboundGuests
+from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FencingOptions:
+    """How a watchdog stops the guests at its deadline.
+
+    Attributes:
+        last_s: the guests must have stopped this long after the deadline.
+        unbound: the guests that keep running.
+        device_timeout_s: the timeout for a hardware watchdog, which uses the longest supported one up to it.
+        kill_at: until this time (monotonic seconds) the guests are frozen instead of killed.
+    """
+
+    last_s: float = 0.0
+    unbound: UnboundGuests = NONE_UNBOUND
+    device_timeout_s: int = 0
+    kill_at: float = -math.inf
+
+
+KILL_ALL: Final = FencingOptions()
 
 
 class Watchdog(Protocol):
-    """Kills the guests at a deadline, even if the agent is frozen or dead.
+    """Freezes or kills the guests at a deadline, even if the agent hangs or is dead. It never thaws them.
 
     `is_enabled` is False where nothing does that; the pool's log records that.
     """
@@ -20,14 +42,15 @@ class Watchdog(Protocol):
         """
         ...
 
-    async def set_deadline(
-        self, deadline: float, last_s: float, unbound: UnboundGuests, device_timeout_s: int, /
-    ) -> None:
-        """Kill the guests at `deadline` (monotonic seconds) unless it is set again before; infinity: never.
+    async def set_deadline(self, deadline: float, options: FencingOptions = KILL_ALL, /) -> None:
+        """Stop the guests at `deadline` (monotonic seconds; infinity for never), unless it is set again.
 
-        They must be dead `last_s` after it. The `unbound` ones run on. A hardware watchdog, if there
-        is one, gets the timeout `device_timeout_s`, or the longest shorter one that it supports.
+        The call does not wait for the watchdog.
         """
+        ...
+
+    def is_up_to_date(self) -> bool:
+        """Return whether the watchdog has received the last deadline, and acts on no earlier one."""
         ...
 
     async def close(self) -> None:

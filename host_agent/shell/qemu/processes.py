@@ -1,4 +1,4 @@
-"""Finds and kills vmpool's QEMU processes on this host without libvirt, which may hang.
+"""Finds, freezes and kills vmpool's QEMU processes on this host without libvirt, which may hang.
 
 Rule: vmpool's guests are recognised by the name on QEMU's command line, adopted ones by their links (pid_files.py), and this
 host's by the network namespace, so that several hosts on one machine do not kill each other's guests.
@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from host_agent.core.domains.xml import NAME_PREFIX
+from host_agent.shell.lease.watchdog import freeze_process, is_frozen
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_folder
 from shared.protocol.unbound import UnboundGuests
 
@@ -20,6 +21,23 @@ _GUEST: Final = re.compile(rb"\0-name\0guest=([^,\0]+).*\0-uuid\0([0-9a-f-]{36})
 
 # Of the kernel, and files that are deleted, which have no path any more.
 _LOCAL: Final = re.compile(r"/(dev|proc|sys|memfd:.*)(/|$)|.* \(deleted\)$")
+# Only one host at a time can mount these. Any other type is assumed to be shared.
+_LOCAL_FILE_SYSTEMS: Final = frozenset(
+    {
+        "bcachefs",
+        "btrfs",
+        "ext2",
+        "ext3",
+        "ext4",
+        "f2fs",
+        "jfs",
+        "overlay",
+        "rootfs",
+        "tmpfs",
+        "xfs",
+        "zfs",
+    }
+)
 
 
 def find_guests(uri: str = "qemu:///system") -> dict[str, int]:
@@ -52,9 +70,23 @@ def guest_mounts() -> dict[str, dict[str, str]]:
 
     No file is touched: that could block for as long as its server is away.
     """
-    lines = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace").splitlines()
-    mounts = {line.split()[4].replace("\\040", " ") for line in lines}
+    mounts = _file_system_types()
     return {vm: {mount_of(x, mounts): x for x in files} for vm, files in _open_files().items()}
+
+
+def shared_mounts() -> set[str]:
+    """Return the mount points of the file systems whose locks other hosts may see."""
+    return {
+        mount for mount, kind in _file_system_types().items() if kind not in _LOCAL_FILE_SYSTEMS
+    }
+
+
+def _file_system_types() -> dict[str, str]:
+    """Return the type of each mounted file system, by mount point."""
+    lines = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace").splitlines()
+    return {
+        line.split()[4].replace("\\040", " "): line.partition(" - ")[2].split()[0] for line in lines
+    }
 
 
 def guest_images() -> list[Path]:
@@ -92,6 +124,30 @@ def kill_guests(uri: str, unbound: UnboundGuests) -> tuple[str, ...]:
                 os.kill(process, signal.SIGKILL)
             killed.append(vm_uuid)
     return tuple(killed)
+
+
+def freeze_guests(uri: str, unbound: UnboundGuests) -> tuple[str, ...]:
+    """Freeze all guests but the `unbound`, and return the VMs that are frozen now."""
+    bound = ((vm, process) for vm, process in find_guests(uri).items() if vm not in unbound)
+    return tuple(
+        sorted(vm for vm, process in bound if is_frozen(process) or freeze_process(process))
+    )
+
+
+def signal_frozen_guests(
+    uri: str, signal_number: int, vm_uuids: Collection[str] | None = None
+) -> tuple[str, ...]:
+    """Send a signal to the frozen guests of these VMs (default: all), and return their VMs.
+
+    Signal 0 only lists them.
+    """
+    signalled = []
+    for vm_uuid, process in find_guests(uri).items():
+        if (vm_uuids is None or vm_uuid in vm_uuids) and is_frozen(process):
+            with contextlib.suppress(OSError):
+                os.kill(process, signal_number)
+                signalled.append(vm_uuid)
+    return tuple(sorted(signalled))
 
 
 def _network_of(process: str) -> str:

@@ -5,7 +5,7 @@ file system is not looked at again before the last look has ended: there are no 
 """
 
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from threading import Thread
@@ -24,10 +24,11 @@ Mounts = Mapping[str, Mapping[str, str]]
 
 
 class GuestFiles(NamedTuple):
-    """What finds out on which file systems running guests have files, and which images."""
+    """What finds out on which file systems running guests have files, which images, and which file systems are shared."""
 
     mounts: Callable[[], Mounts]
     images: Callable[[], list[Path]]
+    shared_mounts: Callable[[], Collection[str]]
 
 
 class StorageWatch:
@@ -40,6 +41,8 @@ class StorageWatch:
         self._report = report
         self._looks: dict[str, float] = {}
         self._reported: dict[str, tuple[str, ...]] = {}
+        self._last_mounts: Mounts = {}
+        self._responding_since: dict[str, float] = {}
 
     async def run(self) -> None:
         """Look every PERIOD_S."""
@@ -49,7 +52,12 @@ class StorageWatch:
 
     async def look(self, mounts: Mounts, now: float) -> None:
         """Begin a look at each file system, and report which have not responded to an earlier one."""
-        stalled = {mount for mount, since in [*self._looks.items()] if now - since >= STALLED_S}
+        stalled = self._stalled(now)
+        probed = {mount for held in self._last_mounts.values() for mount in held}
+        self._responding_since = {
+            mount: self._responding_since.get(mount, now) for mount in probed - stalled
+        }
+        self._last_mounts = mounts
         for mount, file in {pair for held in mounts.values() for pair in held.items()}:
             if mount not in self._looks:
                 self._looks[mount] = now
@@ -61,6 +69,14 @@ class StorageWatch:
             self._reported[vm_uuid] = seen
         self._reported = {vm: seen for vm, seen in self._reported.items() if vm in mounts}
 
+    def responding_since(self, vm_uuid: str, now: float) -> dict[str, float]:
+        """Return the guest's file systems that respond, with the time since which they have not stalled."""
+        mounts = self._last_mounts.get(vm_uuid, {}).keys() - self._stalled(now)
+        return {mount: self._responding_since.get(mount, now) for mount in mounts}
+
+    def _stalled(self, now: float) -> set[str]:
+        return {mount for mount, since in [*self._looks.items()] if now - since >= STALLED_S}
+
     def _touch(self, mount: str, file: str) -> None:
         with suppress(OSError):
             touch(file)
@@ -70,3 +86,5 @@ class StorageWatch:
 def touch(file: str) -> None:
     """Return when the file's server responds. The file is opened, because its size and times may come from a cache."""
     os.close(os.open(file, os.O_RDONLY | os.O_NONBLOCK))
+    # An NFS client with a delegation opens the file without its server.
+    os.statvfs(file)

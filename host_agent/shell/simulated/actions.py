@@ -12,6 +12,7 @@ from host_agent.shell.ports.hypervisor import (
     CopyDisks,
     DiskJob,
     GrowDisk,
+    HypervisorUnavailable,
     LiveChange,
     UseMirror,
     UseOverlays,
@@ -66,6 +67,7 @@ def there(domain: SimulatedDomain | None, vm_uuid: str, incarnation: int) -> Sim
 
     Raises:
         VmBadPowerState: it is not.
+        HypervisorUnavailable: the guest is frozen. A real call would hang.
     """
     if (
         domain is None
@@ -74,6 +76,8 @@ def there(domain: SimulatedDomain | None, vm_uuid: str, incarnation: int) -> Sim
         or domain.domid < 0
     ):
         raise VmBadPowerState(vm_uuid, expected=(PowerState.RUNNING,), actual=PowerState.HALTED)
+    if domain.is_frozen:
+        raise HypervisorUnavailable(f"the guest of VM {vm_uuid} is frozen")
     return domain
 
 

@@ -4,7 +4,7 @@ Locks are not enforced unless a test or a fault asks for it. Ceph and LVM have n
 the simulator's checks must find.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from host_agent.shell.simulated.fabric_store import FabricStore
 from host_agent.shell.simulated.storage import disk_key
@@ -19,13 +19,14 @@ class SimulatedLocks:
     """The image locks of one fabric.
 
     They are enforced while `enforcers` is positive. `stale` lists the locks that outlive their domains; these block every
-    host but the one that took them.
+    host but the one that took them. A frozen guest keeps its locks while its host `reaches_storage`.
     """
 
     def __init__(self, store: FabricStore) -> None:
         self._store = store
         self.enforcers = 0
         self.stale: list[HostLocks] = []
+        self.reaches_storage: Callable[[str], bool] = lambda _host: True
 
     def locks_of(self, host: str) -> HostLocks:
         """Return the locks of the domains that the host runs, or ran when it failed."""
@@ -51,7 +52,9 @@ class SimulatedLocks:
     def _held(self, host: str) -> Iterator[dict[str, bool]]:
         """Yield the locks of every domain that has a process, running or not, and the stale locks of other hosts."""
         for each in self._store.hosts():
-            yield from (_disks(each, x.config) for x in self._store.domains(each) if x.domid >= 0)
+            for domain in self._store.domains(each):
+                if domain.domid >= 0 and (not domain.is_frozen or self.reaches_storage(each)):
+                    yield _disks(each, domain.config)
         yield from (held for holder, held in self.stale if holder != host)
 
 

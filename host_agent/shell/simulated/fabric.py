@@ -84,7 +84,7 @@ class SimulatedFabric:
             )
             for host in self.store.hosts()
             for domain in self.domains(host)
-            if domain.state in ACTIVE_STATES
+            if domain.state in ACTIVE_STATES and not domain.is_frozen
         ]
 
     def guest_power_off(self, vm_uuid: str) -> None:
@@ -261,6 +261,8 @@ class SimulatedFabric:
                 return None
             self._advance(domain.comes_from, source)
             return self.store.read(host, vm_uuid)
+        if domain.is_frozen:
+            return domain
         move_is_due = 0 < domain.moves_at <= now
         runs = domain.state is DomainState.RUNNING
         is_first = not move_is_due or domain.powers_off_at <= domain.moves_at
@@ -291,7 +293,9 @@ class SimulatedFabric:
                 vm_uuid,
                 lambda domain: (
                     changed(domain)
-                    if domain is not None and domain.state is DomainState.RUNNING
+                    if domain is not None
+                    and domain.state is DomainState.RUNNING
+                    and not domain.is_frozen
                     else domain
                 ),
             )
@@ -329,7 +333,12 @@ def stopped(domain: SimulatedDomain, change: DomainChange) -> SimulatedDomain:
     if domain.domid < 0:
         return domain
     off = replace(_staying(domain), state=DomainState.SHUTOFF, domid=-1, powers_off_at=0.0)
-    return happened(off, change)
+    return happened(replace(off, is_frozen=False), change)
+
+
+def frozen(domain: SimulatedDomain) -> SimulatedDomain:
+    """Return the domain after its host has frozen it. A migration that is under way fails."""
+    return replace(_staying(domain) if domain.moves_to else domain, is_frozen=True)
 
 
 def rebooted(domain: SimulatedDomain) -> SimulatedDomain:

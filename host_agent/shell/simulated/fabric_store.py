@@ -33,6 +33,7 @@ class SimulatedDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
     `is_undecided`: the hand-over was interrupted, and the domain is paused until the agent decides.
     `has_run`: its VCPUs have run since it was created; otherwise it has written nothing.
     `changes` counts its changes, `last_change` is the last one; `presses` counts those of its power button.
+    `is_frozen`: its host has self-fenced, and the guest executes nothing, whatever its `state`.
     """
 
     config: DomainConfig
@@ -48,6 +49,7 @@ class SimulatedDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_undecided: bool = False
     has_run: bool = False
     presses: int = 0
+    is_frozen: bool = False
 
 
 class FabricStore(Protocol):

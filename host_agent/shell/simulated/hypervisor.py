@@ -5,7 +5,7 @@ guests, so the agent may restart. A call takes its time first and then changes t
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -44,6 +44,7 @@ from host_agent.shell.simulated.actions import (
 from host_agent.shell.simulated.domain_changes import FabricChangeTracker
 from host_agent.shell.simulated.fabric import (
     SimulatedFabric,
+    frozen,
     happened,
     stopped,
     with_disks,
@@ -85,6 +86,10 @@ Faults = Callable[[str], Exception | None]
 def no_faults(_: str) -> Exception | None:
     """Return no fault."""
     return None
+
+
+def _fenced(domain: SimulatedDomain) -> SimulatedDomain:
+    return stopped(domain, DomainChange.FENCED)
 
 
 class SimulatedHypervisor:
@@ -434,7 +439,8 @@ class SimulatedHypervisor:
                 return None
             if domain.config.incarnation != incarnation or domain.state is not DomainState.PAUSED:
                 return domain
-            return happened(replace(domain, state=DomainState.RUNNING), DomainChange.RESUMED)
+            arrived = there(domain, vm_uuid, incarnation)
+            return happened(replace(arrived, state=DomainState.RUNNING), DomainChange.RESUMED)
 
         domain = self._change(vm_uuid, settled)
         if domain is None or domain.config.incarnation != incarnation or domain.domid < 0:
@@ -443,15 +449,39 @@ class SimulatedHypervisor:
 
     async def destroy_all_fast(self, unbound: UnboundGuests = NONE_UNBOUND) -> tuple[str, ...]:
         """Kill all guests but the `unbound`."""
-        killed = []
-        for domain in self._fabric.domains(self._host):
-            vm_uuid = domain.config.vm_uuid
-            if domain.domid >= 0 and vm_uuid not in unbound:
-                self._change(
-                    vm_uuid, lambda domain: domain and stopped(domain, DomainChange.FENCED)
-                )
-                killed.append(vm_uuid)
-        return tuple(killed)
+        return self._change_guests(lambda domain: domain.config.vm_uuid not in unbound, _fenced)
+
+    async def freeze_guests(self, unbound: UnboundGuests) -> tuple[str, ...]:
+        """Freeze all guests but the `unbound`."""
+        self._change_guests(lambda x: not x.is_frozen and x.config.vm_uuid not in unbound, frozen)
+        return tuple(vm_uuid for vm_uuid in await self.frozen_guests() if vm_uuid not in unbound)
+
+    async def frozen_guests(self) -> tuple[str, ...]:
+        """Return the VMs of the frozen guests."""
+        return tuple(x.config.vm_uuid for x in self._fabric.domains(self._host) if x.is_frozen)
+
+    async def thaw_guests(self) -> tuple[str, ...]:
+        """Let all frozen guests continue."""
+        return self._change_guests(lambda x: x.is_frozen, partial(replace, is_frozen=False))
+
+    async def destroy_frozen(self, vm_uuids: Collection[str]) -> tuple[str, ...]:
+        """Kill the frozen guests of these VMs."""
+        return self._change_guests(lambda x: x.is_frozen and x.config.vm_uuid in vm_uuids, _fenced)
+
+    def _change_guests(
+        self,
+        is_selected: Callable[[SimulatedDomain], bool],
+        changed: Callable[[SimulatedDomain], SimulatedDomain],
+    ) -> tuple[str, ...]:
+        """Change the selected domains that have a guest, without waiting, and return their VMs."""
+        guests = (domain for domain in self._fabric.domains(self._host) if domain.domid >= 0)
+        selected = tuple(domain.config.vm_uuid for domain in guests if is_selected(domain))
+        for vm_uuid in selected:
+            domain = self._fabric.change(self._host, vm_uuid, lambda x: x and changed(x))
+            # The agent reports its kills itself. An unreported change of a frozen guest stays pending.
+            if domain is None or domain.domid < 0:
+                self._tracker.mark_looked_at(vm_uuid, domain)
+        return selected
 
     async def events(self) -> AsyncIterator[DomainChanged]:
         """Return changes as they happen."""

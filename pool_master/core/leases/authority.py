@@ -199,7 +199,7 @@ class Predecessor:
     Attributes:
         stopped_at: when earlier leaders have certainly stopped granting leases.
         dead_at: when a host that holds only their leases has certainly stopped its guests.
-        last_seen_at: when the previous leader last renewed its key; only used in reports.
+        last_seen_at: when the previous leader last renewed its key. Safety does not depend on it.
     """
 
     stopped_at: float

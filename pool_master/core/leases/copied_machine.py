@@ -11,7 +11,7 @@ from pool_master.core.log.events import Event
 from pool_master.core.log.ha_events import HostBootAccepted
 from pool_master.core.state.pool import Pool
 from shared.protocol.machine import Machine
-from shared.protocol.messages import OTHER_BOOT, OTHER_MACHINE, LeaseRequest
+from shared.protocol.messages import OTHER_BOOT, OTHER_MACHINE, REPLACED, LeaseRequest
 from shared.xenapi.refs import HostRef
 
 
@@ -26,6 +26,9 @@ def why_not(known: Machine, request: LeaseRequest, *, is_active: bool, is_dead: 
         return OTHER_MACHINE
     if known.is_same_boot(asking.boot_id):
         return ""
+    if request.has_frozen_guests:
+        # The pool may have restarted them after the other boot reported that it had no guests.
+        return REPLACED
     if known.hardware.is_same(asking.hardware):
         return OTHER_BOOT if is_active else ""
     if asking.confirmed_s <= known.confirmed_s:

@@ -20,6 +20,9 @@ Safety:
 - A host also keeps its guests while all its peers promise to start nothing, which they do while
   they have no lease. Missing requests therefore prove nothing while no host holds a lease.
 
+After a general outage, in which no host could renew, each host gets the whole timeout again. That is
+not needed for safety: the host has frozen its guests, and resumes them unless it is declared dead.
+
 All times are monotonic seconds, passed in as values.
 """
 
@@ -40,6 +43,9 @@ HEARTBEATS_PER_LEASE: Final = 3
 NOBODY_S: Final = 2.0
 # A host that has lost its nats-server needs so long to find another one and ask.
 HEARD_S: Final = 3.0
+# A longer period without any renewal is a general outage. A shorter one may be a leader election,
+# after which a late host has the HA timeout anyway: its deadline includes this much on top of it.
+GENERAL_OUTAGE_S: Final = 15.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,6 +128,8 @@ class LeaseTable:
         expired_since: since when each host has reported an expired lease despite this leader's grants.
         last_requester: the host that sent the last request.
         other_asked_at: the time of the last request from any other host.
+        served_at: the time of the last request that arrived while this leader could grant leases.
+        late_hosts_due_at: when the timeout after the last general outage ends.
     """
 
     times: LeaseTimes
@@ -139,6 +147,8 @@ class LeaseTable:
     expired_since: dict[str, float] = field(default_factory=dict)
     last_requester: str = ""
     other_asked_at: float = -math.inf
+    served_at: float | None = None
+    late_hosts_due_at: float = -math.inf
 
     def is_nobody_heard(self, now: float) -> bool:
         """Return whether possibly no host holds a lease, so that hosts may keep their guests; if so, record the time."""
@@ -152,6 +162,16 @@ class LeaseTable:
         if self.last_requester != host_uuid:
             self.other_asked_at = self.last_request_at(self.last_requester)
         self.last_requester, self.requested_at[host_uuid] = host_uuid, now
+
+    def note_service(self, now: float, grace_s: float) -> None:
+        """Record that a request has arrived while this leader can grant, which may end a general outage."""
+        served_at = self.predecessor.last_seen_at if self.served_at is None else self.served_at
+        if (outage_s := now - served_at) > GENERAL_OUTAGE_S:
+            # The time to reconnect grows with the outage, so that a slow election adds only seconds.
+            unneeded_s = max(0.0, 2 * GENERAL_OUTAGE_S - outage_s)
+            due_at = now + self.times.dead_after_s(grace_s) - unneeded_s
+            self.late_hosts_due_at = max(self.late_hosts_due_at, due_at)
+        self.served_at = now
 
     def last_request_at(self, host_uuid: str) -> float:
         """Return the time of the host's last lease request to this leader; -infinity for none."""
@@ -255,6 +275,7 @@ class LeaseTable:
         return max(
             self.expires_at(host_uuid, has_grace=has_grace),
             self.nobody_until + self.times.promised_dead_after_s,
+            self.late_hosts_due_at if has_grace else -math.inf,
             self._all_heard_at,
         )
 

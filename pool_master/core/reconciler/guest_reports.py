@@ -4,7 +4,7 @@ Rules: only reports of the incarnation that, by the log, runs on that host count
 """
 
 import re
-from typing import assert_never
+from typing import Final, assert_never
 
 from pool_master.core.apply.alerts import INFORMATION
 from pool_master.core.log import events as ev
@@ -17,11 +17,14 @@ from shared.protocol.messages import (
     GuestChanged,
     GuestLoaded,
     GuestSight,
+    GuestsThawed,
     StorageStalled,
 )
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import HostRef, VifRef
 from shared.xenapi.virtual_hardware import EFI_VARIABLES
+
+NAMES_LISTED_MAX: Final = 20
 
 
 def decide_guest_report(
@@ -48,6 +51,33 @@ def decide_guest_report(
         case EfiVariablesSeen(variables=variables):
             return _variables_reported(vm, variables)
     assert_never(report)
+
+
+def decide_thawed(
+    pool: Pool, host: HostRef, report: GuestsThawed, context: Context
+) -> list[ev.Event]:
+    """Return the alert that a host had frozen its guests, whose power states do not show that."""
+    found = (pool.vm_of_uuid(vm_uuid) for vm_uuid in report.vm_uuids)
+    names = sorted(vm.config.name_label or vm.uuid for vm in found if vm and vm.resident_on == host)
+    if not names:
+        return []
+    listed = ", ".join(names[:NAMES_LISTED_MAX])
+    if len(names) > NAMES_LISTED_MAX:
+        listed += f" and {len(names) - NAMES_LISTED_MAX} more"
+    text = (
+        f"{pool.hosts[host].name_label} had no lease for longer than the HA timeout. It froze these"
+        f" VMs for {report.frozen_s:.0f} s, and has resumed them: {listed}."
+    )
+    return [
+        alert_raised(
+            context.command_id,
+            "HA_GUESTS_RESUMED",
+            text,
+            priority=2,
+            cls=MessageClass.HOST,
+            obj_uuid=pool.hosts[host].uuid,
+        )
+    ]
 
 
 def _storage_reported(vm: Vm, mounts: str, context: Context) -> ev.Event:

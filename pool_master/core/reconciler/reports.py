@@ -10,7 +10,7 @@ from typing import assert_never
 from pool_master.core.hosts.maintenance import decide_machine_stops
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.reconciler.guest_reports import decide_guest_report
+from pool_master.core.reconciler.guest_reports import decide_guest_report, decide_thawed
 from pool_master.core.reconciler.inventory import (
     decide_host_report,
     reconcile_change,
@@ -73,6 +73,8 @@ def _decide_body(  # noqa: PLR0911 - one return a case
             return [*changed, *after_change(pool, body, changed)]
         case msg.GuestChanged() | msg.GuestLoaded() | msg.EfiVariablesSeen() | msg.StorageStalled():
             return decide_guest_report(pool, host, body, context)
+        case msg.GuestsThawed():
+            return decide_thawed(pool, host, body, context)
         case msg.FolderMeasured():
             return decide_measured(pool, host, body)
         case msg.MachineStops():

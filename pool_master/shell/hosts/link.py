@@ -113,6 +113,7 @@ class HostLink:
         self._reporting: set[str] = set()
         self._peers = PeerDirectory(self._pool.hosts.values)
         self._knowledge: dict[str, str] = {}
+        self._cached_dead_hosts: dict[str, int] | None = None
         self.unbound = UnboundLists(writer)
         self.rejected_hosts = RejectedHosts()
         self.heartbeats = HeartbeatMonitor(writer, leases)
@@ -145,6 +146,7 @@ class HostLink:
     def _on_commit(self, commit: Commit) -> None:
         if any(name == "host" for touched in commit.touched for name, _ in touched):
             self._peers.forget()
+            self._cached_dead_hosts = None
 
     # --- reports
 
@@ -309,11 +311,16 @@ class HostLink:
             reason = "forgotten" if is_forgotten else "unknown_host"
             return LeaseRefused(term=term, reason=reason)
         self.failure_detector.power.note_request(request.host)
+        if self._may_grant():
+            self._leases.note_service(now, self._configured_grace_s())
         if reason := self._objection_to_machine(host, request, now):
             return LeaseRefused(term=term, reason=reason)
         self._machines[request.host] = request.machine
         if reason := self._objection(host, request, now):
             return LeaseRefused(term=term, reason=reason)
+        return self._grant(host, request, now)
+
+    def _grant(self, host: Host, request: LeaseRequest, now: float) -> LeaseGranted:
         wanted_s = self._configured_grace_s()
         grace_s = self._grant_grace(max(wanted_s, PLANNED_RESTART_S if request.returns else 0.0))
         self._granted_grace_s[request.host] = grace_s
@@ -337,7 +344,7 @@ class HostLink:
         keeps_peers = self._peers.is_known(request.addresses_known)
         is_returning = not self._pool.is_reachable(host.ref)
         return LeaseGranted(
-            term=term,
+            term=self._writer.term,
             lease_s=times.lease_s,
             fence_s=times.fence_s,
             peers={} if keeps_peers else self._peers.others(request.host),
@@ -347,14 +354,19 @@ class HostLink:
             extra_s=grace_s,
             arrivals=arriving,
             unbound=unbound,
-            dead_peers=tuple(filter(self._is_dead_peer, request.promised_to)),
+            # A leader that may have a successor cannot know that a dead host has not returned.
+            dead_hosts=self._dead_hosts() if self._writer.is_current() else {},
+            # A restored log may lack the record that the host was declared dead.
+            may_thaw=not self._pool.is_lost(host.ref)
+            and host.ref not in self._pool.unconfirmed_hosts,
         )
 
-    def _is_dead_peer(self, host_uuid: str) -> bool:
-        """Return whether a host has stopped its protected guests, so that promises to it are void."""
-        host = self._pool.host_of_uuid(host_uuid)
-        # A leader that may have a successor cannot know that the host has not returned.
-        return host is not None and self._pool.is_lost(host.ref) and self._writer.is_current()
+    def _dead_hosts(self) -> dict[str, int]:
+        """Return the epochs, by uuid, of the hosts that have stopped their protected guests."""
+        if self._cached_dead_hosts is None:
+            lost = (host for host in self._pool.hosts.values() if self._pool.is_lost(host.ref))
+            self._cached_dead_hosts = {host.uuid: host.lost_count for host in lost}
+        return self._cached_dead_hosts
 
     def _objection_to_machine(self, host: Host, request: LeaseRequest, now: float) -> str:
         """Return why this machine may not speak for the host, or not yet; "" if it may. People are told of a copy."""

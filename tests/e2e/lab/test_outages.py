@@ -1,4 +1,4 @@
-"""No guest is lost in an outage that is shorter than the HA timeout.
+"""No guest is lost in an outage that is shorter than the HA timeout, or that affects the whole network.
 
 `make test` runs a short form with simulated guests and the minimum timeout. `make nightly` runs all
 cases on machines that are installed from the package, with QEMU guests and default settings. With
@@ -15,7 +15,8 @@ from typing import Final
 import pytest
 
 from deploy.lab.preflight import lab_unavailable_reason
-from shared.protocol.ha_timeout import TIMEOUT_S_MIN
+from host_agent.shell.lease.watchdog import is_frozen
+from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MIN
 from tests.e2e.lab.test_first_night import installs, pool_with_guests
 from tests.e2e.lab.test_joining import client_of
 from tests.support.lab.booted import HAS_SYSTEMD, BootedMachine
@@ -32,6 +33,7 @@ from tests.support.lab.outages import (
     wait_for_leases,
 )
 from tests.support.lab.protected import protected_pool, simulated_guests, wait_for_leader
+from tests.support.pool import until
 
 pytestmark = [
     pytest.mark.lab,
@@ -41,6 +43,8 @@ pytestmark = [
 # Longer than a lease plus the time to self-fence, so that guests survive only by the HA timeout.
 SHORT_OUTAGE_S: Final = 7
 OUTAGES_S: Final = (2, 5, 15, 35, 55)
+# With the minimum timeout, guests are frozen after 21 s and a host is declared dead after 24 s.
+FREEZING_OUTAGE_S: Final = 26
 PACKET_LOSS_PERCENT: Final = 30
 # Longer than the HA timeout: leases must be renewed during the packet loss.
 PACKET_LOSS_S: Final = 120
@@ -49,7 +53,7 @@ ROLES: Final = ("follower", "leader")
 
 
 @pytest.mark.nats
-def test_guests_survive_outages_shorter_than_the_minimum_timeout(tmp_path: Path) -> None:
+def test_guests_survive_outages_with_the_minimum_timeout(tmp_path: Path) -> None:
     cases = ((blocked_port, "follower"), (stall, "leader"), (link_down, "leader"))
     with protected_pool(tmp_path, "outage", masters=3, timeout_s=TIMEOUT_S_MIN) as machines:
         guests = simulated_guests(machines)
@@ -57,6 +61,11 @@ def test_guests_survive_outages_shorter_than_the_minimum_timeout(tmp_path: Path)
         for outage, role in cases:
             run_outage(machines, outage([machine_with_role(machines, role)]), SHORT_OUTAGE_S)
             assert simulated_guests(machines) == guests, f"{outage.__name__} on the {role}"
+        with link_down(machines):
+            time.sleep(FREEZING_OUTAGE_S)
+            assert not simulated_guests(machines), "all guests must be frozen"
+        wait_for_leases(machines)
+        assert simulated_guests(machines) == guests
         assert count_hosts_declared_dead(machines) == 0
 
 
@@ -113,14 +122,37 @@ class TestQemuGuestsSurvive:
         with no_guest_restarts(machines):
             run_outage(machines, link_down(machines), SWITCH_OUTAGE_S)
 
-    def test_an_outage_of_the_switch_and_the_storage(self, machines: list[BootedMachine]) -> None:
+    @pytest.mark.parametrize("seconds", [max(OUTAGES_S), SWITCH_OUTAGE_S])
+    def test_an_outage_of_the_switch_and_the_storage(
+        self, machines: list[BootedMachine], seconds: int
+    ) -> None:
+        """After the HA timeout the guests are frozen, and they resume afterwards."""
+
         @contextmanager
         def outage() -> Iterator[None]:
             with frozen_storage(machines[0].shared), link_down(machines):
                 yield
+                assert {*frozen_states(machines)} == {seconds > TIMEOUT_S_DEFAULT}
 
         with no_guest_restarts(machines):
-            run_outage(machines, outage(), max(OUTAGES_S))
+            run_outage(machines, outage(), seconds)
+
+    def test_the_frozen_guest_of_an_isolated_host_does_not_block_its_restart(
+        self, machines: list[BootedMachine]
+    ) -> None:
+        """The host learns of the failover from the storage heartbeat. This test must be the last one."""
+        wait_for_leases(machines)
+        victim = machine_with_role(machines, "follower")
+        others = [machine for machine in machines if machine is not victim]
+        with link_down([victim]):
+            until(
+                lambda: (
+                    sum(map(len, qemu_pids(others).values())) == len(machines)
+                    and not qemu_pids([victim])[victim.name]
+                ),
+                what="the guest is killed and restarted",
+                seconds_max=3 * TIMEOUT_S_DEFAULT,
+            )
 
 
 def run_outage(
@@ -141,12 +173,18 @@ def no_guest_restarts(machines: Sequence[CleanMachine]) -> Iterator[None]:
     assert all(before.values()), f"each machine needs a guest: {before}"
     yield
     assert qemu_pids(machines) == before
+    assert not any(frozen_states(machines))
     assert count_hosts_declared_dead(machines) == declared_dead
 
 
 def qemu_pids(machines: Sequence[CleanMachine]) -> dict[str, list[int]]:
     """Return the process IDs of the guests, by machine name."""
     return {machine.name: machine.pids("\0-name\0guest=") for machine in machines}
+
+
+def frozen_states(machines: Sequence[CleanMachine]) -> list[bool]:
+    """Return for each guest whether it is frozen."""
+    return [is_frozen(pid) for pids in qemu_pids(machines).values() for pid in pids]
 
 
 def machine_with_role(machines: Sequence[CleanMachine], role: str) -> CleanMachine:

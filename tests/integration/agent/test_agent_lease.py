@@ -5,7 +5,7 @@ from dataclasses import replace
 import anyio
 
 from host_agent.core.control.journal_state import NoteKept
-from host_agent.shell.lease.loop import LONGEST_PROMISE, PROMISES_NOTE
+from host_agent.shell.lease.lease_journal import LONGEST_PROMISE, PROMISES_NOTE
 from host_agent.shell.simulated.machine import SimulatedTimings
 from pool_master.core.leases.lease import LeaseTimes
 from shared.protocol.codec import encode
@@ -132,7 +132,7 @@ async def test_guests_survive_where_no_host_of_the_pool_has_a_lease() -> None:
 
 
 @virtual
-async def test_guests_die_where_no_host_has_a_lease_but_one_does_not_answer() -> None:
+async def test_guests_stop_where_no_host_has_a_lease_but_one_does_not_answer() -> None:
     async with pool_of(3) as pool:
         pool.network.reaches = lambda _, answerer: answerer != "host3"
         pool.leader.is_silent = True

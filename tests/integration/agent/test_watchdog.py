@@ -17,6 +17,7 @@ import anyio
 import pytest
 
 from host_agent.shell.lease import watchdog_pipe
+from host_agent.shell.lease.watchdog import LINGER_S, freeze_process, is_frozen
 from host_agent.shell.lease.watchdog_pipe import (
     Hardware,
     NoWatchdog,
@@ -24,6 +25,7 @@ from host_agent.shell.lease.watchdog_pipe import (
     Targets,
     WatchdogError,
 )
+from host_agent.shell.ports.watchdog import FencingOptions
 from tests.support.nats import frozen
 
 SLEEPER = "sleep"
@@ -316,22 +318,13 @@ async def test_a_watchdog_that_stays_stopped_is_replaced(
             await eventually(lambda: not is_alive(guest))
 
 
-class SlowStart(PipeWatchdog):
-    """Hears late, as on a busy machine, that the watchdog has begun."""
-
-    def _read_ready(self) -> str:
-        said = super()._read_ready()
-        time.sleep(1.0)
-        return said
-
-
 async def test_a_watchdog_that_is_replaced_does_not_judge_by_the_deadline_of_before(
     tmp_path: Path,
 ) -> None:
     targets = Targets(process_name=SLEEPER, pid_files=(str(tmp_path / "*.pid"),))
     with sleeper() as guest:
         async with watchdog(tmp_path) as _:
-            guard = SlowStart(tmp_path, lambda _unbound: targets)
+            guard = PipeWatchdog(tmp_path, lambda _unbound: targets)
             await guard.start()
             await guard.set_deadline(time.monotonic())
             state = tmp_path / "watchdog.json"
@@ -341,6 +334,9 @@ async def test_a_watchdog_that_is_replaced_does_not_judge_by_the_deadline_of_bef
             await eventually(lambda: not is_running(first))
             (tmp_path / "guest.pid").write_text(str(guest.pid))
             await guard.set_deadline(time.monotonic() + WAIT_S)
+            assert not guard.is_up_to_date(), "the agent must not wait for the new watchdog"
+            await eventually(guard.is_up_to_date)
+            await anyio.sleep(0.5)
             assert watchdog_pid(tmp_path) != first
             assert is_alive(guest)
             await guard.close()
@@ -413,3 +409,94 @@ async def test_a_folder_that_cannot_be_written_is_said_at_the_start(tmp_path: Pa
         with pytest.raises(OSError, match="does not start"):
             await guard.start()
         await guard.close()
+
+
+def freezing(for_s: float = WAIT_S, *, last_s: float = WAIT_S) -> FencingOptions:
+    """Return options with which the watchdog freezes guests, and kills them `for_s` from now."""
+    return FencingOptions(last_s=last_s, kill_at=time.monotonic() + for_s)
+
+
+async def test_the_watchdog_freezes_guests_and_never_thaws_them(tmp_path: Path) -> None:
+    with sleeper() as guest:
+        async with watchdog(tmp_path, guest.pid) as guard:
+            await guard.start()
+            await guard.set_deadline(time.monotonic(), freezing())
+            await eventually(lambda: is_frozen(guest.pid))
+
+            await guard.set_deadline(time.monotonic() + WAIT_S)
+            await eventually(guard.is_up_to_date)
+            await anyio.sleep(0.5)
+
+            assert is_alive(guest)
+            assert is_frozen(guest.pid)
+
+
+async def test_frozen_guests_are_killed_when_the_agent_is_gone(
+    tmp_path: Path,
+) -> None:
+    """The watchdog must stay for longer than it does after a kill."""
+    with sleeper() as guest:
+        async with watchdog(tmp_path, guest.pid) as guard:
+            await guard.start()
+            options = freezing(LINGER_S + 1.0)
+            await guard.set_deadline(time.monotonic(), options)
+            await guard.close()
+
+            await eventually(lambda: not is_alive(guest))
+
+            assert options.kill_at <= time.monotonic()
+            assert guest.returncode == -signal.SIGKILL
+
+
+async def test_a_guest_that_is_continued_without_a_lease_is_killed(tmp_path: Path) -> None:
+    with sleeper() as guest:
+        assert freeze_process(guest.pid)
+        async with watchdog(tmp_path, guest.pid) as guard:
+            await guard.start()
+            await guard.set_deadline(time.monotonic(), freezing(last_s=0.0))
+            await anyio.sleep(0.5)
+            assert is_alive(guest)
+
+            guest.send_signal(signal.SIGCONT)
+
+            await eventually(lambda: not is_alive(guest))
+
+
+# The main thread waits uninterruptibly in vfork, as it would for an NFS server. Another thread runs.
+BLOCKED_GUEST = """
+import ctypes, os, sys, threading, time
+
+def run():
+    while True:
+        os.write(1, b".")
+        time.sleep(0.01)
+
+threading.Thread(target=run, daemon=True).start()
+libc = ctypes.CDLL(None)
+actions = ctypes.create_string_buffer(256)
+libc.posix_spawn_file_actions_init(actions)
+libc.posix_spawn_file_actions_addopen(actions, 0, sys.argv[1].encode(), os.O_RDONLY, 0)
+libc.posix_spawn(None, b"/bin/true", actions, None, (ctypes.c_char_p * 2)(b"true", None), None)
+"""
+
+
+async def test_a_guest_is_frozen_although_its_main_thread_waits_for_storage(tmp_path: Path) -> None:
+    fifo, output = tmp_path / "fifo", tmp_path / "output"
+    os.mkfifo(fifo)
+    with output.open("wb") as file:
+        guest = await anyio.open_process([sys.executable, "-c", BLOCKED_GUEST, fifo], stdout=file)
+    async with guest:
+        try:
+            children = Path(f"/proc/{guest.pid}/task/{guest.pid}/children")
+            await eventually(lambda: children.read_text() and output.stat().st_size)
+
+            assert freeze_process(guest.pid)
+
+            await eventually(lambda: is_frozen(guest.pid))
+            await anyio.sleep(0.1)
+            written = output.stat().st_size
+            await anyio.sleep(0.3)
+            assert output.stat().st_size == written
+        finally:
+            guest.kill()
+            os.close(os.open(fifo, os.O_RDWR))

@@ -627,3 +627,23 @@ async def test_a_host_that_cannot_use_its_grants_is_unresponsive_until_it_can() 
 
         await send_heartbeats(10, is_lease_expired=False)
         assert pool.link.heartbeats.statuses() == {}
+
+
+@virtual
+async def test_a_grant_names_the_dead_hosts_and_lets_only_other_hosts_thaw_their_guests() -> None:
+    async with stage(*a_pool(2)) as pool:
+        assert (await pool.asks_for_a_lease(1)).dead_hosts == {}
+
+        await pool.happens(ev.HostLost(host=host_ref(2), evidence="it is gone"))
+
+        granted = await pool.asks_for_a_lease(1)
+        assert (granted.dead_hosts, granted.may_thaw) == ({host_uuid(2): 1}, True)
+        assert not (await pool.asks_for_a_lease(2)).may_thaw
+
+
+@virtual
+async def test_a_restored_pool_lets_no_host_thaw_its_guests() -> None:
+    """After the backup, the pool may have restarted them elsewhere."""
+    async with stage(*a_pool(1)) as pool:
+        await pool.happens(ev.PoolRestored(pool=pool.writer.pool.record.ref, hosts=(host_ref(1),)))
+        assert not (await pool.asks_for_a_lease(1)).may_thaw

@@ -134,6 +134,7 @@ def breaks_its_promise(patch: Patch) -> None:
 
 def keeps_guests_that_were_given_up(patch: Patch) -> None:
     patch.setattr(LeaseGuard, "was_given_up", lambda *_: False)
+    patch.setattr(LeaseGuard, "may_thaw", lambda *_: True)
 
 
 def never_enters_failsafe(patch: Patch) -> None:

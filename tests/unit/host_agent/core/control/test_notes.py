@@ -17,7 +17,7 @@ GRANT = LeaseGranted(
 
 
 def read(host: str, note: HostNote, *exchanges: NoteExchange) -> list[dict[str, HostNote]]:
-    return [exchange.to_answer({host: note}) for exchange in exchanges]
+    return [exchange.updated({host: note}) for exchange in exchanges]
 
 
 def test_a_question_is_answered_once_another_has_been_seen_before_it() -> None:
@@ -82,7 +82,7 @@ class Host:
     def exchange_notes(self, now: float, found: dict[str, HostNote]) -> None:
         """Do what the agent does with its storage."""
         self.written.append(self.exchange.ask(self.guard.question(now).promise_s, now))
-        for asker, note in self.exchange.to_answer(found).items():
+        for asker, note in self.exchange.updated(found).items():
             self.guard = self.guard.promising(asker, note.promise_s, now)
             self.exchange.answers[asker] = note.question
         others = [name for name in HOSTS if name != self.name]

@@ -11,6 +11,7 @@ import pytest
 from host_agent.__main__ import hardware_of
 from host_agent.config import AgentConfig
 from host_agent.core.control.lease import LeaseGuard
+from host_agent.shell.lease import watchdog as watchdog_program
 from host_agent.shell.lease.watchdog import Watchdog
 from host_agent.shell.lease.watchdog_pipe import Hardware
 from pool_master.core.leases.lease import LeaseTimes
@@ -95,6 +96,14 @@ def test_a_device_that_would_come_too_late_is_let_go_of(
     assert device.released == [0]
     watchdog.feed_device()
     assert device.fed == 0
+
+
+def test_frozen_guests_count_as_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    device = FakeDevice()
+    watchdog = armed(tmp_path, device)
+    assert not is_fed(watchdog, device, left_s=-300.0)
+    monkeypatch.setattr(watchdog_program, "is_frozen", lambda _pid: True)
+    assert is_fed(watchdog, device, left_s=-300.0)
 
 
 def test_it_is_fed_only_while_its_reset_would_come_in_time(

@@ -31,6 +31,7 @@ async def test_a_guest_is_reported_while_its_storage_does_not_respond(
         await watch.look(mounts, now)
         is_due = now >= STALLED_S
         assert reports == [StorageStalled(vm_uuid=VM, mounts=("/srv/vms",))] * is_due
+        assert bool(watch.responding_since(VM, now)) != is_due
 
     server_is_back.set()
     with anyio.fail_after(30.0):
@@ -38,6 +39,7 @@ async def test_a_guest_is_reported_while_its_storage_does_not_respond(
             await watch.look(mounts, STALLED_S + 5)
             await anyio.lowlevel.checkpoint()
     assert reports[1] == StorageStalled(vm_uuid=VM)
+    assert watch.responding_since(VM, STALLED_S + 6) == {"/srv/vms": STALLED_S + 5}
 
 
 def test_a_file_belongs_to_the_nearest_mount_above_it() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from pool_master.core.leases.copied_machine import why_not
 from shared.protocol.machine import Hardware, Machine
-from shared.protocol.messages import OTHER_BOOT, OTHER_MACHINE, LeaseRequest
+from shared.protocol.messages import OTHER_BOOT, OTHER_MACHINE, REPLACED, LeaseRequest
 
 BOARD: Final = Hardware("board-1", ("aa:01", "aa:02"))
 KNOWN: Final = Machine("boot-1", BOARD)
@@ -61,3 +61,11 @@ def test_who_takes_the_place_of_another_by_word_of_a_person_waits_until_its_gues
 def test_machines_are_told_apart_by_board_and_cards(other: Hardware, *, is_same: bool) -> None:
     assert BOARD.is_same(other) is is_same
     assert other.is_same(BOARD) is is_same
+
+
+def test_a_machine_with_frozen_guests_is_not_accepted_after_its_clone_has_acted_as_the_host() -> (
+    None
+):
+    request = LeaseRequest(host="h", machine=KNOWN, has_frozen_guests=True)
+    assert why_not(KNOWN, request, is_active=False, is_dead=True) == ""
+    assert why_not(Machine("boot-2", BOARD), request, is_active=False, is_dead=True) == REPLACED

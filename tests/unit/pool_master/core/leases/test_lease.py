@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from pool_master.config import load_config
 from pool_master.core.leases.authority import Predecessor
-from pool_master.core.leases.lease import LeaseTable, LeaseTimes
+from pool_master.core.leases.lease import GENERAL_OUTAGE_S, LeaseTable, LeaseTimes
 from shared.process.settings import ConfigError
 from shared.protocol.ha_timeout import CLOCK_DRIFT, RECONNECT_S, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from simulator.world.candidacy import FIXED_TIMES
@@ -66,6 +66,27 @@ def test_a_host_is_dead_once_lease_fence_and_margin_are_over() -> None:
         table.grant("peer", now)
     assert not table.is_surely_dead(HOST, 109.9)
     assert table.is_surely_dead(HOST, 110.0)
+
+
+@pytest.mark.parametrize("has_new_leader", [False, True])
+@pytest.mark.parametrize("gap_s", [2.0, GENERAL_OUTAGE_S, GENERAL_OUTAGE_S + 1.0, 300.0])
+def test_a_host_that_returns_late_from_an_outage_of_all_hosts_has_the_full_timeout(
+    gap_s: float, *, has_new_leader: bool
+) -> None:
+    times, timeout_s = LeaseTimes(), 60
+    grace_s = times.grace_s(timeout_s)
+    usual_s = times.dead_after_s(grace_s)
+    table = LeaseTable(times, since=gap_s, predecessor=Predecessor(0.0, usual_s, last_seen_at=0.0))
+    if not has_new_leader:
+        table = LeaseTable(times, since=0.0, predecessor=Predecessor(-100.0))
+        table.note_service(0.0, grace_s)
+        table.grant(HOST, 0.0, grace_s)
+
+    table.note_service(gap_s, grace_s)
+
+    assert table.surely_dead_at(HOST) >= gap_s + timeout_s
+    if gap_s <= GENERAL_OUTAGE_S:
+        assert table.surely_dead_at(HOST) == usual_s, "an election must not delay restarts"
 
 
 def test_every_grant_counts_anew() -> None:

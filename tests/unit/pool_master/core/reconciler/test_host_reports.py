@@ -425,6 +425,16 @@ def test_a_hosts_free_memory_is_in_its_metrics_and_only_news_is_logged() -> None
     example.when_host_says(said).then_nothing_new()
 
 
+def test_an_alert_records_that_a_host_has_resumed_frozen_guests() -> None:
+    example = given(*a_pool(2), *running())
+    thawed = says.GuestsThawed(vm_uuids=(VM_UUID, "unknown"), frozen_s=229.6)
+    example.when_host_says(thawed, number=2).then()  # The VM does not run there.
+    example.when_host_says(thawed).then_so()
+    alert = [*example.pool.alerts.values()][-1]
+    assert alert.name == "HA_GUESTS_RESUMED"
+    assert "for 230 s" in alert.body
+
+
 def test_operators_are_told_of_a_guest_whose_storage_does_not_respond_and_when_it_does() -> None:
     example = given(*a_pool(2), *running())
     for mounts in (("/srv/vms",), ()):

@@ -1,0 +1,133 @@
+"""Stores the parts of the lease that the next agent needs, without making a renewal wait for the disk."""
+
+from dataclasses import replace
+from typing import Final
+
+from msgspec import structs
+
+from host_agent.core.control.journal_state import JournalChange, NoteKept, TermSeen
+from host_agent.core.control.lease import UNSTATED_PROMISE_S_MAX, LeaseGuard
+from host_agent.shell.ports.journal import Journal
+from host_agent.shell.ports.notifier import Notifier
+from shared.protocol.codec import decode, encode
+from shared.protocol.messages import LeaseGranted
+from shared.protocol.unbound import NONE_UNBOUND
+
+LEASE_NOTE: Final = "lease"
+# The boot ID with which the host last received a lease.
+BOOT_NOTE: Final = "leased boot"
+# Not empty if the log is known to say that this host has no watchdog.
+NO_WATCHDOG_NOTE: Final = "no watchdog"
+PROMISES_NOTE: Final = "promises"
+# The key in that note under which the longest remaining time is stored; all other keys are peers.
+LONGEST_PROMISE: Final = ""
+
+
+class LeaseJournal:
+    """The lease's entries in the agent's journal. The `record_` methods do not wait; `run` flushes.
+
+    `durable` is the newest state whose peers and guest list would survive a restart of the agent.
+    """
+
+    def __init__(self, journal: Journal, initial: LeaseGuard, boot_id: str) -> None:
+        self._journal, self._boot_id = journal, boot_id
+        self.durable = self._recorded = initial
+        self._is_dirty, self._dirtied = False, Notifier()
+
+    def restore(self, now: float) -> LeaseGuard:
+        """Return the initial state with the last grant and the promises that the previous agent stored."""
+        guard, notes = self.durable, self._journal.state.notes
+        if note := notes.get(LEASE_NOTE):
+            grant = decode(bytes.fromhex(note), LeaseGranted)
+            guard = replace(
+                guard,
+                lease_s=grant.lease_s,
+                fence_s=grant.fence_s,
+                grace_s=grant.extra_s,
+                others={uuid: to for uuid, to in grant.peers.items() if uuid != guard.host},
+                host_epoch=grant.host_epoch,
+                unbound=grant.unbound or NONE_UNBOUND,
+            )
+        if note := notes.get(PROMISES_NOTE):
+            promises = decode(bytes.fromhex(note), dict[str, float])
+            # A reboot resets the clock, but no promise can have more time left than when it was stored.
+            longest_s = promises.pop(LONGEST_PROMISE, UNSTATED_PROMISE_S_MAX)
+            capped = {asker: min(until, now + longest_s) for asker, until in promises.items()}
+            guard = replace(guard, promises=capped)
+        self.durable = self._recorded = guard
+        return guard
+
+    @property
+    def has_rebooted(self) -> bool:
+        """Whether the machine has booted since its last lease."""
+        return self._journal.state.notes.get(BOOT_NOTE, self._boot_id) != self._boot_id
+
+    @property
+    def had_no_watchdog(self) -> bool:
+        """Whether the host received its last lease without a watchdog."""
+        return bool(self._journal.state.notes.get(NO_WATCHDOG_NOTE))
+
+    def record_watchdog(self, *, is_enabled: bool) -> None:
+        """Record whether the host has a watchdog."""
+        self._record_note(NO_WATCHDOG_NOTE, "" if is_enabled else "yes")
+
+    def record_term(self, term: int) -> None:
+        """Record a leader's term, if it is the highest one so far."""
+        if term > self._journal.state.highest_term:
+            self._write_behind(TermSeen(term=term))
+
+    def record_grant(self, grant: LeaseGranted, guard: LeaseGuard) -> bool:
+        """Record the state after a grant; return whether more than the lease's end has changed."""
+        before, self._recorded = self._recorded, guard
+        self._record_note(BOOT_NOTE, self._boot_id)
+        is_changed = _stored_fields(guard) != _stored_fields(before)
+        if is_changed:
+            stored = structs.replace(
+                grant,
+                peers=dict(guard.others or {}),
+                keeps_peers=False,
+                wants_inventory=False,
+                arrivals=(),
+                dead_hosts={},
+                unbound=guard.unbound,
+            )
+            self._write_behind(NoteKept(name=LEASE_NOTE, value=encode(stored).hex()))
+        elif guard.unbound.version != before.unbound.version:
+            # There is nothing to store, but `durable` must advance after the pending writes.
+            self._write_behind()
+        return is_changed
+
+    def record_promises(self, guard: LeaseGuard, now: float) -> None:
+        """Record the host's promises to its peers."""
+        longest_s = max(0.0, guard.promised_until - now)
+        stored = encode({**guard.promises, LONGEST_PROMISE: longest_s})
+        self._write_behind(NoteKept(name=PROMISES_NOTE, value=stored.hex()))
+
+    async def run(self) -> None:
+        """Make the recorded changes durable, until cancelled."""
+        while True:
+            if not self._is_dirty:
+                await self._dirtied.wait()
+            self._is_dirty, recorded = False, self._recorded
+            await self._journal.write()
+            self.durable = recorded
+
+    def _record_note(self, name: str, value: str) -> None:
+        if self._journal.state.notes.get(name, "") != value:
+            self._write_behind(NoteKept(name=name, value=value))
+
+    def _write_behind(self, *changes: JournalChange) -> None:
+        self._journal.write_behind(*changes)
+        self._is_dirty = True
+        self._dirtied.notify()
+
+
+def _stored_fields(guard: LeaseGuard) -> tuple[object, ...]:
+    return (
+        guard.others,
+        guard.lease_s,
+        guard.fence_s,
+        guard.grace_s,
+        guard.host_epoch,
+        guard.unbound.vms,
+    )

@@ -1,0 +1,167 @@
+"""Stops the guests of a host that has no lease, and resumes them if the pool has not restarted them.
+
+Problem: a host that hears nothing cannot tell its own isolation from an outage of the whole network.
+In the first case its guests are restarted elsewhere. In the second case killing them gains nothing.
+
+Mechanism: the host freezes the guests. The next lease thaws them, or proves that they must be killed.
+A frozen guest keeps its disk locks, which would block its own restart. It is therefore also killed:
+
+- when a peer reports a failover (`LeaseGuard.with_peer_report`);
+- when its shared storage has responded for the whole HA timeout, but has no storage heartbeat through
+  which a peer could report a failover;
+- by the watchdog, when the agent has not responded for `AGENT_TIMEOUT_S`.
+
+Safety (I1): a frozen guest executes nothing, so the leader may treat it as killed. Frozen guests that
+a grant does not cover are killed before the grant takes effect. Every valid lease therefore permits
+thawing, also after a restart of the agent.
+"""
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Final
+
+import structlog
+from msgspec import structs
+
+from host_agent.core.control.lease import LeaseGuard
+from host_agent.shell.ports.hypervisor import Hypervisor
+from host_agent.shell.ports.notifier import Notifier
+from shared.protocol.messages import GuestsThawed, LeaseGranted
+
+# Long enough for a restart of the agent, and short against the time for which locks outlive a host.
+AGENT_TIMEOUT_S: Final = 15.0
+UNREPORTED_THAWS_MAX: Final = 16
+
+# Returns, by VM, since when each shared file system with files of its guest has responded.
+RespondingStorage = Callable[[Iterable[str]], Mapping[str, Mapping[str, float]]]
+
+log = structlog.get_logger(__name__)
+
+
+class SelfFencing:
+    """Freezes, thaws and kills the guests of one host. No method waits for the journal.
+
+    Attributes:
+        may_have_frozen_guests: whether the agent or the watchdog may have frozen a guest.
+        is_freezing_enabled: False while the machine shuts down.
+        heartbeat_worked_at: when the storage heartbeat last worked.
+        no_peer_had_lease_at: when all peers last answered that they had no lease.
+        unreported_kills: the VMs whose guests were killed. The agent removes those it has reported.
+        unreported_thaws: the same for thawed guests.
+        changed: notifies when there is something to report.
+    """
+
+    def __init__(
+        self,
+        hypervisor: Hypervisor,
+        *,
+        responding_storage: RespondingStorage,
+        heartbeat_folder: str,
+    ) -> None:
+        self._hypervisor = hypervisor
+        self._responding_storage = responding_storage
+        self._heartbeat_folder = Path(heartbeat_folder)
+        self._frozen: tuple[str, ...] = ()
+        self._frozen_at = math.inf
+        self._is_thaw_refused = False
+        self.may_have_frozen_guests = False
+        self.is_freezing_enabled = True
+        self.heartbeat_worked_at = self.no_peer_had_lease_at = -math.inf
+        self.unreported_kills: list[str] = []
+        self.unreported_thaws: deque[GuestsThawed] = deque(maxlen=UNREPORTED_THAWS_MAX)
+        self.changed = Notifier()
+
+    async def fence(self, guard: LeaseGuard, now: float) -> None:
+        """Freeze or kill every guest that is bound to the lease. Repeat this while the host must self-fence."""
+        frozen: tuple[str, ...] = ()
+        if self._may_freeze(guard):
+            self.may_have_frozen_guests = True
+            frozen = await self._hypervisor.freeze_guests(guard.unbound)
+        is_changed, self._frozen = frozen != self._frozen, frozen
+        if frozen and is_changed:
+            self._frozen_at = min(self._frozen_at, guard.fence_at)
+            log.error("lease.guests_frozen", frozen=frozen)
+        if is_changed or not frozen:
+            spared = structs.replace(guard.unbound, vms=(*guard.unbound.vms, *frozen))
+            self._record_kills(await self._hypervisor.destroy_all_fast(spared))
+        if not self._may_freeze(guard):
+            await self.kill_frozen_guests()
+            self._forget_frozen_guests()
+        if blocking := self._guests_that_may_block_restarts(guard, now):
+            killed = await self._hypervisor.destroy_frozen(blocking)
+            self._record_kills(killed, "their shared storage has no storage heartbeat")
+
+    async def thaw(self, now: float) -> None:
+        """Resume the frozen guests. The caller must hold a valid lease that the watchdog has received."""
+        frozen_s, is_refused = max(0.0, now - self._frozen_at), self._is_thaw_refused
+        self._forget_frozen_guests()
+        if is_refused:
+            # The first kill may have missed a guest, for example one that was being frozen.
+            await self.kill_frozen_guests()
+        elif thawed := await self._hypervisor.thaw_guests():
+            log.warning("lease.guests_thawed", thawed=thawed, frozen_s=round(frozen_s, 1))
+            self.unreported_thaws.append(GuestsThawed(vm_uuids=thawed, frozen_s=frozen_s))
+            self.changed.notify()
+
+    def must_kill_before(self, guard: LeaseGuard, grant: LeaseGranted) -> bool:
+        """Return whether `kill_outdated_guests` must finish before this grant takes effect."""
+        is_thaw_refused = self.may_have_frozen_guests and not guard.may_thaw(grant)
+        return is_thaw_refused or guard.was_given_up(grant)
+
+    async def kill_outdated_guests(self, guard: LeaseGuard, grant: LeaseGranted) -> None:
+        """Kill the guests that the pool may have restarted elsewhere before this grant."""
+        self._is_thaw_refused = self.may_have_frozen_guests
+        await self.kill_frozen_guests()
+        if guard.was_given_up(grant):
+            killed = await self._hypervisor.destroy_all_fast(guard.kept_by(grant))
+            self._record_kills(killed, "the host was declared dead")
+
+    async def kill_frozen_guests(self) -> None:
+        """Kill all guests that are frozen."""
+        killed = await self._hypervisor.destroy_frozen(await self._hypervisor.frozen_guests())
+        self._record_kills(killed, "they may have been restarted elsewhere")
+
+    async def find_frozen_guests(self, guard: LeaseGuard, now: float) -> None:
+        """Take over the guests that a previous agent has left frozen."""
+        if await self._hypervisor.frozen_guests():
+            self.may_have_frozen_guests, self._frozen_at = True, min(now, guard.fence_at)
+
+    def watchdog_kill_at(self, guard: LeaseGuard, now: float) -> float:
+        """Return until when the watchdog may freeze the guests instead of killing them."""
+        if now < guard.valid_until or not self._may_freeze(guard):
+            return -math.inf
+        self.may_have_frozen_guests |= now + AGENT_TIMEOUT_S >= guard.fence_at
+        return now + AGENT_TIMEOUT_S
+
+    def _may_freeze(self, guard: LeaseGuard) -> bool:
+        return guard.may_freeze and self.is_freezing_enabled
+
+    def _guests_that_may_block_restarts(self, guard: LeaseGuard, now: float) -> list[str]:
+        """Return the frozen guests whose locks other hosts may be waiting for, unnoticed by this host.
+
+        Storage that has only just returned does not count: after an outage of the whole network, storage
+        responds before the first lease arrives.
+        """
+
+        def unobserved_s(mount: str, responding_since: float) -> float:
+            has_heartbeat = self._heartbeat_folder.is_relative_to(mount)
+            observed_at = self.heartbeat_worked_at if has_heartbeat else -math.inf
+            return now - max(responding_since, observed_at, self.no_peer_had_lease_at)
+
+        return [
+            vm_uuid
+            for vm_uuid, mounts in self._responding_storage(self._frozen).items()
+            if any(unobserved_s(*mount) >= guard.tolerated_outage_s for mount in mounts.items())
+        ]
+
+    def _forget_frozen_guests(self) -> None:
+        self.may_have_frozen_guests, self._frozen, self._frozen_at = False, (), math.inf
+        self._is_thaw_refused = False
+
+    def _record_kills(self, killed: tuple[str, ...], reason: str = "the host has no lease") -> None:
+        if killed:
+            log.error("lease.fenced", killed=killed, reason=reason)
+            self.unreported_kills += [vm for vm in killed if vm not in self.unreported_kills]
+        self.changed.notify()

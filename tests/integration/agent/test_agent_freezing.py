@@ -1,0 +1,194 @@
+"""A host without a lease freezes its guests. Only a valid lease thaws them, and they never block a restart."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import anyio
+import pytest
+
+from host_agent.shell.lease.self_fencing import AGENT_TIMEOUT_S
+from shared.protocol.messages import REPLACED, DomainChange, DomainChanged, GuestsThawed
+from simulator.world.virtual_time import virtual
+from tests.support.agents import (
+    HOST,
+    LEASE_S,
+    START,
+    VM,
+    Stage,
+    bodies,
+    fenced_after,
+    host_uuid,
+    pool_of,
+    stage,
+)
+
+GRACE_S = 30.0
+TOLERATED_S = LEASE_S + GRACE_S
+
+
+def cut_network(pool: Stage) -> None:
+    pool.network.reaches = lambda *_: False
+    pool.leader.is_silent = True
+
+
+@asynccontextmanager
+async def pool_with_frozen_guest() -> AsyncIterator[Stage]:
+    """Three hosts in an outage of the whole network that has lasted for minutes."""
+    async with pool_of(3) as pool:
+        pool.leader.extra_s = GRACE_S
+        await anyio.sleep(2.0)
+        cut_network(pool)
+        assert await fenced_after(pool, within_s=60.0) > GRACE_S
+        await anyio.sleep(120.0)
+        assert pool.frozen() == [VM]
+        yield pool
+
+
+async def assert_killed_without_running(pool: Stage, *, within_s: float = 5.0) -> None:
+    with anyio.fail_after(within_s):
+        while pool.frozen():  # noqa: ASYNC110 - virtual time
+            await anyio.sleep(0.01)
+    assert pool.running() == []
+
+
+@virtual
+async def test_a_guest_resumes_after_an_outage_of_the_whole_network() -> None:
+    async with pool_with_frozen_guest() as pool:
+        pool.leader.is_silent = False
+        await anyio.sleep(5.0)
+
+        assert pool.running() == [VM]
+        reports = await pool.leader.reports()
+        (thawed,) = bodies(reports, GuestsThawed)
+        assert (thawed.vm_uuids, thawed.frozen_s) == ((VM,), pytest.approx(120.0, abs=3.0))
+        assert bodies(reports, DomainChanged) == []
+
+
+@pytest.mark.parametrize(
+    ("setting", "value"),
+    [("host_epoch", 1), ("may_thaw", False)],
+    ids=["declared dead", "restored pool or leader of 0.1.0"],
+)
+@virtual
+async def test_a_lease_that_does_not_cover_a_frozen_guest_kills_it(
+    setting: str, value: object
+) -> None:
+    async with pool_with_frozen_guest() as pool:
+        setattr(pool.leader, setting, value)
+        pool.leader.is_silent = False
+
+        await assert_killed_without_running(pool)
+
+        await anyio.sleep(5.0)
+        (change,) = bodies(await pool.leader.reports(), DomainChanged)
+        assert change.change is DomainChange.FENCED
+
+
+@virtual
+async def test_a_refusal_thaws_nothing_and_a_replaced_host_kills_its_guests() -> None:
+    async with pool_with_frozen_guest() as pool:
+        pool.leader.is_silent, pool.leader.refused = False, set(pool.leader.peers)
+        await anyio.sleep(10.0)
+        assert pool.frozen() == [VM]
+
+        pool.leader.refusal = REPLACED
+        await assert_killed_without_running(pool)
+
+        await anyio.sleep(3.0)
+        last = next(x for x in reversed(pool.leader.requests) if x.host == HOST)
+        assert not last.has_frozen_guests
+
+
+def let_peers_report(pool: Stage, channel: str) -> None:
+    """Give the first host's peers leases, and let it hear of them only through this channel."""
+    pool.leader.is_silent, pool.leader.refused = False, {HOST}
+    pool.notes.is_there = channel == "storage"
+    pool.network.reaches = lambda *_: channel == "network"
+
+
+@pytest.mark.parametrize("channel", ["storage", "network"])
+@virtual
+async def test_a_frozen_guest_is_killed_when_peers_have_held_leases_for_the_timeout(
+    channel: str,
+) -> None:
+    async with pool_with_frozen_guest() as pool:
+        let_peers_report(pool, channel)
+        await anyio.sleep(TOLERATED_S - 1.0)
+        assert pool.frozen() == [VM]
+
+        await assert_killed_without_running(pool, within_s=8.0)
+
+
+@pytest.mark.parametrize("channel", ["storage", "network"])
+@virtual
+async def test_a_frozen_guest_is_killed_when_a_peer_reports_that_its_host_is_declared_dead(
+    channel: str,
+) -> None:
+    async with pool_with_frozen_guest() as pool:
+        pool.leader.dead_hosts = {HOST: 1}
+        let_peers_report(pool, channel)
+
+        await assert_killed_without_running(pool, within_s=8.0)
+
+
+@virtual
+async def test_an_old_storage_heartbeat_does_not_kill_a_guest() -> None:
+    """The peers lose their leases and the storage a few seconds after the first host."""
+    async with pool_of(3) as pool:
+        pool.leader.extra_s = GRACE_S
+        let_peers_report(pool, "storage")
+        pool.leader.refused = set()
+        await anyio.sleep(100.0)
+        pool.leader.refused = {HOST}
+        await anyio.sleep(5.0)
+        last_notes = {host: notes[-1:] for host, notes in pool.notes.written.items()}
+        await anyio.sleep(3.0)
+        cut_network(pool)
+        pool.notes.is_there = False
+        unread = {host: notes[-1:] for host, notes in pool.notes.written.items()}
+        assert unread != last_notes
+        await anyio.sleep(100.0)
+
+        pool.notes.is_there = True
+        await anyio.sleep(10.0)
+
+        assert pool.frozen() == [VM]
+
+
+@asynccontextmanager
+async def pool_whose_agent_left_a_frozen_guest() -> AsyncIterator[Stage]:
+    async with stage() as pool:
+        pool.leader.peers = {host_uuid(each): f"host{each}" for each in (1, 2)}
+        async with pool.agent(1):
+            await anyio.sleep(2.0)
+            await pool.leader.send(HOST, START)
+            await pool.leader.outcome("start")
+            cut_network(pool)
+            await anyio.sleep(100.0)
+        assert pool.frozen() == [VM]
+        yield pool
+
+
+@virtual
+async def test_the_watchdog_kills_frozen_guests_of_an_agent_that_does_not_return() -> None:
+    async with pool_whose_agent_left_a_frozen_guest() as pool:
+        await assert_killed_without_running(pool, within_s=AGENT_TIMEOUT_S + 1.0)
+
+
+@virtual
+async def test_a_restarted_agent_resumes_the_frozen_guests() -> None:
+    async with pool_whose_agent_left_a_frozen_guest() as pool, pool.agent(1):
+        await anyio.sleep(100.0)
+        assert pool.frozen() == [VM]
+        pool.leader.is_silent = False
+        await anyio.sleep(3.0)
+        assert pool.running() == [VM]
+
+
+@virtual
+async def test_an_agent_that_has_lost_its_journal_kills_the_frozen_guests() -> None:
+    async with pool_whose_agent_left_a_frozen_guest() as pool:
+        pool.disks[1].forget()
+        pool.leader.is_silent = False
+        async with pool.agent(1):
+            await assert_killed_without_running(pool)
