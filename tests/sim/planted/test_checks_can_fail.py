@@ -6,6 +6,8 @@ accident may not be next time. `kinds` are the faults that bring it out soonest.
 the second, `scenario` is a written one in which they do. Bugs are tried side by side, each in a process that has no other.
 
 Some bugs hurt nobody as long as something else is right. Those are tried in pairs: neither does harm, both do.
+
+`find_seeds.py` finds new values for `first` when seeds have changed their behaviour.
 """
 
 import re
@@ -45,7 +47,7 @@ BUGS: Final = (
     Bug(name="fences_too_late", seen_by="12 ", scenario="host-fences-itself-first"),
     Bug(name="sets_no_watchdog_deadline", seen_by="12 ", scenario="agent-freezes"),
     Bug(name="never_leaves_failsafe", seen_by=("liveness", "5")),
-    Bug(name="takes_every_migration_for_done", seen_by="1 ", first=6, kinds=("migration-trouble",)),
+    Bug(name="takes_every_migration_for_done", seen_by="1 ", first=8, kinds=("migration-trouble",)),
     Bug(
         name="lets_guests_run_where_they_arrive",
         seen_by="1 ",
@@ -84,9 +86,9 @@ BUGS: Final = (
     Bug(name="declares_hosts_lost_too_early", seen_by="12 ", scenario="host-fences-itself-first"),
     Bug(name="resets_without_proof", seen_by=("1 ", "12 ")),
     Bug(name="sends_nothing_twice", seen_by="step", scenario="commands-and-reports-stall"),
-    Bug(name="accepts_the_word_of_a_former_domain", seen_by=("1 ", "12 "), first=20),
+    Bug(name="accepts_the_word_of_a_former_domain", seen_by=("1 ", "12 "), first=22),
     Bug(name="takes_reports_again", seen_by=("5", "liveness")),
-    Bug(name="ends_a_task_with_every_answer", seen_by="5 exactly one end"),
+    Bug(name="ends_a_task_with_every_answer", seen_by="5 exactly one end", first=6),
     Bug(
         name="commits_a_migration_before_it_has_arrived",
         seen_by="step",
@@ -105,7 +107,7 @@ BUGS: Final = (
         scenario="two-migrations-to-the-last-room",
     ),
     Bug(name="uses_an_incarnation_again", seen_by="6 "),
-    Bug(name="lets_operations_meet", seen_by=("1 ", "5", "no defect"), first=8),
+    Bug(name="lets_operations_meet", seen_by=("1 ", "5", "no defect"), first=9),
     Bug(name="advertises_as_if_at_rest", seen_by="7 "),
     Bug(name="tells_of_no_deletion", seen_by="10 "),
     Bug(name="gives_a_token_twice", seen_by="10 "),
@@ -179,7 +181,7 @@ BUGS: Final = (
     Bug(
         name="ignores_the_grace_period",
         seen_by="33 ",
-        first=2,
+        first=4,
         within=8,
         kinds=("installed-pool", "cable-cut"),
     ),
