@@ -53,7 +53,8 @@ page: setup
 	@PATH="$(CURDIR)/.venv/bin:$$PATH" ui/build.sh
 
 # What machines install, into dist/: a wheel and a package for the release of Debian or Ubuntu on which this runs.
-package: setup
+package:
+	@deploy/setup.sh --to-run
 	@deploy/package/build.sh
 
 # What a release consists of: packages of several releases of Debian, signed, as a repository for apt. Needs root.

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Make .venv with vmpool in it, and install the system packages it uses. Called by every make target; `make test` adds
-# --for-tests, and `make run` --to-run, which leaves out the tools for development.
+# --for-tests, and `make run` and `make package` --to-run, which leaves out the tools for development.
 #
 # Rules: quick and silent when nothing is to do; every download is retried a few times, never for ever; what cannot be
 # had is named in one block, and the rest is set up without it. All long output goes to .venv/setup.log.
