@@ -26,11 +26,11 @@ def test_keys_are_spelled_in_one_way_and_end_in_their_unit() -> None:
 @pytest.mark.parametrize(
     ("key", "value", "why"),
     [
-        ("return-after-s", "10m", "it takes a whole number of seconds"),
+        ("return-after-s", "10m", "it takes 0 to 604800 seconds"),
         ("return_after_s", "600", "the setting is called return-after-s"),
         ("replication-evry-s", "60", "the setting is called replication-every-s"),
         ("guests-at-host-stop", "stay", "it takes migrate, suspend or shutdown"),
-        ("ha-storm-share", "nan", "it takes a share, as 0.5"),
+        ("ha-storm-share", "nan", "it takes a share from 0 to 1, as 0.5"),
         ("mail-summary-at", "6", "it takes a time, as 06:00"),
     ],
 )
