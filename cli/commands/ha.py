@@ -54,6 +54,11 @@ WOULD_WAIT: Final = (
     "Restarts would be delayed: if so many hosts become unreachable at once, the pool waits until enough of them are"
     " live again, or until `vmpool host declare-dead` confirms that they are off."
 )
+DELAYS: Final = {
+    "awaits_hosts": WOULD_WAIT,
+    "awaits_confirmation": "Restarts would wait for `vmpool host declare-dead`, because the failed host has neither a"
+    " watchdog nor a working fence agent.",
+}
 
 
 @app.command()
@@ -101,8 +106,9 @@ def plan(
     if hosts and not rows:
         terminal.say("No protected VM runs on these hosts.")
     _print_moves(terminal, rows)
-    if any("awaits_hosts" in there for there in moves.values()):
-        terminal.say(WOULD_WAIT, "yellow")
+    for key, warning in DELAYS.items():
+        if any(key in there for there in moves.values()):
+            terminal.say(warning, "yellow")
     for priority, outcome in OUTCOMES.items():
         if names := [other["vm"] for other in others if other["priority"] == priority]:
             terminal.say(f"{outcome}: {', '.join(names)}")

@@ -7,7 +7,7 @@ leader's real decisions run on the result. Hosts are simulated only by completin
 from dataclasses import dataclass
 from typing import Any, Final
 
-from hypothesis import event, given
+from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
 from pool_master.core.log.ha_events import HostUnresponsive
@@ -99,6 +99,7 @@ failures = st.builds(
 )
 
 
+@settings(max_examples=min(settings().max_examples, 3_000))  # Each takes about 50 ms.
 @given(
     host_gibs=st.lists(st.sampled_from((12, 8, 16, 10)), min_size=3, max_size=5),
     vms=st.lists(vm_specs, min_size=5, max_size=10),

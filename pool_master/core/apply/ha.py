@@ -37,12 +37,13 @@ INCARNATIONS_SKIPPED: Final = 1_000_000
 MISWIRED_DEVICES_MAX: Final = 8
 
 
-@applies_shapeless
+# The timeout decides on which replicas the failover plan counts, so its changes are not shapeless.
+@applies
 def _(pool: Pool, event: ev.HaEnabled, _recorded: ev.Recorded, record: PoolRecord) -> Touched:
     return pool.put(changed(_configure(record, event.configuration or EMPTY_MAP), ha_enabled=True))
 
 
-@applies_shapeless
+@applies
 def _(pool: Pool, event: HaTimeoutSet, _recorded: ev.Recorded, record: PoolRecord) -> Touched:
     configuration = record.ha_configuration | {TIMEOUT_KEY: str(event.timeout_s)}
     return pool.put(_configure(record, configuration))
@@ -53,7 +54,7 @@ def _configure(record: PoolRecord, configuration: StringMap) -> PoolRecord:
     return changed(record, ha_configuration=configuration, ha_longest_timeout_s=longest_s)
 
 
-@applies_shapeless
+@applies
 def _(pool: Pool, event: ev.HaDisabled, _recorded: ev.Recorded) -> Touched:
     if event.pool in pool.pools:
         for restart in [x for x in pool.restarts.values() if not x.is_owed]:

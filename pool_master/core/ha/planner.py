@@ -21,7 +21,7 @@ from pool_master.core.rules.placement import (
     lasting_hosts,
     memory_needed,
 )
-from pool_master.core.rules.replicas import hosts_for_replica, protecting_replicas
+from pool_master.core.rules.replicas import failover_hosts
 from pool_master.core.rules.reservations import reserved_host
 from pool_master.core.rules.scheduler import Guest, Places, Room, Tie, place, place_all_or_most
 from pool_master.core.rules.vifs import hosts_using, is_internal
@@ -130,7 +130,7 @@ def guest_of(pool: Pool, vm: Vm) -> Guest:
     config, known_home, shape, guest = pool.planned.get(vm.ref, (None, None, None, None))
     is_same = config is vm.config and known_home == vm.resident_on and shape is pool.shape
     if not (is_same and isinstance(guest, Guest) and guest.need == needed):
-        guest = guest_to_place(pool, vm, needed, _restart_hosts(pool, vm))
+        guest = _restart_candidate(pool, vm, needed)
         ties = (*guest.ties, *_network_ties(pool, vm))
         guest = replace(guest, cpu=100 * vm.config.VCPUs_max, ties=ties)
         pool.planned[vm.ref] = (vm.config, vm.resident_on, pool.shape, guest)
@@ -138,13 +138,18 @@ def guest_of(pool: Pool, vm: Vm) -> Guest:
     return guest
 
 
-def _restart_hosts(pool: Pool, vm: Vm) -> list[HostRef]:
-    """Return the hosts on which the pool would restart the VM, regardless of their free memory."""
+def _restart_candidate(pool: Pool, vm: Vm, needed: int) -> Guest:
+    """Return the VM with the hosts on which the pool would restart it, regardless of their free memory."""
     if restart_error(vm):
-        return []
-    found = [lasting_hosts(pool, vm, srs=srs_without_host(pool, vm))]
-    found += [hosts_for_replica(pool, vm, replica) for replica in protecting_replicas(pool, vm)]
-    return [x for hosts in found for x in hosts if pool.hosts[x].enabled]
+        return guest_to_place(pool, vm, needed, ())
+    with_disks = lasting_hosts(pool, vm, srs=srs_without_host(pool, vm))
+    with_replica = failover_hosts(pool, vm)
+    hosts = (host for host in (*with_disks, *with_replica) if pool.hosts[host].enabled)
+    guest = guest_to_place(pool, vm, needed, hosts)
+    if with_replica and vm.resident_on == NULL_HOST:
+        # A halted VM restarts with its own disks as long as their host is live.
+        return replace(guest, preferred=(*with_disks, *guest.preferred))
+    return guest
 
 
 def _network_ties(pool: Pool, vm: Vm) -> list[Tie]:

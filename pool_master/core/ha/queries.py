@@ -18,6 +18,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import host_of, vm_of
 from pool_master.core.rules.vm_operations import restart_error
 from pool_master.core.schema.datamodel import BOOL, INT, STRING, map_of, query, ref_to
+from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import PowerState
@@ -87,6 +88,8 @@ def ha_compute_vm_failover_plan(
     That is OPERATION_BLOCKED if its blocked_operations contain start. Protected VMs are placed before all others.
 
     `awaits_hosts` is vmpool's own: so many hosts failed at once that restarts would first wait for their return.
+    So is `awaits_confirmation`: the VM's host has neither a watchdog nor a working fence agent, so the restart would wait
+    until an operator declares the host dead.
     """
     asked = {ref: vm_of(pool, ref) for ref in failed_vms}
     before = layout_of(pool)
@@ -114,9 +117,15 @@ def ha_compute_vm_failover_plan(
         if vm.ref in places:
             reason = layout.room.why(guest, places[vm.ref])
             plan[str(vm.ref)] = {"host": str(places[vm.ref]), "reason": reason, **waits}
+            if vm.resident_on in failed_hosts and not _can_be_fenced(pool.hosts[vm.resident_on]):
+                plan[str(vm.ref)]["awaits_confirmation"] = "true"
         else:
             plan[str(vm.ref)] = _refusal(vm, has_host=not guest.may_boot_on <= {*failed_hosts})
     return plan
+
+
+def _can_be_fenced(host: Host) -> bool:
+    return host.has_watchdog or bool(host.trusted_fence_device)
 
 
 def _refusal(vm: Vm, *, has_host: bool) -> dict[str, str]:

@@ -24,6 +24,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.replication import Order, Replication, SiteReplication
 from pool_master.core.state.storage import Sr, Vdi
 from pool_master.core.state.vm import Vm
+from shared.protocol.ha_timeout import CLOCK_DRIFT, RECONNECT_S, timeout_of
 from shared.protocol.settings import REPLICATION_KEEP
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import OperationNotAllowed, SrFull, SrHasNoPbds, XenApiError
@@ -32,6 +33,8 @@ from shared.xenapi.vm_keys import FREE_SHARE_MIN, REPLICATES
 
 # A VHD, as which hosts send them to each other, holds no more.
 BYTES_MAX: Final = 2040 * 1024**3
+# A host is declared dead about this long after its grace period: the last lease, and the time to stop guests.
+_LEASE_MARGIN_S: Final = 3
 
 
 def is_replica(pool: Pool, vm: Vm) -> bool:
@@ -59,9 +62,32 @@ def replicas_of(pool: Pool, vm: Vm) -> list[Vm]:
 
 
 def protecting_replicas(pool: Pool, vm: Vm) -> list[Vm]:
-    """Return those of its replicas on which a plan may count: not if the pool makes replicas, and they are late."""
-    is_late = vm.replication is not None and vm.replication.is_late
-    return [] if is_late else replicas_of(pool, vm)
+    """Return those of its replicas on which a plan may count: none if they are late, or may exceed `max_loss`."""
+    order = vm.replication
+    if order is not None and (order.is_late or _may_exceed_max_loss(pool, order)):
+        return []
+    return replicas_of(pool, vm)
+
+
+def _may_exceed_max_loss(pool: Pool, order: Replication) -> bool:
+    """Whether a failover may have to wait for an operator. The loss counts until the host is declared dead."""
+    timeout_s = timeout_of(pool.record.ha_configuration)
+    detection_s = (timeout_s + RECONNECT_S) * (1 + CLOCK_DRIFT) + _LEASE_MARGIN_S
+    return bool(order.loss_s_max) and not 0 < order.every_s <= order.loss_s_max - detection_s
+
+
+def failover_hosts(pool: Pool, vm: Vm) -> list[HostRef]:
+    """Return the hosts on which the pool would restart the VM from a replica if its own host failed.
+
+    As in `failover_due`, that is the newest usable replica, and only if no other host reaches the VM's disks.
+    """
+    if not (replicas := protecting_replicas(pool, vm)):
+        return []
+    own = hosts_reaching(pool, [vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)])
+    if len(own) > 1:
+        return []
+    found = ([x for x in hosts_for_replica(pool, vm, each) if x not in own] for each in replicas)
+    return next(filter(None, found), [])
 
 
 def hosts_for_replica(pool: Pool, vm: Vm, replica: Vm) -> list[HostRef]:

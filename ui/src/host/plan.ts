@@ -131,15 +131,16 @@ const RESTART_PROBLEMS: Record<string, string> = {
 
 async function afterFailure(host: HostView): Promise<Places> {
   const vms = host.vms.map((vm) => vm.ref);
-  const answer = await call<Record<Ref, { host?: Ref; reason?: string; error_code?: string }>>(
+  const answer = await call<Record<Ref, { host?: Ref; reason?: string; error_code?: string; awaits_confirmation?: string }>>(
     "pool.ha_compute_vm_failover_plan",
     [host.ref],
     vms,
   );
   return new Map(
-    Object.entries(answer).map(([vm, { host, reason, error_code }]) => {
+    Object.entries(answer).map(([vm, { host, reason, error_code, awaits_confirmation }]) => {
       const problem = RESTART_PROBLEMS[error_code ?? ""] ?? "No other host can run it. Select it, and ask why it is where it is.";
-      return [vm, { host, reason: host ? reason : problem }];
+      const delay = awaits_confirmation ? ", but only after you declare its present host dead, which has no watchdog or working fence agent" : "";
+      return [vm, { host, reason: host ? `${reason ?? ""}${delay}` : problem }];
     }),
   );
 }

@@ -9,7 +9,7 @@ from pool_master.core.ha import headroom
 from pool_master.core.ha.headroom import Headroom
 from pool_master.core.ha.overcommit import preserving_plan
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HostUnresponsive
+from pool_master.core.log.ha_events import FenceDeviceVerified, HostUnresponsive, HostWatchdogSeen
 from pool_master.core.log.vm_group_events import VmGrouped
 from pool_master.core.recovery.restarts import HELD_BACK
 from shared.xenapi.enums import PlacementPolicy, VmOperation
@@ -238,6 +238,13 @@ def test_blocking_start_on_affects_neither_the_plan_nor_the_restart() -> None:
     example = given(*a_pool(2), ENABLED, *blocked)
     assert plan_for_first_host(example)[DB]["host"] == HOST_2
     assert begun(look(example.when_lost(HOST).then_so())) == {DB: HOST_2}
+
+
+def test_the_plan_warns_if_only_an_operator_could_confirm_the_failure() -> None:
+    example = given(*a_pool(2), *guest("db"), HostWatchdogSeen(host=HOST, has_watchdog=False))
+    assert plan_for_first_host(example)[DB]["awaits_confirmation"] == "true"
+    example.record([FenceDeviceVerified(host=HOST, fingerprint="ipmi")])
+    assert "awaits_confirmation" not in plan_for_first_host(example)[DB]
 
 
 def test_the_plan_places_protected_vms_before_the_others_that_it_is_asked_about() -> None:

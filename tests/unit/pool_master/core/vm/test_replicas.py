@@ -7,7 +7,7 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
-from pool_master.core.ha.planner import layout_of, max_failures
+from pool_master.core.ha.planner import guest_of, layout_of, max_failures
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.vtpm_events import VtpmCreated
@@ -22,7 +22,17 @@ from shared.protocol.messages import CommandSucceeded
 from shared.protocol.storage import DeleteDisk, MergeImages
 from shared.xenapi.enums import HostOperation
 from shared.xenapi.refs import SrRef, VbdRef, VdiRef, VmRef, VtpmRef, derive_ref
-from tests.support.facts import HOST, HOST_2, POOL, VM, a_pool, vm_created, vm_started
+from tests.support.facts import (
+    HOST,
+    HOST_2,
+    HOST_3,
+    POOL,
+    VM,
+    a_pool,
+    live_host,
+    vm_created,
+    vm_started,
+)
 from tests.support.spec import Example, given
 from tests.support.storage import (
     SR,
@@ -30,6 +40,7 @@ from tests.support.storage import (
     VDI,
     an_sr,
     host_did,
+    plugged_on,
     record,
     vbd_created,
     vdi_created,
@@ -273,3 +284,19 @@ def test_the_failover_plan_counts_the_host_that_has_a_replica() -> None:
     assert max_failures(layout_of(example.pool)) == 0
     example = example.when_called("VM.add_replica", snapshot, "on n2", {disk: COPY}).then_so()
     assert max_failures(layout_of(example.pool)) == 1
+
+
+def test_the_plan_does_not_count_on_a_replica_while_another_host_reaches_the_disks() -> None:
+    example, _ = replicated()
+    example.record([*live_host(3), *plugged_on(3)])
+    assert guest_of(example.pool, example.vm()).may_boot_on == {HOST, HOST_3}
+
+
+def test_the_plan_counts_only_on_the_replica_that_a_failover_would_use() -> None:
+    third, copy = SrRef(derive_ref("third", "SR")), VdiRef(derive_ref("second copy", "VDI"))
+    example, snapshot, disk = a_snapshot(
+        *live_host(3), *an_sr(3, sr=third), vdi_created(copy, sr=third)
+    )
+    for name, target in (("on n2", COPY), ("on n3", copy)):
+        example.when_called("VM.add_replica", snapshot, name, {disk: target}).then_so()
+    assert guest_of(example.pool, example.vm()).may_boot_on == {HOST, HOST_2}

@@ -298,6 +298,18 @@ def test_the_failover_plan_counts_on_the_last_copy_while_the_next_is_made() -> N
     assert max_failures(layout_of(example.pool)) == 1
 
 
+def test_the_failover_plan_does_not_count_on_a_replica_that_could_exceed_max_loss() -> None:
+    example = ordered(max_loss=EVERY + 80)
+    go_on(example)
+    example.when_called("VM.set_ha_restart_priority", VM, "restart").then_so()
+    example.when_called("pool.enable_ha", [], {}).then_so()
+    assert max_failures(layout_of(example.pool)) == 1
+    example.when_called("pool.set_ha_timeout", POOL, 70).then_so()
+    assert max_failures(layout_of(example.pool)) == 0
+    example.when_called("VM.replicate", VM, NULL, NULL, EVERY, EVERY + 90).then_so()
+    assert max_failures(layout_of(example.pool)) == 1
+
+
 def test_a_copy_that_is_late_protects_nobody() -> None:
     example = ordered()
     go_on(example)
