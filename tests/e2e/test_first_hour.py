@@ -177,7 +177,7 @@ def test_a_vm_is_protected_and_what_would_happen_is_told_before_it_does(pool: Ru
         {"vm": "scratch", "priority": ""},
     ]
     shown = vmpool(pool, "ha", "plan", "--kill", "host1").stdout
-    assert "if there is room (best-effort): batch" in shown
+    assert "does not need (best-effort): batch" in shown
     assert "Not restarted, as they are not protected: scratch" in shown
     assert told(pool, "vm", "show", "db")["power_state"] == "Running"
     assert "The pool tolerates 1 host failures" in vmpool(pool, "ha", "plan").stdout
