@@ -9,6 +9,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 [[ ! -e .vmpool || -O .vmpool ]] || DATA=${DATA:-.vmpool-$(id -un)}
 DATA=$(realpath -m "${DATA:-.vmpool}")
 export PATH="$PWD/.venv/bin:$PATH" VMPOOL_DATA=$DATA
+readonly DESTROY_TRIES_MAX=30
 readonly READY=$DATA/demo-ready.json RESTART_S_MAX=120
 
 say() {
@@ -59,8 +60,13 @@ while [[ ! -e $READY ]]; do
     sleep 0.2
 done
 if vmpool vm show demo &>/dev/null; then # of an earlier run
-    vmpool vm stop demo --force &>/dev/null || true
-    vmpool vm destroy demo
+    # High availability may restart it at any moment until a stop has succeeded.
+    for ((try = 1; try <= DESTROY_TRIES_MAX; try++)); do
+        vmpool vm stop demo --force &>/dev/null || true
+        vmpool vm destroy demo 2>/dev/null && break
+        sleep 1
+    done
+    ((try <= DESTROY_TRIES_MAX)) || vmpool vm destroy demo
 fi
 
 say "A VM starts, and migrates while it runs"
