@@ -34,6 +34,10 @@ def _switch(cluster: Cluster, checks: Checks, host: Host, is_on: bool) -> None:
     cluster.disruptions.append(disruption)
 
     def power_on(stopped: Process | None) -> None:
+        if host.name in cluster.store.frozen:
+            # The fault that froze the machine must end before it can boot.
+            cluster.loop.call_later(1.0, power_on, stopped, context=WORLD)
+            return
         disruption.ended_at = cluster.loop.time()
         if host.process is stopped:  # The end of another fault may have restored the power.
             cluster.restore_power(host)

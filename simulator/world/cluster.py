@@ -286,7 +286,7 @@ class Cluster:
             )
 
     def _has_power(self, host: Host) -> bool:
-        return not self.fabric.is_dead(host.name)
+        return self.store.has_power(host.name)
 
     def _switch_power(self, host: Host, is_on: bool) -> None:
         # The caller is a master's process, and the effect must outlive it.

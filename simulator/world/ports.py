@@ -181,6 +181,10 @@ class WatchedStore(MemoryStore):
         # An index of the hosts with domains of each VM.
         self._places: dict[str, tuple[str, ...]] = {}
 
+    def has_power(self, host: str) -> bool:
+        """Return whether the host is switched on, even if it is frozen."""
+        return not super().is_dead(host)
+
     def is_dead(self, host: str) -> bool:
         """Return whether the host does not answer, because it has no power or is frozen."""
         return host in self.frozen or super().is_dead(host)

@@ -6,7 +6,7 @@ import pytest
 
 from simulator.checks.fencing import ELECTION_S_MAX, last_outage
 from simulator.faults.draw import draw_faults
-from simulator.faults.schedule import CableCut, PowerCut
+from simulator.faults.schedule import CableCut, HostPause, PowerCut
 from simulator.runs.simulation import Outcome, Simulation
 from simulator.world.disruptions import Disruption
 from simulator.world.processes import SimulationLoop, run_world
@@ -75,14 +75,17 @@ def test_faults_are_both_shorter_than_the_timeout_and_long_enough_for_a_failover
     assert any(lasts > timeout_s + 20 for lasts in durations)
 
 
-def test_fence_devices_confirm_a_power_loss_in_a_random_seed() -> None:
+@pytest.mark.parametrize("kind", [PowerCut, HostPause])
+def test_a_simulated_fence_device_reports_off_only_without_power(
+    kind: type[PowerCut | HostPause],
+) -> None:
     async def run(loop: SimulationLoop) -> Outcome:
-        simulation = Simulation(
-            loop, 27, Setting(kinds=("installed-pool", "fence-devices"), scenario_s=30.0)
-        )
-        simulation.faults = (PowerCut(at=15.0, lasts=12.0, host=2),)
+        setting = Setting(kinds=("installed-pool", "fence-devices"), scenario_s=20.0)
+        simulation = Simulation(loop, 27, setting)
+        simulation.faults = (kind(at=10.0, lasts=10.0, host=2),)
         return await simulation.run(0.0)
 
     outcome = run_world(run)
     assert not outcome.violations, str(outcome)
-    assert any("reports that its power is off" in line for line in outcome.trace)
+    is_reported_off = any("reports that its power is off" in line for line in outcome.trace)
+    assert is_reported_off == (kind is PowerCut)
