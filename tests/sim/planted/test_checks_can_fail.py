@@ -147,7 +147,7 @@ BUGS: Final = (
     Bug(
         name="prefers_a_copy_to_a_host_that_returns",
         seen_by="25 ",
-        first=12,
+        first=20,
         kinds=("copies", "guest-acts"),
         is_protected=True,
     ),
