@@ -52,7 +52,8 @@ class Situation(StrEnum):
     STALE_GUEST_FOUND = "a host had an outdated guest"
     FAILSAFE_ENTERED = "a host entered failsafe"
     FAILSAFE_LEFT = "a host in failsafe got a lease again"
-    FENCED_BY_AGENT = "an agent killed its host's guests"
+    FENCED_BY_AGENT = "an agent froze or killed its host's guests"
+    GUESTS_THAWED = "a host resumed its frozen guests"
     FENCED_BY_WATCHDOG = "a watchdog killed a host's guests"
     HOST_DIED_IN_MERGE = "a host or its agent died while it merged images"
     HOST_DIED_IN_TRANSFER = "a host or its agent died while a client moved a disk's content"
@@ -214,6 +215,8 @@ class Observer:
                 self.timeline.mark(pool.vms[vm].uuid, "halted", reason)
             case ev.VmStarted(vm=vm) if vm in pool.vms:
                 self.timeline.names[pool.vms[vm].uuid] = pool.vms[vm].config.name_label
+            case ev.AlertRaised(name="HA_GUESTS_RESUMED"):
+                self._count(Situation.GUESTS_THAWED, POOL)
             case ev.CancelRequested():
                 self._count(Situation.OPERATION_CANCELLED, POOL)
             case _:
