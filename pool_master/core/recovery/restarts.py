@@ -71,7 +71,7 @@ from pool_master.core.vm.replicas import failover_due
 from shared.protocol.codec import EPOCH
 from shared.protocol.messages import DomainChange, DomainChanged
 from shared.xenapi.enums import PowerState, TaskStatus
-from shared.xenapi.errors import HostIsLive, XenApiError
+from shared.xenapi.errors import HostIsLive, HostNotEnoughFreeMemory, XenApiError
 from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
 
 # Tries on different hosts without a pause between them.
@@ -273,8 +273,8 @@ def _begin_starts(draft: Draft) -> None:
     headroom = Headroom(draft.pool, unprotected, chance=draft.context.chance)
     starts = _Starts(draft, _starts_max(draft.pool) - in_flight, headroom)
     is_held = starts.begin_in_order(protected, is_held=False)
-    if not starts.is_short_of_room:
-        starts.begin(others, is_held=is_held)
+    # Memory that an operator frees for a protected VM must not go to best-effort VMs piece by piece.
+    starts.begin(others, is_held=is_held or starts.is_short_of_memory)
     # Hosts that are being evacuated need the memory: VMs without high availability wait.
     is_held |= bool(draft.pool.in_flight(Evacuation))
     starts.begin_in_order(with_host, is_held=is_held)
@@ -323,7 +323,7 @@ class _Starts:
         self._draft = draft
         self._room = room
         self._headroom = headroom
-        self.is_short_of_room = False
+        self.is_short_of_memory = False
 
     def begin_in_order(self, owed: list[Restart], *, is_held: bool) -> bool:
         """Begin restarts by their start order; return whether restarts of a lower priority must wait."""
@@ -355,7 +355,7 @@ class _Starts:
             return False
         turn, host = self._turn(owed)
         if turn is RestartAttempt.NO_ROOM:
-            self.is_short_of_room = True
+            self.is_short_of_memory = self.is_short_of_memory or self._lacks_memory(owed)
             self._explain(owed)
         # Retries for a lock leave one slot free, so that they cannot starve other restarts.
         if turn is RestartAttempt.READY and self._room > (1 if owed.is_locked else 0):
@@ -386,6 +386,10 @@ class _Starts:
         if not is_quick and now < owed.tried_at + _pause(owed.tries):
             return RestartAttempt.LATER, NULL_HOST
         return RestartAttempt.READY, self._choose(owed, untried or fitting)
+
+    def _lacks_memory(self, owed: Restart) -> bool:
+        pool = self._draft.pool
+        return _obstacle(pool, pool.vms[owed.vm]) == HostNotEnoughFreeMemory.code
 
     def _admit(self, owed: Restart, best: HostRef) -> HostRef:
         """Return the host for a VM that is ready; NULL_HOST if an unprotected VM would break the failover plan."""

@@ -136,6 +136,20 @@ def test_another_operation_on_a_restarted_vm_does_not_hold_later_orders() -> Non
     assert "web" in busy(example)
 
 
+def test_a_protected_vm_that_no_host_can_run_does_not_hold_best_effort_vms() -> None:
+    stuck = protected("stuck", VCPUs_max=1_000, VCPUs_at_startup=1_000)
+    assert busy(a_loss(*stuck, *protected("batch", ha_restart_priority="best-effort"))) == ["batch"]
+
+
+def test_a_protected_vm_without_memory_holds_best_effort_vms_for_a_limited_time() -> None:
+    huge = protected("huge", **memory(1_000))
+    example = a_loss(*huge, *protected("batch", ha_restart_priority="best-effort"))
+    for _ in range(6):
+        assert busy(example) == []
+        example.after(5 * MINUTE_S)
+    assert busy(example) == ["batch"]
+
+
 def test_a_restart_that_never_succeeds_does_not_stop_affinity_moves() -> None:
     stuck = protected("stuck", blocked_operations={VmOperation.START: "no"})
     example = a_loss(*stuck, *protected("web", HOST_2, affinity=host_ref(3)))
