@@ -47,14 +47,16 @@ def serve_what_is_common(machine: BootedMachine) -> None:
 
 
 @contextmanager
-def serving(folder: Path, clients: str) -> Iterator[None]:
+def serving(folder: Path, clients: str, *, lease_s: int = 10) -> Iterator[None]:
     """Export a new folder as the share SERVER:/ to these clients."""
     folder.mkdir()
     # A file system that can be exported, whatever the folder is on, and as the root of all that is exported (fsid=0).
     _run("mount", "-t", "tmpfs", "vmpool-test", str(folder))
     _run("mount", "-t", "nfsd", "nfsd", "/proc/fs/nfsd")
     _run("exportfs", "-o", "rw,no_root_squash,insecure,fsid=0", f"{clients}:{folder}")
-    _run("rpc.nfsd", "--no-nfs-version", "3", "--grace-time", "10", "--lease-time", "10", "2")
+    _run(
+        "rpc.nfsd", "--no-nfs-version", "3", "--grace-time", "10", "--lease-time", str(lease_s), "2"
+    )
     _run("rpc.mountd", "--no-nfs-version", "3")
     try:
         yield

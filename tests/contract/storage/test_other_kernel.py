@@ -24,6 +24,10 @@ SECONDS_MAX: Final = 7_200
         ("loop dm-mod dm-log-writes", "../../integration/nats/test_power_cut.py -m nightly"),
         ("nfsd nfsv4", "test_nfs.py"),
         ("nfsd nfsv4 bridge veth", "../../e2e/lab/test_nfs_pool.py -m nightly"),
+        (
+            "nfsd nfsv4 bridge veth tun",
+            "../../e2e/lab/test_nfs_locks.py -m nightly -k 'not frozen'",
+        ),
     ],
 )
 def test_storage_that_needs_a_kernels_driver(modules: str, tests: str) -> None:
