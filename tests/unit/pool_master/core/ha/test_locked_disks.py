@@ -6,6 +6,7 @@ import pytest
 
 from pool_master.core.api.reasons import reasons_of
 from pool_master.core.log import events as ev
+from pool_master.core.reconciler.inventory import LOCKS_REVOKED
 from pool_master.core.recovery.downtime_causes import cause_of
 from pool_master.core.recovery.locked_disks import (
     EXPECTED_RELEASE_S,
@@ -16,11 +17,11 @@ from pool_master.core.recovery.locked_disks import (
 from pool_master.core.recovery.restarts import BEST_EFFORT_TRIES_MAX, STORM_STARTS_MAX
 from shared.protocol.codec import moment_from_us
 from shared.protocol.disk_locks import lock_error
-from shared.protocol.messages import CommandFailed
+from shared.protocol.messages import CommandFailed, DomainChange, DomainChanged, DomainState
 from shared.xenapi.errors import DiskLocked, FailedToStartEmulator, InternalError, XenApiError
 from shared.xenapi.refs import VmRef
-from tests.support.facts import HOST_2, VM, VM_UUID, running
-from tests.support.spec import Example
+from tests.support.facts import HOST_2, VM, VM_UUID, a_pool, running, seen
+from tests.support.spec import Example, given
 from tests.unit.pool_master.core.ha.test_restart import (
     BEST_EFFORT,
     PROTECTED,
@@ -153,3 +154,11 @@ def test_retries_take_turns_and_leave_a_slot_for_other_vms() -> None:
         example.after(RETRY_DELAY_S)
     assert len(started) == STORM_STARTS_MAX - 1
     assert all(attempts.count(vm_ref(name)) >= 2 for name in names)
+
+
+def test_a_guest_that_was_killed_for_revoked_locks_is_started_again_without_ha() -> None:
+    killed = seen(DomainState.SHUTOFF, disk_error="locks lost")
+    report = DomainChanged(change=DomainChange.FENCED, observation=killed)
+    example = given(*a_pool(2), *running()).when_host_says(report).then_so()
+    assert any(LOCKS_REVOKED in alert.body for alert in example.pool.alerts.values())
+    assert VM in begun(look(example))
