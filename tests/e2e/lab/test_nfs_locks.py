@@ -207,6 +207,7 @@ def test_a_guest_whose_nfs_locks_were_revoked_is_restarted(nfs_pool: LabPool) ->
 def test_vms_start_soon_after_the_nfs_server_releases_a_dead_hosts_locks(nfs_pool: LabPool) -> None:
     vms = nfs_pool.lose_first_host()
     released_at = lease_end(nfs_pool.lab.hosts[0])
+    # A start is either refused or, if the dead host has a delegation for the image, blocked until the release.
     nfs_pool.declare_first_host_dead()
 
     idle_s, ran_s = nfs_pool.time_restarts(vms, released_at)
