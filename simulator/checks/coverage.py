@@ -13,6 +13,7 @@ from typing import Final
 from host_agent.core.control.lease import Expiring, Failsafe, Lapsed, MustFence, Valid
 from host_agent.shell.simulated.fabric import ACTIVE_STATES
 from pool_master.core.log import events as ev
+from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.state.task import Operation
@@ -215,7 +216,7 @@ class Observer:
                 self.timeline.mark(pool.vms[vm].uuid, "halted", reason)
             case ev.VmStarted(vm=vm) if vm in pool.vms:
                 self.timeline.names[pool.vms[vm].uuid] = pool.vms[vm].config.name_label
-            case ev.AlertRaised(name="HA_GUESTS_RESUMED"):
+            case AlertRaised(name="HA_GUESTS_RESUMED"):
                 self._count(Situation.GUESTS_THAWED, POOL)
             case ev.CancelRequested():
                 self._count(Situation.OPERATION_CANCELLED, POOL)
