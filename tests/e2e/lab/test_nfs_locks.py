@@ -21,6 +21,7 @@ import XenAPI
 
 from deploy.lab.hosts import Lab, LabHost
 from deploy.lab.preflight import lab_unavailable_reason
+from host_agent.shell.lease.watchdog import is_frozen
 from tests.support.http import short_folder
 from tests.support.lab.networks import own_network
 from tests.support.nfs import CAN_SERVE, serving
@@ -76,6 +77,10 @@ class LabPool:
         subprocess.run(["qemu-io", "-c", f"write -q -s {sector} 0 512", image], check=True)
         self.api.VM.start_on(vm, self.host_ref(self.lab.hosts[0]), False, False)
         return vm
+
+    def image_name_of(self, vm: str) -> str:
+        (vbd,) = self.api.VM.get_VBDs(vm)
+        return str(self.api.VDI.get_location(self.api.VBD.get_VDI(vbd)))
 
     def alerts_of(self, vm: str) -> str:
         uuid = self.api.VM.get_uuid(vm)
@@ -169,6 +174,12 @@ def client_folder(host: LabHost) -> Path:
     return next(x for x in clients if f'"{host.address}:' in (x / "info").read_text())
 
 
+def is_qemu(pid: int) -> bool:
+    with suppress(OSError):
+        return b"\0-name\0guest=" in Path(f"/proc/{pid}/cmdline").read_bytes()
+    return False
+
+
 def lease_end(host: LabHost) -> float:
     """Return the earliest time at which the server can release the locks of a disconnected client."""
     now = time.monotonic()
@@ -201,6 +212,36 @@ def test_a_guest_whose_nfs_locks_were_revoked_is_restarted(nfs_pool: LabPool) ->
     written_at = image.stat().st_mtime_ns
     until(lambda: image.stat().st_mtime_ns > written_at, what="the new guest writes")
     nfs_pool.api.VM.hard_shutdown(vm)
+
+
+@needs_nfs
+def test_a_guest_resumes_after_an_outage_longer_than_the_nfs_lease(nfs_pool: LabPool) -> None:
+    """No host has a lease, and the first one reaches neither its peer nor the NFS server."""
+    api, lab = nfs_pool.api, nfs_pool.lab
+    first, second = lab.hosts
+    api.pool.enable_ha([], {})
+    vm = nfs_pool.start_vm("survivor", WRITE_AT_EVERY_TICK)
+    api.VM.set_ha_restart_priority(vm, "restart")
+    (image,) = nfs_pool.images.rglob(nfs_pool.image_name_of(vm))
+    created_at = image.stat().st_mtime_ns
+    until(lambda: image.stat().st_mtime_ns > created_at, what="the guest writes")
+    (qemu,) = (pid for pid in lab.programs_on(first) if is_qemu(pid))
+
+    lab.freeze_host(second)
+    lab.partition_host(first)
+    time.sleep(LEASE_S + 30)
+    assert is_frozen(qemu)
+    lab.heal_host(first)
+    lab.thaw_host(second)
+
+    until(lambda: not is_frozen(qemu), what="the guest is thawed")
+    for _ in range(3):
+        written_at = image.stat().st_mtime_ns
+        until(lambda: image.stat().st_mtime_ns > written_at, what="the guest writes")  # noqa: B023
+    assert is_qemu(qemu), "the guest was restarted"
+    assert api.event.get_log({"type": "HostLost"}) == []
+    api.VM.hard_shutdown(vm)
+    api.pool.disable_ha()
 
 
 @needs_nfs
