@@ -179,6 +179,7 @@ class Watchdog:
             self.take_over(json.loads(self.state_file.read_text()))
         self.remember()
         self.saving: threading.Thread | None = None
+        self.needs_saving = False
         self.device: Device | None = None
         # The device's actual timeout, the first one that it accepted, and the last one requested.
         self.timeout_s = self.first_timeout_s = self.requested_timeout_s = 0
@@ -271,9 +272,10 @@ class Watchdog:
     def remember_soon(self) -> None:
         """Save the state, and go on if the disk stands still: then the next watchdog may find an older deadline."""
         if self.saving is None or not self.saving.is_alive():
+            self.needs_saving = False
             self.saving = threading.Thread(target=self.try_to_remember, daemon=True)
             self.saving.start()
-        self.saving.join(SAVED_S_MAX)
+            self.saving.join(SAVED_S_MAX)
 
     def try_to_remember(self) -> None:
         """Save the state, or report why not, as on a full disk: this watchdog must keep running."""
@@ -336,19 +338,25 @@ class Watchdog:
         run_command(self.order.get("command"))
 
     def listen(self, pause_s: float) -> None:
-        """Wait for orders at most that long, then read all that have arrived."""
+        """Wait for orders at most that long, and save the newest one."""
         if not self.is_agent_there:
             time.sleep(pause_s)
+        self.read_orders(pause_s)
+        if self.needs_saving:
+            self.remember_soon()
+            self.read_orders(0.0)
+
+    def read_orders(self, pause_s: float) -> None:
+        """Read all orders that have arrived. Each replaces the previous one, so a backlog costs no time."""
         while self.is_agent_there and select.select([0], [], [], pause_s)[0]:
             pause_s, data = 0, os.read(0, 65536)
             self.is_agent_there = bool(data)
             *lines, self.unread = (self.unread + data).split(b"\n")
-            for line in lines:
-                self.order, self.suspended = json.loads(line), suspended_s()
-                if self.order != self.remembered:
-                    self.remember_soon()
+            if lines:
+                self.order, self.suspended = json.loads(lines[-1]), suspended_s()
+                self.needs_saving = self.order != self.remembered
                 with contextlib.suppress(OSError):
-                    os.write(1, b"ok\n")
+                    os.write(1, b"ok\n" * len(lines))
 
     def run(self) -> None:
         """Run until the agent is dead and the guests are killed."""

@@ -17,7 +17,7 @@ import anyio
 import pytest
 
 from host_agent.shell.lease import watchdog_pipe
-from host_agent.shell.lease.watchdog import LINGER_S, freeze_process, is_frozen
+from host_agent.shell.lease.watchdog import LINGER_S, SAVED_S_MAX, freeze_process, is_frozen
 from host_agent.shell.lease.watchdog_pipe import (
     Hardware,
     NoWatchdog,
@@ -107,6 +107,23 @@ async def test_guests_live_while_the_deadline_moves_on_and_die_when_it_does_not(
             await guard.set_deadline(deadline)
             await eventually(lambda: not is_alive(guest))
             assert deadline <= time.monotonic()
+
+
+async def test_orders_do_not_queue_up_while_the_disk_stalls(tmp_path: Path) -> None:
+    """A watchdog that waited for the disk after each order would need longer than this test waits."""
+    with sleeper() as guest:
+        async with watchdog(tmp_path, guest.pid) as guard:
+            await guard.start()
+            os.mkfifo(tmp_path / "watchdog.new")
+            first = watchdog_pid(tmp_path)
+            for _ in range(round(2 * WAIT_S / SAVED_S_MAX)):
+                await guard.set_deadline(time.monotonic() + 3 * WAIT_S)
+            await guard.set_deadline(time.monotonic())
+
+            await eventually(lambda: not is_alive(guest))
+
+            await eventually(guard.is_up_to_date)
+            assert is_running(first)
 
 
 async def test_a_watchdog_that_cannot_remember_kills_all_the_same(tmp_path: Path) -> None:
