@@ -380,7 +380,7 @@ class LeaseGuard:
         if leased:
             leased_s = max(answer.leased_s for answer in leased)
             host_epoch = max(answer.asker_epoch for answer in leased)
-            return self.with_peer_report(leased_s, host_epoch, made_after=asked_at)
+            return self.with_peer_report(leased_s, host_epoch, now=asked_at)
         for uuid in self.others or ():
             answer = answers.get(uuid)
             if answer is None or answer.host != uuid:
@@ -388,20 +388,18 @@ class LeaseGuard:
             promise_s = min(promise_s, answer.promise_s_max)
         return self.with_promises(promise_s, asked_at=asked_at)
 
-    def with_peer_report(
-        self, leased_s: float, host_epoch: int, *, made_after: float
-    ) -> "LeaseGuard":
+    def with_peer_report(self, leased_s: float, host_epoch: int, *, now: float) -> "LeaseGuard":
         """Return the state after a report of a peer, by network or by storage heartbeat.
 
         Args:
             leased_s: the time for which the peer has held leases without a gap.
             host_epoch: this host's epoch if the peer knows that it is declared dead, otherwise 0.
-            made_after: a time before which the peer had not made the report.
+            now: when this host requested the report.
         """
         is_declared_dead = 0 <= self.host_epoch < host_epoch
-        # An older report proves nothing, because the peer may have lost its lease just after this host.
-        is_overdue = made_after >= self.fence_at and leased_s >= self.tolerated_outage_s
-        return self.with_failover(made_after) if is_declared_dead or is_overdue else self
+        # Before this host has self-fenced, the peer may still lose its lease too.
+        is_overdue = now >= self.fence_at and leased_s >= self.tolerated_outage_s
+        return self.with_failover(now) if is_declared_dead or is_overdue else self
 
     def with_failover(self, now: float) -> "LeaseGuard":
         """Return the state in which the guests are killed when the lease ends, without a grace period."""

@@ -485,9 +485,7 @@ class LeaseKeeper:
         guard = self.guard
         for note in result.updated:
             host_epoch = note.dead_hosts.get(self._host, 0)
-            guard = guard.with_peer_report(
-                note.leased_s or 0.0, host_epoch, made_after=result.previous_read_at
-            )
+            guard = guard.with_peer_report(note.leased_s or 0.0, host_epoch, now=now)
         if result.promise != NO_PROMISE:
             guard = guard.with_promises(result.promise.promise_s, asked_at=result.promise.asked_at)
         if guard is not self.guard:

@@ -5,7 +5,6 @@ that NFS clients ask their server. One that is incomplete or damaged counts as n
 """
 
 import contextlib
-import math
 import os
 import zlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
@@ -41,14 +40,12 @@ class ExchangeResult(NamedTuple):
 
     Attributes:
         promise: the peer's promise that ends first, or `NO_PROMISE` if a peer has given none.
-        updated: the notes that peers have written since `previous_read_at`.
-        previous_read_at: the start of the previous exchange that read any note.
+        updated: the peers' new notes. Their `leased_s` counts only from the start of this host's outage.
         is_working: whether a peer would report its leases here.
     """
 
     promise: Promise
-    updated: Collection[HostNote]
-    previous_read_at: float
+    updated: list[HostNote]
     is_working: bool
 
 
@@ -58,8 +55,13 @@ class StorageHeartbeat:
     def __init__(self, notes: Notes, host: str, life: str) -> None:
         self._notes, self._host = notes, host
         self._exchange = NoteExchange(life)
-        self._read_at = -math.inf
-        self.forget = self._exchange.forget
+        # The lowest `leased_s` that each peer has reported during this host's outage.
+        self._least_leased_s: dict[str, float] = {}
+
+    def forget(self) -> None:
+        """Stop relying on the notes that were read so far, because this host has a lease again."""
+        self._exchange.forget()
+        self._least_leased_s.clear()
 
     async def report_lease(self, guard: LeaseGuard, now: float) -> None:
         """Write the note of a host that holds a lease, without reading any."""
@@ -89,13 +91,21 @@ class StorageHeartbeat:
             if each.promise_s > 0:
                 await promise(asker, each.promise_s)
                 self._exchange.answers[asker] = each.question
-        previous_read_at, self._read_at = self._read_at, now if found else self._read_at
+        for peer, each in found.items():
+            leased_s = each.leased_s or 0.0
+            self._least_leased_s[peer] = min(leased_s, self._least_leased_s.get(peer, leased_s))
         return ExchangeResult(
             self._exchange.shortest_promise(found, others, self._host),
-            updated.values(),
-            previous_read_at,
+            [self._since_outage_began(peer, each) for peer, each in updated.items()],
             is_working=any(each.leased_s is not None for each in found.values()),
         )
+
+    def _since_outage_began(self, peer: str, note: HostNote) -> HostNote:
+        """Return the note without the time for which the peer had held leases before this host's outage.
+
+        Storage may deliver a note minutes late, so only the difference between two notes proves anything.
+        """
+        return structs.replace(note, leased_s=(note.leased_s or 0.0) - self._least_leased_s[peer])
 
     async def _exchanged(self, mine: HostNote, others: Collection[str]) -> dict[str, HostNote]:
         found = {}
