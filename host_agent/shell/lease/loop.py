@@ -469,7 +469,8 @@ class LeaseKeeper:
                 await anyio.sleep(NOTES_PAUSE_S if is_small else LARGE_POOL_NOTES_PAUSE_S)
                 continue
             heartbeat.forget()
-            is_needed = others and EVERY not in guard.unbound.vms
+            # A dead host may have frozen its guests before high availability was paused or disabled.
+            is_needed = others and (EVERY not in guard.unbound.vms or guard.dead_hosts)
             if is_needed and now >= reported_at + LEASE_REPORT_INTERVAL_S:
                 reported_at = now
                 await heartbeat.report_lease(guard, now)
