@@ -28,7 +28,7 @@ Safety:
 - The only host of a pool needs no promises. A host that does not know its peers is not alone.
 - A host that the pool has forgotten kills its guests, alone or not.
 - `losses` counts how often the leader may have declared this host dead. A command that was waiting
-  at that time must not run.
+  at that time must not run. A loss stops counting when a grant proves that the leader has not.
 """
 
 import math
@@ -322,7 +322,7 @@ class LeaseGuard:
             others = {uuid: address for uuid, address in grant.peers.items() if uuid != self.host}
         counted_until = max(self.counted_until, valid_until + grant.extra_s)
         # An operator can declare the host dead before its grace period is over.
-        is_lost = sent_at >= self.loss_at or self.was_given_up(grant)
+        is_lost = self.was_given_up(grant) or (sent_at >= self.loss_at and not self.may_thaw(grant))
         return replace(
             self,
             lease_s=grant.lease_s,
