@@ -223,7 +223,8 @@ def _(
         is_unresponsive=False,
         survivors=survivors,
         unbound=() if is_dead else host.unbound,
-        lost_count=host.lost_count + isinstance(event, ev.HostLost),
+        lost_count=host.lost_count
+        + (1 + event.epochs_skipped if isinstance(event, ev.HostLost) else 0),
         has_lived=host.has_lived or is_live,
         well_since_us=recorded.time_us,
         lost_by_silence_at=now

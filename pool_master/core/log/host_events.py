@@ -67,11 +67,13 @@ class HostLost(Event, frozen=True, kw_only=True):
     """The host is declared lost: none of the pool's guests run there any more. `evidence` is the proof of that.
 
     `survivors` are exceptions: they are not bound to the host's lease, and may run on.
+    The host's epoch grows by one, and by `epochs_skipped`.
     """
 
     host: HostRef
     evidence: str
     survivors: tuple[VmRef, ...] = ()
+    epochs_skipped: int = 0
 
 
 class HostConfirmed(Event, frozen=True, kw_only=True):

@@ -48,6 +48,10 @@ class DeclareDead:
     reason: str = ""
 
 
+# A host of a restored pool may know higher epochs than the backup, and must still notice that it was declared dead.
+EPOCHS_SKIPPED: Final = 1_000_000
+
+
 def decide_lease_lost(pool: Pool, host: HostRef, evidence: str) -> list[ev.Event]:
     """Return the events for a host that has certainly stopped the guests that are bound to its lease; others may run on."""
     return decide_host_lost(pool, host, evidence, survivors=survivors_on(pool, host))
@@ -65,7 +69,10 @@ def decide_host_lost(
     """
     if not pool.may_run_guests(host):
         return []
-    events: list[ev.Event] = [ev.HostLost(host=host, evidence=evidence, survivors=survivors)]
+    skipped = EPOCHS_SKIPPED if host in pool.unconfirmed_hosts else 0
+    events: list[ev.Event] = [
+        ev.HostLost(host=host, evidence=evidence, survivors=survivors, epochs_skipped=skipped)
+    ]
     decided: set[TaskRef] = set()
     for operation in pool.operations.values():
         if operation.task in decided:

@@ -4,6 +4,7 @@ from typing import Any
 
 from pool_master.core.apply.ha import INCARNATIONS_SKIPPED
 from pool_master.core.log import events as ev
+from pool_master.core.reconciler.host_death import decide_host_dead
 from pool_master.core.reconciler.restored import decide_restored
 from shared.protocol.messages import DomainChange, DomainState
 from shared.xenapi.enums import PowerState, VmOperation
@@ -105,3 +106,12 @@ def test_what_was_under_way_has_ended() -> None:
     example = restored(*running(), accepted(VmOperation.PAUSE))
     assert not example.pool.operations
     assert example.pool.tasks[task(1)].is_finished
+
+
+def test_a_host_that_is_declared_dead_gets_an_epoch_that_it_cannot_have_had_since_the_backup() -> (
+    None
+):
+    """With its own epoch in a grant, the host would keep or thaw guests that run elsewhere."""
+    example = restored(*running())
+    example.record(decide_host_dead(example.pool, HOST, "an operator says so"))
+    assert example.pool.hosts[HOST].lost_count > 1_000
