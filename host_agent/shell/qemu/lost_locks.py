@@ -23,7 +23,7 @@ import anyio
 import anyio.to_thread
 import structlog
 
-from host_agent.shell.qemu.processes import find_guests
+from host_agent.shell.qemu.processes import find_guests, is_iso
 
 PROBE_TIMEOUT_S: Final = 2.0
 _BLOCK_BYTES: Final = 4_096
@@ -80,7 +80,7 @@ def _locked_images(pid: int) -> list[int]:
     for info in Path(f"/proc/{pid}/fdinfo").iterdir():
         with contextlib.suppress(FileNotFoundError):  # The descriptor was closed meanwhile.
             path = os.readlink(f"/proc/{pid}/fd/{info.name}")
-            if "OFDLCK" in info.read_text() and not path.lower().endswith(".iso"):
+            if "OFDLCK" in info.read_text() and not is_iso(path):
                 numbers.append(int(info.name))
     return numbers
 

@@ -68,10 +68,20 @@ def _is_own(name: str, vm_uuid: str, uri: str) -> bool:
 def guest_mounts() -> dict[str, dict[str, str]]:
     """Return the file systems with files that guests have open, by VM, each with one of these files.
 
+    The file is an ISO image only if the guest has no other file there.
+
     No file is touched: that could block for as long as its server is away.
     """
     mounts = _file_system_types()
-    return {vm: {mount_of(x, mounts): x for x in files} for vm, files in _open_files().items()}
+    return {
+        vm: {mount_of(x, mounts): x for x in sorted(files, key=is_iso, reverse=True)}
+        for vm, files in _open_files().items()
+    }
+
+
+def is_iso(file: str) -> bool:
+    """Return whether a file is an ISO image, whose locks block no other guest."""
+    return file.lower().endswith(".iso")
 
 
 def shared_mounts() -> set[str]:

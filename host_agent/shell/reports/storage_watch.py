@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 import anyio
 
+from host_agent.shell.qemu.processes import is_iso
 from shared.protocol.messages import StorageStalled
 
 PERIOD_S: Final = 5.0
@@ -70,8 +71,9 @@ class StorageWatch:
         self._reported = {vm: seen for vm, seen in self._reported.items() if vm in mounts}
 
     def responding_since(self, vm_uuid: str, now: float) -> dict[str, float]:
-        """Return the guest's file systems that respond, with the time since which they have not stalled."""
-        mounts = self._last_mounts.get(vm_uuid, {}).keys() - self._stalled(now)
+        """Return the file systems with the guest's disks that respond, with the time since which they have not stalled."""
+        files = self._last_mounts.get(vm_uuid, {})
+        mounts = {mount for mount, file in files.items() if not is_iso(file)} - self._stalled(now)
         return {mount: self._responding_since.get(mount, now) for mount in mounts}
 
     def _stalled(self, now: float) -> set[str]:

@@ -42,6 +42,15 @@ async def test_a_guest_is_reported_while_its_storage_does_not_respond(
     assert watch.responding_since(VM, STALLED_S + 6) == {"/srv/vms": STALLED_S + 5}
 
 
+async def test_an_iso_library_does_not_count_as_storage_with_a_guests_locks() -> None:
+    async def report(_: StorageStalled) -> None:
+        pass
+
+    watch = StorageWatch(dict, report)
+    await watch.look({VM: {"/vms": "/vms/disk.raw", "/isos": "/isos/debian.ISO"}}, 0.0)
+    assert watch.responding_since(VM, 0.0).keys() == {"/vms"}
+
+
 def test_a_file_belongs_to_the_nearest_mount_above_it() -> None:
     mounts = {"/", "/srv", "/srv/vms", "/srv/vms/a.raw"}
     assert mount_of("/srv/vms/b.raw", mounts) == "/srv/vms"
