@@ -451,7 +451,7 @@ class Cluster:
         self.ended_by_disk.remove(node.process)
         if not isinstance(node, Host):
             self.start_master(node)
-        elif not node.is_shutting_down:
+        elif not node.is_shutting_down and not self.fabric.is_dead(node.name):
             self.start_agent(node)
 
     def kill_master(self, node: MasterHost, *, loses_records: int = 0) -> None:
