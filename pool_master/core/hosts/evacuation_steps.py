@@ -115,8 +115,9 @@ def _begin_stops(draft: Draft, evacuation: Evacuation) -> None:
     guests = [(vm, each) for each in stopping for vm in guests_of(pool, each.host)]
     last_first = sorted(guests, key=lambda guest: start_order(pool, guest[0]), reverse=True)
     is_overdue = context.now >= pool.tasks[evacuation.task].created + TOTAL_WAIT_MAX
+    delaying = None if is_overdue else _last_delaying_order(pool, context)
     for order, group in groupby(last_first, key=lambda guest: start_order(pool, guest[0])):
-        is_held = not is_overdue and _has_just_stopped_later(pool, order, context)
+        is_held = delaying is not None and delaying > order
         for vm, its in () if is_held else group:
             if _is_busy(pool, vm):
                 is_held |= has_recent_operation(pool, vm, context.now)
@@ -140,16 +141,16 @@ def _stop_if_possible(
         return []
 
 
-def _has_just_stopped_later(pool: Pool, order: StartOrder, context: Context) -> bool:
-    """Whether the `shutdown_delay` runs of a VM that starts after those of this order."""
-    return any(
-        away.place == NULL_HOST
-        and ref in pool.vms
-        and start_order(pool, pool.vms[ref]) > order
-        and context.now < away.left_at + shutdown_delay(pool.vms[ref])
+def _last_delaying_order(pool: Pool, context: Context) -> StartOrder | None:
+    """Return the latest start order among the VMs whose `shutdown_delay` has not passed."""
+    orders = (
+        start_order(pool, pool.vms[ref])
         for host in pool.hosts.values()
         for ref, away in host.away.items()
+        if away.place == NULL_HOST and ref in pool.vms
+        if context.now < away.left_at + shutdown_delay(pool.vms[ref])
     )
+    return max(orders, default=None)
 
 
 def stop_guest(pool: Pool, evacuation: Evacuation, vm: Vm, context: Context) -> list[ev.Event]:

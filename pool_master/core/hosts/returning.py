@@ -67,9 +67,9 @@ def decide_returns(pool: Pool, context: Context) -> list[ev.Event]:
     _begin_returns(draft, [each for each in left if not _was_stopped(*each)])
     place = partial(_order, pool)
     stopped = sorted(filter(lambda each: _was_stopped(*each), left), key=place)
-    is_held = False
+    is_held, delaying = False, _first_delaying_order(pool, context)
     for order, group in groupby(stopped, key=place):
-        is_held = is_held or _has_just_started_before(pool, order, context)
+        is_held = is_held or (delaying is not None and delaying < order)
         due = [(vm, host) for vm, host in group if not is_held or _is_late(host, context)]
         is_held |= _begin_starts(draft, due)
     return draft.events
@@ -132,14 +132,11 @@ def _order(pool: Pool, each: tuple[Vm, Host]) -> StartOrder:
     return start_order(pool, each[0])
 
 
-def _has_just_started_before(pool: Pool, order: StartOrder, context: Context) -> bool:
-    """Whether the `start_delay` runs of a VM that starts before those of this order."""
-    return any(
-        vm.resident_on != NULL_HOST
-        and context.now < vm.booted_at + start_delay(vm)
-        and start_order(pool, vm) < order
-        for vm in pool.vms.values()
-    )
+def _first_delaying_order(pool: Pool, context: Context) -> StartOrder | None:
+    """Return the earliest start order among the VMs whose `start_delay` has not passed."""
+    running = (vm for vm in pool.vms.values() if vm.resident_on != NULL_HOST)
+    delaying = (vm for vm in running if context.now < vm.booted_at + start_delay(vm))
+    return min((start_order(pool, vm) for vm in delaying), default=None)
 
 
 def _is_over(host: Host, vm: Vm | None, context: Context) -> bool:

@@ -16,7 +16,13 @@ from pool_master.core.ha.planner import ALIVE, is_protected
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
 from pool_master.core.log.ha_events import VmDowntimeChanged
-from pool_master.core.recovery.downtime_causes import IN_PROGRESS, UNKNOWN, Cause, cause_of
+from pool_master.core.recovery.downtime_causes import (
+    IN_PROGRESS,
+    UNKNOWN,
+    Cause,
+    RestartQueue,
+    cause_of,
+)
 from pool_master.core.rules.defects import isolate
 from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.changed import changed
@@ -43,7 +49,7 @@ def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
     vms = [vm for vm in vms_where(pool, _is_watched) if vm.downtime or is_down(pool, vm)]
     if not vms:
         return []
-    draft = Draft(pool, context)
+    draft, queue = Draft(pool, context), RestartQueue(pool)
     recent = (
         x.name == DOWN and context.now < x.timestamp + REPEAT_INTERVAL for x in pool.alerts.values()
     )
@@ -54,7 +60,7 @@ def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
             draft.add(VmDowntimeChanged(vm=vm.ref, downtime=Downtime(since=context.now)))
         elif not is_down(pool, vm):
             draft.add(*_end(pool, vm, vm.downtime, context))
-        elif quota > 0 and (cause := _cause_to_report(draft, vm, vm.downtime)):
+        elif quota > 0 and (cause := _cause_to_report(draft, vm, vm.downtime, queue)):
             draft.add(*_report(vm, vm.downtime, cause, context))
             quota -= 1
     return draft.events
@@ -70,14 +76,14 @@ def _is_watched(vm: Vm) -> bool:
     return is_protected(vm) or vm.downtime is not None
 
 
-def _cause_to_report(draft: Draft, vm: Vm, downtime: Downtime) -> Cause | None:
+def _cause_to_report(draft: Draft, vm: Vm, downtime: Downtime, queue: RestartQueue) -> Cause | None:
     """Return the cause of the downtime if an alert about it is due."""
     now = draft.context.now
     is_too_early = now < max(downtime.since + ALERT_DELAY, downtime.alerted_at + REPEAT_INTERVAL)
     if is_too_early or downtime.alerts >= ALERTS_PER_DOWNTIME_MAX:
         return None
     what = f"explanation of the downtime of {vm.config.name_label}"
-    cause = isolate(draft, what, partial(cause_of, draft.pool, vm, now), UNKNOWN)
+    cause = isolate(draft, what, partial(cause_of, draft.pool, vm, now, queue), UNKNOWN)
     since = downtime.since
     if downtime.alerts:
         if cause.key in {downtime.cause, IN_PROGRESS}:

@@ -1,7 +1,9 @@
 """Explains why a protected VM is down, from the state of the pool. Nothing here affects restarts."""
 
+from bisect import bisect_left
 from collections.abc import Iterator
 from datetime import datetime, timedelta
+from functools import cached_property
 from typing import Final, NamedTuple
 
 from pool_master.core.ha.pause import is_paused
@@ -9,6 +11,7 @@ from pool_master.core.ha.planner import is_protected
 from pool_master.core.rules.defects import ALERT as INTERNAL_ERROR
 from pool_master.core.rules.needs import (
     Awaited,
+    StartOrder,
     awaited_by,
     has_answered,
     is_running,
@@ -54,12 +57,34 @@ UNKNOWN: Final = Cause(
 )
 
 
-def cause_of(pool: Pool, vm: Vm, now: datetime) -> Cause:
-    """Return the first obstacle to the restart of a protected VM that is down."""
-    return next(_causes(pool, vm, now), UNKNOWN)
+class RestartQueue:
+    """The protected VMs that wait for a restart, sorted once for all explanations of one decision."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+
+    @cached_property
+    def _sorted(self) -> tuple[list[StartOrder], list[str]]:
+        pool = self._pool
+        vms = (pool.vms[ref] for ref in pool.restarts if ref in pool.vms)
+        queue = sorted((start_order(pool, x), x.config.name_label) for x in vms if is_protected(x))
+        return [order for order, _ in queue], [name for _, name in queue]
+
+    def names_before(self, vm: Vm) -> list[str]:
+        """Return the names of the VMs that come before this VM in the start order."""
+        orders, names = self._sorted
+        return names[: bisect_left(orders, start_order(self._pool, vm))]
 
 
-def _causes(pool: Pool, vm: Vm, now: datetime) -> Iterator[Cause]:
+def cause_of(pool: Pool, vm: Vm, now: datetime, queue: RestartQueue | None = None) -> Cause:
+    """Return the first obstacle to the restart of a protected VM that is down.
+
+    A caller that asks about many VMs passes the same `queue` for all of them.
+    """
+    return next(_causes(pool, vm, now, queue or RestartQueue(pool)), UNKNOWN)
+
+
+def _causes(pool: Pool, vm: Vm, now: datetime, queue: RestartQueue) -> Iterator[Cause]:
     restart = pool.restarts.get(vm.ref)
     yield from _host_causes(pool, vm)
     # If no retry has followed, something else blocks the restart by now.
@@ -77,7 +102,7 @@ def _causes(pool: Pool, vm: Vm, now: datetime) -> Iterator[Cause]:
         text = f"An internal error may prevent its restart: see the alert {INTERNAL_ERROR}."
         yield Cause("internal error", f"{text} Try to start it manually.", is_transient=True)
     if restart is not None:
-        yield from _waiting_causes(pool, vm, restart, now)
+        yield from _waiting_causes(pool, vm, restart, now, queue)
 
 
 def _host_causes(pool: Pool, vm: Vm) -> Iterator[Cause]:
@@ -146,7 +171,9 @@ def _failure_causes(pool: Pool, restart: Restart, now: datetime) -> Iterator[Cau
         yield Cause("delayed", text, is_transient=True)
 
 
-def _waiting_causes(pool: Pool, vm: Vm, restart: Restart, now: datetime) -> Iterator[Cause]:
+def _waiting_causes(
+    pool: Pool, vm: Vm, restart: Restart, now: datetime, queue: RestartQueue
+) -> Iterator[Cause]:
     """Yield the cause if the restart waits for other VMs."""
     if awaited_by(pool, vm, since=restart.due_at, now=now) is not Awaited.NOTHING:
         needed = [
@@ -155,11 +182,9 @@ def _waiting_causes(pool: Pool, vm: Vm, restart: Restart, now: datetime) -> Iter
         yield Cause(
             "needs", "It waits for a VM that it needs.", is_transient=True, awaited=_names(needed)
         )
-    order = start_order(pool, vm)
-    others = (pool.vms[ref] for ref in pool.restarts if ref in pool.vms)
-    if earlier := [x for x in others if is_protected(x) and start_order(pool, x) < order]:
+    if earlier := queue.names_before(vm):
         text = "It waits for VMs that come earlier in the start order."
-        yield Cause("start order", text, is_transient=True, awaited=_names(earlier))
+        yield Cause("start order", text, is_transient=True, awaited=listed(earlier, VMS_NAMED_MAX))
 
 
 def _names(vms: list[Vm]) -> str:

@@ -139,6 +139,21 @@ class Selection(NamedTuple):
     refs: dict[VmRef, None]
 
 
+class NeedsNode(NamedTuple):
+    """A VM in the graph of `needs` settings (rules/needs_graph.py).
+
+    `needed` is empty for a VM in a cycle. `order` is its position in the start order. `chain_wait_s`
+    is its own `ready-wait-s` plus the `chain_wait_s` of each VM that it needs.
+    """
+
+    needed: tuple[VmRef, ...]
+    order: tuple[bool, int, int]
+    chain_wait_s: int
+
+
+# The fields of a VM on which the nodes depend.
+_NEEDS_INPUTS: Final = attrgetter("config.order", "config.is_a_template", "config.other_config")
+
 # Marks a host's `promised` as out of date: it is added up at the next read. Stored as a value instead of deleting the
 # entry, so that settling a fork also invalidates what was added up in its base meanwhile.
 UNKNOWN: Final = Promised(-1, 0)
@@ -210,6 +225,8 @@ class Pool:
     reserved: tuple[int, dict[HostRef, int]] | None = attribute(
         default=None, repr=False, compare=False
     )
+    # Forks share this cache, so a change replaces it and never clears it. Read it only through `needs_graph.node_of`.
+    needs: dict[VmRef, NeedsNode] = attribute(default_factory=dict, repr=False, compare=False)
     # By the function that says which VMs are wanted.
     selections: dict[object, Selection] = attribute(default_factory=dict, repr=False, compare=False)
     # Records as they were last sent to clients, by reference, until their objects change.
@@ -231,6 +248,7 @@ class Pool:
             master_url=self.master_url,
             shape=self.shape,
             planned=self.planned,
+            needs=self.needs,
             promised=self.promised.fork(),
             **{name: getattr(self, name).fork() for name in TABLE_TYPES},
         )
@@ -243,7 +261,7 @@ class Pool:
             table.merge()
         self.sequence, self.time_us, self.term = fork.sequence, fork.time_us, fork.term
         self.master, self.master_address = fork.master, fork.master_address
-        self.master_url, self.shape = fork.master_url, fork.shape
+        self.master_url, self.shape, self.needs = fork.master_url, fork.shape, fork.needs
 
     @property
     def record(self) -> PoolRecord:
@@ -283,9 +301,16 @@ class Pool:
         table[ref] = record
         if old is None:
             self.uuids[name, record.uuid] = ref
+        if name == "VM":
+            self.invalidate_needs(old, record)
         if owners is None or owners(record) == (nobody if old is None else owners(old)):
             return [(name, ref)]
         return [(name, ref), *self._relink(name, ref, old, record)]
+
+    def invalidate_needs(self, old: Vm | None, new: Vm) -> None:
+        """Discard the cached graph of `needs` settings if this change of a VM can affect it."""
+        if old is None or _NEEDS_INPUTS(old) != _NEEDS_INPUTS(new):
+            self.needs = {}
 
     def drop(self, name: str, ref: str, *, is_replaced: bool = False) -> Touched:
         """Delete an object and all that ends with it; return them, and those to which they belonged.
@@ -296,6 +321,8 @@ class Pool:
         if gone is None:
             return []
         self.uuids.pop((name, gone.uuid), None)
+        if name == "VM":
+            self.needs = {}
         touched: Touched = [(name, ref)]
         if name in _MEASURED:
             touched += self.drop(f"{name}_metrics", gone.metrics)

@@ -9,7 +9,8 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.live_events import VmAnswered
-from pool_master.core.rules.needs import answer_due, has_answered, is_guest, is_running, needed_by
+from pool_master.core.rules.needs import answer_due, has_answered, is_running, needed_by
+from pool_master.core.rules.needs_graph import is_guest
 from pool_master.core.rules.vifs import nics_on
 from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.pool import Pool

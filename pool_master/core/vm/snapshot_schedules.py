@@ -8,7 +8,7 @@ from pool_master.core.log import schedule_events as cev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import found
-from pool_master.core.rules.needs import is_guest
+from pool_master.core.rules.needs_graph import is_guest
 from pool_master.core.schema.datamodel import STRING, command, operation, record_of
 from pool_master.core.schema.ranges import validate_record
 from pool_master.core.state.alert import AlertsDismissed
