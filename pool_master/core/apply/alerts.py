@@ -360,7 +360,8 @@ def _planned(pool: Pool, event: ev.FailoverPlanned) -> Raised:
     )
     if event.is_overcommitted and not record.ha_overcommitted:
         return _of_pool(pool, "HA_POOL_OVERCOMMITTED", 3, text)
-    if count < record.ha_plan_exists_for:
+    # The plan never covers more failures than the setting, so it also drops when that is lowered.
+    if count < record.ha_plan_exists_for and count != wanted:
         return _of_pool(pool, "HA_POOL_DROP_IN_PLAN_EXISTS_FOR", 3, text)
     return None
 

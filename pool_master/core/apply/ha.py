@@ -26,6 +26,7 @@ from pool_master.core.state.restart import Restart
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import EPOCH, moment_from_us
 from shared.protocol.ha_timeout import TIMEOUT_KEY, timeout_of
+from shared.protocol.ranges import POSTPONEMENT_RANGE
 from shared.protocol.unbound import EVERY
 from shared.xenapi.refs import PoolRef
 
@@ -73,8 +74,11 @@ def _(pool: Pool, event: ev.HaDisabled, _recorded: ev.Recorded) -> Touched:
 
 
 @applies_shapeless
-def _(pool: Pool, event: ev.HaRestartsHeld, _recorded: ev.Recorded) -> Touched:
-    return _put(pool, event.pool, ha_restarts_held_until=moment_from_us(event.until_us))
+def _(pool: Pool, event: ev.HaRestartsHeld, recorded: ev.Recorded) -> Touched:
+    # Earlier versions accepted any duration.
+    latest_us = recorded.time_us + POSTPONEMENT_RANGE.maximum * 1_000_000
+    until = moment_from_us(min(event.until_us, latest_us))
+    return _put(pool, event.pool, ha_restarts_held_until=until)
 
 
 @applies_shapeless

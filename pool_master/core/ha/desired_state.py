@@ -2,8 +2,9 @@
 
 One job: update it after operations of users and events in guests (XenAPI reference 6.4).
 
-Rules: starting a VM with priority "restart" sets it; a shutdown clears it, also one from inside the guest. A crash, a lost
-host, or a stop from outside the pool leave it set: in these cases the VM is restarted.
+Rules: starting a VM with priority "restart" sets it; a shutdown clears it, also one from inside the guest unless its
+`actions_after_*` setting is "restart". A crash, a lost host, or a stop from outside the pool leave it set: in these
+cases the VM is restarted.
 """
 
 from typing import Final

@@ -11,7 +11,7 @@ Rules:
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from itertools import groupby
 from typing import Final
@@ -43,10 +43,11 @@ LAST_TRIES: Final = timedelta(minutes=10)
 
 def awaits_guests(pool: Pool) -> bool:
     """Whether guests are to come back to a host now."""
-    return any(_is_ready(pool, host) for host in pool.hosts.values())
+    return any(accepts_returns(pool, host) for host in pool.hosts.values())
 
 
-def _is_ready(pool: Pool, host: Host) -> bool:
+def accepts_returns(pool: Pool, host: Host) -> bool:
+    """Return whether the host is back in service, and guests are to return to it."""
     is_in_service = bool(host.away) and host.enabled and pool.is_reachable(host.ref)
     return is_in_service and pool.evacuation_of(host.ref) is None
 
@@ -57,7 +58,7 @@ def decide_returns(pool: Pool, context: Context) -> list[ev.Event]:
         return []
     draft = Draft(pool, context)
     left: list[tuple[Vm, Host]] = []
-    for host in [host for host in pool.hosts.values() if _is_ready(pool, host)]:
+    for host in [host for host in pool.hosts.values() if accepts_returns(pool, host)]:
         if host.is_unresponsive and not _is_late(host, context):
             continue
         ended = tuple(vm for vm in host.away if _is_over(host, pool.vms.get(vm), context))
@@ -73,6 +74,20 @@ def decide_returns(pool: Pool, context: Context) -> list[ev.Event]:
         due = [(vm, host) for vm, host in group if not is_held or _is_late(host, context)]
         is_held |= _begin_starts(draft, due)
     return draft.events
+
+
+def enabled_at(host: Host) -> datetime:
+    """Return when a host that accepts returns was enabled."""
+    return host.returns_until - timedelta(microseconds=RETURN_US_MAX)
+
+
+def return_error(pool: Pool, context: Context, vm: Vm, host: Host) -> XenApiError | None:
+    """Return the error with which the VM's return would be refused now, if any."""
+    try:
+        _WAYS[vm.power_state](pool, context, vm, host)
+    except XenApiError as error:
+        return error
+    return None
 
 
 def _is_late(host: Host, context: Context) -> bool:
@@ -96,11 +111,10 @@ def _begin_starts(draft: Draft, group: list[tuple[Vm, Host]]) -> bool:
 def _awaited(draft: Draft, vm: Vm, host: Host) -> Awaited:
     if vm.current_operations:
         return Awaited.NOTHING
-    enabled_at = host.returns_until - timedelta(microseconds=RETURN_US_MAX)
     # It starts without the others rather than not at all.
     if _is_late(host, draft.context):
         return Awaited.NOTHING
-    return awaited_by(draft.pool, vm, since=enabled_at, now=draft.context.now)
+    return awaited_by(draft.pool, vm, since=enabled_at(host), now=draft.context.now)
 
 
 def _begin_returns(draft: Draft, left: list[tuple[Vm, Host]]) -> bool:

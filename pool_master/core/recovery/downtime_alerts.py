@@ -3,10 +3,13 @@
 The alert depends only on the VM's state, and not on the code that restarts it. It is therefore also
 raised if that code fails, or waits for something that downtime_causes.py does not know.
 
+A VM that the pool stopped for maintenance counts once its return is overdue (overdue_returns.py).
+
 Each downtime has one alert, and another if its cause changes. A last message reports the end. The
 log records the downtime, so neither a new leader nor a dismissed alert leads to a repetition.
 """
 
+from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from typing import Final
@@ -22,6 +25,13 @@ from pool_master.core.recovery.downtime_causes import (
     Cause,
     RestartQueue,
     cause_of,
+)
+from pool_master.core.recovery.overdue_returns import (
+    ABANDONED,
+    RETURN,
+    is_abandoned,
+    overdue_returns,
+    return_cause,
 )
 from pool_master.core.rules.defects import isolate
 from pool_master.core.state.alert import alert_raised
@@ -47,6 +57,8 @@ ALERTS_PER_INTERVAL_MAX: Final = 100
 def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
     """Return the events that record when protected VMs go down and come back, and the alerts that are due."""
     vms = [vm for vm in vms_where(pool, _is_watched) if vm.downtime or is_down(pool, vm)]
+    overdue = overdue_returns(pool, context.now)
+    vms += [pool.vms[ref] for ref in overdue if pool.vms[ref].downtime is None]
     if not vms:
         return []
     draft, queue = Draft(pool, context), RestartQueue(pool)
@@ -56,11 +68,17 @@ def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
     quota = ALERTS_PER_INTERVAL_MAX - sum(recent)
     # VMs without an alert get the quota first.
     for vm in sorted(vms, key=lambda vm: vm.downtime.alerts if vm.downtime else 0):
+        if host := overdue.get(vm.ref):
+            begun = Downtime(since=host.away[vm.ref].left_at, cause=RETURN)
+            explain = partial(return_cause, pool, context, vm, host)
+        else:
+            begun = Downtime(since=context.now)
+            explain = partial(cause_of, pool, vm, context.now, queue)
         if vm.downtime is None:
-            draft.add(VmDowntimeChanged(vm=vm.ref, downtime=Downtime(since=context.now)))
-        elif not is_down(pool, vm):
+            draft.add(VmDowntimeChanged(vm=vm.ref, downtime=begun))
+        elif host is None and not is_down(pool, vm):
             draft.add(*_end(pool, vm, vm.downtime, context))
-        elif quota > 0 and (cause := _cause_to_report(draft, vm, vm.downtime, queue)):
+        elif quota > 0 and (cause := _cause_to_report(draft, vm, vm.downtime, explain)):
             draft.add(*_report(vm, vm.downtime, cause, context))
             quota -= 1
     return draft.events
@@ -76,14 +94,16 @@ def _is_watched(vm: Vm) -> bool:
     return is_protected(vm) or vm.downtime is not None
 
 
-def _cause_to_report(draft: Draft, vm: Vm, downtime: Downtime, queue: RestartQueue) -> Cause | None:
+def _cause_to_report(
+    draft: Draft, vm: Vm, downtime: Downtime, explain: Callable[[], Cause]
+) -> Cause | None:
     """Return the cause of the downtime if an alert about it is due."""
     now = draft.context.now
     is_too_early = now < max(downtime.since + ALERT_DELAY, downtime.alerted_at + REPEAT_INTERVAL)
     if is_too_early or downtime.alerts >= ALERTS_PER_DOWNTIME_MAX:
         return None
     what = f"explanation of the downtime of {vm.config.name_label}"
-    cause = isolate(draft, what, partial(cause_of, draft.pool, vm, now, queue), UNKNOWN)
+    cause = isolate(draft, what, explain, UNKNOWN)
     since = downtime.since
     if downtime.alerts:
         if cause.key in {downtime.cause, IN_PROGRESS}:
@@ -105,6 +125,8 @@ def _report(vm: Vm, downtime: Downtime, cause: Cause, context: Context) -> list[
 
 
 def _end(pool: Pool, vm: Vm, downtime: Downtime, context: Context) -> list[Event]:
+    if is_abandoned(pool, vm, downtime):
+        return [_alert(vm, DOWN, ABANDONED, context), VmDowntimeChanged(vm=vm.ref)]
     is_still_protected = pool.record.ha_enabled and is_protected(vm)
     text = "is running again." if is_still_protected else "is no longer protected."
     alerts = [_alert(vm, ENDED, text, context)] if downtime.alerts else []

@@ -70,7 +70,7 @@ from pool_master.core.vm.boot import start_again
 from pool_master.core.vm.replicas import failover_due
 from shared.protocol.codec import EPOCH
 from shared.protocol.messages import DomainChange, DomainChanged
-from shared.xenapi.enums import PowerState, TaskStatus
+from shared.xenapi.enums import OnNormalExit, PowerState, TaskStatus
 from shared.xenapi.errors import HostIsLive, HostNotEnoughFreeMemory, XenApiError
 from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
 
@@ -198,7 +198,10 @@ def after_change(pool: Pool, report: DomainChanged, events: list[ev.Event]) -> l
     if vm is None or not is_down:
         return []
     if report.change in {DomainChange.POWERED_OFF, DomainChange.REBOOTED}:
-        return desired(vm, is_to_run=False)
+        is_reboot = report.change is DomainChange.REBOOTED
+        action = vm.config.actions_after_reboot if is_reboot else vm.config.actions_after_shutdown
+        # If its own host cannot restart the guest, it stays protected and starts elsewhere.
+        return [] if action is OnNormalExit.RESTART else desired(vm, is_to_run=False)
     if report.change is DomainChange.FENCED:
         return [ev.VmRestartDue(vm=vm.ref, reason="its host had to stop it", is_owed=True)]
     return crash_due(pool, vm) if report.change is DomainChange.CRASHED else []

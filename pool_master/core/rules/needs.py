@@ -44,7 +44,8 @@ def awaited_by(pool: Pool, vm: Vm, *, since: datetime, now: datetime) -> Awaited
                 found = Awaited.ANSWER
         elif _is_coming(pool, needed):
             # It may have to wait for others itself.
-            if now < since + timedelta(seconds=node_of(pool, needed.ref).chain_wait_s):
+            chain_wait = timedelta(seconds=node_of(pool, needed.ref).chain_wait_s)
+            if now < since + chain_wait:
                 return Awaited.START
     return found
 

@@ -309,7 +309,9 @@ class Pool:
 
     def invalidate_needs(self, old: Vm | None, new: Vm) -> None:
         """Discard the cached graph of `needs` settings if this change of a VM can affect it."""
-        if old is None or _NEEDS_INPUTS(old) != _NEEDS_INPUTS(new):
+        if old is None or (
+            old.config is not new.config and _NEEDS_INPUTS(old) != _NEEDS_INPUTS(new)
+        ):
             self.needs = {}
 
     def drop(self, name: str, ref: str, *, is_replaced: bool = False) -> Touched:

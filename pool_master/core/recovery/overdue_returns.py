@@ -1,0 +1,77 @@
+"""Finds protected VMs that the pool stopped for a host's maintenance, and that have not come back.
+
+Such a shutdown or suspension clears `ha_always_run`, so that the VM waits for its host
+(hosts/returning.py). Its owner did not ask for the downtime, so a long one raises an alert.
+"""
+
+from datetime import datetime, timedelta
+from typing import Final
+
+from pool_master.core.ha.planner import ALIVE, RESTART, is_protected
+from pool_master.core.hosts.returning import accepts_returns, enabled_at, return_error
+from pool_master.core.log.context import Context
+from pool_master.core.recovery.downtime_causes import Cause
+from pool_master.core.state.downtime import Downtime
+from pool_master.core.state.host import Host
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.vm import Vm
+from shared.xenapi.refs import NULL_HOST, VmRef
+
+# From the VM's stop until its host is back in service, and from then until the VM starts.
+HOST_GRACE_PERIOD: Final = timedelta(minutes=5)
+START_GRACE_PERIOD: Final = timedelta(minutes=2)
+# The prefix of `Downtime.cause` while the VM waits for its return.
+RETURN: Final = "return"
+ABANDONED: Final = (
+    "is still down after the maintenance of its host, and the pool no longer tries to start it."
+    " Start it manually."
+)
+
+
+def overdue_returns(pool: Pool, now: datetime) -> dict[VmRef, Host]:
+    """Return the VMs whose return is overdue, each with the host to which it is to return."""
+    found = {}
+    for host in pool.hosts.values():
+        is_back = accepts_returns(pool, host)
+        for ref, away in host.away.items():
+            vm = pool.vms.get(ref)
+            if vm is None or away.place != NULL_HOST or not _stayed_down(pool, vm, away.left_at):
+                continue
+            due = (
+                enabled_at(host) + START_GRACE_PERIOD
+                if is_back
+                else away.left_at + HOST_GRACE_PERIOD
+            )
+            if vm.downtime is not None or now >= due:
+                found[ref] = host
+    return found
+
+
+def is_abandoned(pool: Pool, vm: Vm, downtime: Downtime) -> bool:
+    """Return whether a VM that no longer waits for its return was left stopped."""
+    return downtime.cause.startswith(RETURN) and _stayed_down(pool, vm, downtime.since)
+
+
+def return_cause(pool: Pool, context: Context, vm: Vm, host: Host) -> Cause:
+    """Return the reason why an overdue VM has not returned."""
+    text = f"The pool stopped it for the maintenance of {host.name_label}"
+    if not accepts_returns(pool, host):
+        advice = "Bring the host back, or start the VM on another host."
+        return Cause(f"{RETURN} no host", f"{text}, which is not back in service. {advice}")
+    if error := return_error(pool, context, vm, host):
+        refusal = f"{text}, and its start there is refused with {error.code}."
+        return Cause(
+            f"{RETURN} {error.code}", f"{refusal} Remove the cause, or start it elsewhere."
+        )
+    if host.away[vm.ref].tries:
+        return Cause(f"{RETURN} failed", f"{text}, and its start failed: see `vmpool task list`.")
+    return Cause(
+        f"{RETURN} waits", f"{text}, and it waits for other VMs, or for the host to respond."
+    )
+
+
+def _stayed_down(pool: Pool, vm: Vm, since: datetime) -> bool:
+    """Return whether a VM with the priority `restart` has been stopped and unprotected since then."""
+    is_wanted = pool.record.ha_enabled and vm.config.ha_restart_priority == RESTART
+    is_stopped = vm.power_state not in ALIVE and vm.booted_at <= since
+    return is_wanted and is_stopped and not (is_protected(vm) or vm.config.is_a_template)
