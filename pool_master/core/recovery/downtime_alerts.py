@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
-from pool_master.core.ha.planner import ALIVE, is_protected
+from pool_master.core.ha.planner import ALIVE, RESTART, is_protected
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
 from pool_master.core.log.ha_events import VmDowntimeChanged
@@ -56,9 +56,9 @@ ALERTS_PER_INTERVAL_MAX: Final = 100
 
 def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
     """Return the events that record when protected VMs go down and come back, and the alerts that are due."""
-    vms = [vm for vm in vms_where(pool, _is_watched) if vm.downtime or is_down(pool, vm)]
     overdue = overdue_returns(pool, context.now)
-    vms += [pool.vms[ref] for ref in overdue if pool.vms[ref].downtime is None]
+    watched = vms_where(pool, _is_watched)
+    vms = [vm for vm in watched if vm.downtime or vm.ref in overdue or is_down(pool, vm)]
     if not vms:
         return []
     draft, queue = Draft(pool, context), RestartQueue(pool)
@@ -91,7 +91,8 @@ def is_down(pool: Pool, vm: Vm) -> bool:
 
 
 def _is_watched(vm: Vm) -> bool:
-    return is_protected(vm) or vm.downtime is not None
+    # A new downtime does not stamp the VM, so `vms_where` must have selected the VM before that.
+    return vm.config.ha_restart_priority == RESTART or vm.downtime is not None
 
 
 def _cause_to_report(
