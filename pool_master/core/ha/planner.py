@@ -113,7 +113,7 @@ class Layout:
 
         One such VM means that there is no failover plan. The others still deserve their capacity.
         """
-        placed = self.with_places(self.places())
+        placed = self.with_places(self.places()) if self.homeless else self
         guests = {
             host: tuple(x for x in own if len(x.may_boot_on) > (host in x.may_boot_on))
             for host, own in placed.guests.items()

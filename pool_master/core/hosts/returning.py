@@ -3,6 +3,7 @@
 Rules:
 - A VM that somebody has moved, started or stopped meanwhile stays as it is.
 - What hinders one is waited for, for an hour at most: storage may take longer to be there after a boot than the host.
+- A return restores the earlier state, so it need not leave a failover plan. It must leave room for waiting protected VMs.
 - Guests wait for an unresponsive host to recover, except in the last minutes of that hour.
 - Those that were shut down or suspended begin again in their `order`, and once those that they need answer, as in
   recovery/restarts.py: who cannot start now holds nobody up. In the last minutes of the hour they start in any order.
@@ -18,6 +19,7 @@ from typing import Final
 
 from pool_master.core.apply.host import RETURN_US_MAX
 from pool_master.core.apply.transaction import Draft
+from pool_master.core.ha.overcommit import preserving_restarts
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.defects import isolate
@@ -27,9 +29,9 @@ from pool_master.core.state.evacuation import Away
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
-from pool_master.core.vm.boot import start_on
+from pool_master.core.vm.boot import accept_start_on
 from pool_master.core.vm.migration import accept_migration, check_destination
-from pool_master.core.vm.suspend import resume_on
+from pool_master.core.vm.suspend import accept_resume_on
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import NULL_HOST
@@ -192,11 +194,12 @@ def _migrate(pool: Pool, context: Context, vm: Vm, host: Host) -> list[ev.Event]
 
 
 def _start(pool: Pool, context: Context, vm: Vm, host: Host) -> list[ev.Event]:
-    return start_on(pool, context, vm, host=host, start_paused=False, force=False)
+    return preserving_restarts(pool, accept_start_on(pool, context, vm, host), context)
 
 
 def _resume(pool: Pool, context: Context, vm: Vm, host: Host) -> list[ev.Event]:
-    return resume_on(pool, context, vm, host, start_paused=False, force=False)
+    events = accept_resume_on(pool, context, vm, host, is_paused=False, force=False)
+    return preserving_restarts(pool, events, context)
 
 
 def _stay(_pool: Pool, _context: Context, _vm: Vm, _host: Host) -> list[ev.Event]:

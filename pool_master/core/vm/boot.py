@@ -59,12 +59,20 @@ def start_on(
     pool: Pool, context: Context, vm: Vm, *, host: Host, start_paused: bool, force: bool
 ) -> list[ev.Event]:
     """Start the specified VM on a particular host. Only when Halted. XenAPI reference 1.3 and 1.6."""
+    events = accept_start_on(pool, context, vm, host, is_paused=start_paused)
+    return preserving_plan(pool, events, context)
+
+
+def accept_start_on(
+    pool: Pool, context: Context, vm: Vm, host: Host, *, is_paused: bool = False
+) -> list[ev.Event]:
+    """Return the events of VM.start_on, after all of its checks except overcommit protection."""
     if error := operation_error(vm, VmOperation.START_ON):
         raise error
     if error := attach_error(pool, vm) or boot_error(pool, vm, host.ref):
         raise error
-    accepted = _start(vm, VmOperation.START_ON, context, host=host.ref, is_paused=start_paused)
-    return preserving_plan(pool, [accepted, *desired_after(vm, VmOperation.START_ON)], context)
+    accepted = _start(vm, VmOperation.START_ON, context, host=host.ref, is_paused=is_paused)
+    return [accepted, *desired_after(vm, VmOperation.START_ON)]
 
 
 def _start(

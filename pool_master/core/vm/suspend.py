@@ -90,6 +90,14 @@ def resume_on(
     pool: Pool, context: Context, vm: Vm, host: Host, *, start_paused: bool, force: bool
 ) -> list[ev.Event]:
     """Awaken the specified VM and resume it on a particular Host. Only when Suspended. XenAPI reference 1.3 and 1.6."""
+    events = accept_resume_on(pool, context, vm, host, is_paused=start_paused, force=force)
+    return preserving_plan(pool, events, context)
+
+
+def accept_resume_on(
+    pool: Pool, context: Context, vm: Vm, host: Host, *, is_paused: bool, force: bool
+) -> list[ev.Event]:
+    """Return the events of VM.resume_on, after all of its checks except overcommit protection."""
     if error := operation_error(vm, VmOperation.RESUME_ON) or _memory_error(pool, vm):
         raise error
     error = boot_error(pool, vm, host.ref)
@@ -97,8 +105,8 @@ def resume_on(
         error = cpu_error(pool, vm, host.ref)
     if error is not None:
         raise error
-    accepted = _resume(vm, VmOperation.RESUME_ON, context, host=host.ref, is_paused=start_paused)
-    return preserving_plan(pool, [accepted, *desired_after(vm, VmOperation.RESUME_ON)], context)
+    accepted = _resume(vm, VmOperation.RESUME_ON, context, host=host.ref, is_paused=is_paused)
+    return [accepted, *desired_after(vm, VmOperation.RESUME_ON)]
 
 
 def _memory_error(pool: Pool, vm: Vm) -> XenApiError | None:

@@ -7,7 +7,6 @@ import pytest
 from pool_master.core.api.reasons import reasons_of
 from pool_master.core.ha import headroom
 from pool_master.core.ha.headroom import Headroom
-from pool_master.core.ha.overcommit import preserving_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import FenceDeviceVerified, HostUnresponsive, HostWatchdogSeen
 from pool_master.core.log.vm_group_events import VmGrouped
@@ -15,7 +14,6 @@ from pool_master.core.recovery.restarts import HELD_BACK
 from shared.xenapi.enums import PlacementPolicy, VmOperation
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
 from shared.xenapi.refs import NULL_HOST, derive
-from tests.support.controllers import context_of
 from tests.support.facts import (
     GIB,
     HOST,
@@ -26,7 +24,6 @@ from tests.support.facts import (
     host_described,
     host_ref,
     vm_created,
-    vm_started,
 )
 from tests.support.spec import Example, given
 from tests.unit.pool_master.core.ha.test_auto_poweron import POOL_ON
@@ -198,10 +195,8 @@ def test_a_vm_that_cannot_restart_does_not_end_the_headroom_of_the_others() -> N
     assert begun(look(batch_competes_with_the_second_failure(SPARE, *blocked))) == {}
 
 
-def test_the_pools_own_operations_leave_a_plan_for_the_remaining_failures() -> None:
+def test_users_may_use_the_room_for_the_remaining_failures() -> None:
     example = batch_competes_with_the_second_failure(SPARE, halted("other", 5))
-    with pytest.raises(HaOperationWouldBreakFailoverPlan):
-        preserving_plan(example.pool, [vm_started(OTHER, HOST_3)], context_of(example))
     assert refusal(example, "VM.start", OTHER, *(False, False)) == ""
 
 

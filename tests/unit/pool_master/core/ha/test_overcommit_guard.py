@@ -1,0 +1,102 @@
+"""Overcommit protection in pools that have no complete failover plan."""
+
+from typing import Any, Final
+
+import pytest
+
+from pool_master.core.hosts.returning import decide_returns
+from pool_master.core.log import events as ev
+from pool_master.core.state.evacuation import Evacuation
+from shared.protocol.settings import ALLOWED_HOSTS
+from shared.xenapi.enums import PowerState, VmOperation
+from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
+from shared.xenapi.refs import derive
+from tests.support.controllers import context_of
+from tests.support.facts import HOST, HOST_2, HOST_3, a_pool
+from tests.support.spec import Example, given
+from tests.unit.pool_master.core.ha.test_reservations import (
+    APP,
+    OTHER,
+    PLAIN,
+    halted,
+    refusal,
+    tolerating,
+)
+from tests.unit.pool_master.core.ha.test_restart import ENABLED, guest, look, memory
+from tests.unit.pool_master.core.recovery.test_waits import busy, finish_operations, protected
+
+BREAKS_PLAN: Final = HaOperationWouldBreakFailoverPlan.code
+BLOCKED: Final[dict[str, Any]] = {"blocked_operations": {VmOperation.START: "no"}}
+
+
+def only_on_first_host() -> dict[str, Any]:
+    uuid = given(*a_pool(1)).pool.hosts[HOST].uuid
+    return {"other_config": {ALLOWED_HOSTS.key: uuid}}
+
+
+def two_hosts(*facts: ev.Event) -> Example:
+    """db runs on host 1, and needs 5 GiB of host 2 for a failover."""
+    return given(*a_pool(2), ENABLED, tolerating(1), *guest("db", **memory(5)), *facts)
+
+
+def after_reboot(*facts: ev.Event) -> Example:
+    """Host 1 has shut app down for a reboot, and is enabled again."""
+    example = given(*a_pool(3), ENABLED, *protected("app", **memory(5)), *facts)
+    example.when_called("host.shutdown", HOST, "shutdown").then_so()
+    finish_operations(example)
+    example.record([ev.TaskSucceeded(task=x) for x in list(example.pool.in_flight(Evacuation))])
+    return example.and_given(ev.HostEnabled(host=HOST))
+
+
+@pytest.mark.parametrize("failures", [1, 2])
+def test_a_vm_returns_to_an_overcommitted_pool(failures: int) -> None:
+    others = (*guest("db", HOST_2, **memory(5)), *guest("other", HOST_3, **PLAIN, **memory(5)))
+    assert busy(after_reboot(*others).and_given(tolerating(failures))) == ["app"]
+
+
+@pytest.mark.parametrize("is_reserved", [False, True])
+def test_a_returning_vm_leaves_room_for_a_waiting_protected_vm(*, is_reserved: bool) -> None:
+    waiting = guest("db", HOST_2, other_config={"needs": derive("other", "VM")}, **memory(5))
+    example = after_reboot(*waiting, *guest("other", HOST_3, **PLAIN, **memory(5)))
+    example.and_given(tolerating(1)).when_lost(HOST_2).then_so()
+    if is_reserved:
+        look(example)
+    assert decide_returns(example.pool, context_of(example)) == []
+
+
+def test_a_protected_vm_starts_on_schedule_in_an_overcommitted_pool() -> None:
+    others = (*guest("db", HOST_2, **memory(5)), *guest("other", HOST_3, **PLAIN, **memory(5)))
+    app = protected("app", ha_always_run=False, other_config={"start-at": "13:00"}, **memory(5))
+    example = given(*a_pool(3), ENABLED, tolerating(2), *others, app[0])
+    assert busy(example) == []
+    assert busy(example.after(3_600)) == ["app"]
+
+
+@pytest.mark.parametrize("config", [BLOCKED, only_on_first_host()])
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_vm_that_cannot_restart_does_not_end_the_protection_of_the_others(
+    config: dict[str, Any], *, is_running: bool
+) -> None:
+    created, started = guest("app", **config)
+    example = two_hosts(halted("other", 5), created, *([started] if is_running else []))
+    assert refusal(example, "VM.start_on", OTHER, HOST_2, *(False, False)) == BREAKS_PLAN
+
+
+def test_a_vm_whose_start_is_blocked_can_be_protected_and_started_on_a_host() -> None:
+    example = two_hosts(*guest("app", **PLAIN, **BLOCKED))
+    example.when_called("VM.set_ha_restart_priority", APP, "restart").then_so()
+    example.when_called("VM.hard_shutdown", APP).then_so()
+    finish_operations(example)
+    assert example.vm(APP).power_state is PowerState.HALTED
+    assert refusal(example, "VM.start_on", APP, HOST, *(False, False)) == ""
+
+
+def test_a_blocked_vm_does_not_allow_changes_that_tie_other_vms_to_their_host() -> None:
+    example = two_hosts(*guest("app", **BLOCKED), *guest("other", **PLAIN, **only_on_first_host()))
+    assert refusal(example, "host.disable", HOST_2) == BREAKS_PLAN
+    assert refusal(example, "VM.set_ha_restart_priority", OTHER, "restart") == BREAKS_PLAN
+
+
+def test_vms_can_be_protected_while_the_only_other_host_is_disabled() -> None:
+    example = two_hosts(*guest("app", **PLAIN), ev.HostDisabled(host=HOST_2))
+    assert refusal(example, "VM.set_ha_restart_priority", APP, "restart") == ""
