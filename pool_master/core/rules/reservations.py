@@ -1,9 +1,9 @@
 """Reservations of protected VMs that wait for their restart.
 
 A protected VM may wait for minutes: for its start order, for a VM that it needs, or for a retry.
-Meanwhile `Restart.host` reserves its memory, and its place in its groups, on one host. All placement
-checks count the reservations of other VMs, so no start, migration or memory change can take them.
-During a start attempt the VM counts as a resident of its host instead.
+Meanwhile `Restart.host` reserves its memory, and its place in its groups and internal networks, on
+one host. All placement checks count the reservations of other VMs, so no start, migration or memory
+change can take them. During a start attempt the VM counts as a resident of its host instead.
 
 `ha/restart_plan.py` chooses the hosts.
 """

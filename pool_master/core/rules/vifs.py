@@ -4,6 +4,7 @@ from typing import Final
 
 from pool_master.core.log import network_events as nev
 from pool_master.core.rules.mac import generated_mac
+from pool_master.core.rules.reservations import reserved_host
 from pool_master.core.rules.virtual_hardware import nic_model
 from pool_master.core.state.changed import changed
 from pool_master.core.state.network import Network, NetworkConfig, Pif, Vif, VifConfig
@@ -12,7 +13,7 @@ from pool_master.core.state.vm import Vm
 from shared.protocol.messages import NicConfig
 from shared.xenapi.enums import NetworkDefaultLockingMode, VifLockingMode
 from shared.xenapi.errors import VmRequiresNetwork
-from shared.xenapi.refs import HostRef, PifRef, VifRef, VmRef, derive, derive_ref
+from shared.xenapi.refs import NULL_HOST, HostRef, PifRef, VifRef, VmRef, derive, derive_ref
 
 # The capability reported by hosts that can create bridges for internal networks, which connect only VMs.
 INTERNAL_NETWORKS: Final = "internal-networks"
@@ -68,7 +69,7 @@ def lacking_network(
     if _is_assumed(network) or _pif_on(pool, host, vif) is not None:
         return None
     can_make = INTERNAL_NETWORKS in pool.hosts[host].capabilities and is_internal(pool, network)
-    if can_make and (is_alone or hosts_using(pool, network) in ([], [host])):
+    if can_make and (is_alone or _hosts_bound_to(pool, network, vm) <= {host}):
         return None
     return VmRequiresNetwork(vm.ref, network.ref)
 
@@ -97,6 +98,17 @@ def hosts_using(pool: Pool, network: Network) -> list[HostRef]:
         if vif.currently_attached or pool.operations_of(vm):
             homes += [vm.resident_on, vm.scheduled_to_be_resident_on]
     return [home for home in dict.fromkeys(homes) if not pool.is_lost(home)]
+
+
+def _hosts_bound_to(pool: Pool, network: Network, vm: Vm) -> set[HostRef]:
+    """Return the result of `hosts_using`, and the hosts reserved for other VMs on the network.
+
+    The reservation of `vm` itself does not count, because it moves with the VM.
+    """
+    refs = pool.linked("network.VIFs", network.ref) if pool.restarts else ()
+    others = {pool.vifs[VifRef(ref)].config.VM for ref in refs} - {vm.ref}
+    reserved = {reserved_host(pool, pool.vms[ref]) for ref in others} - {NULL_HOST}
+    return reserved.union(hosts_using(pool, network))
 
 
 def _pif_on(pool: Pool, host: HostRef, vif: Vif) -> Pif | None:
