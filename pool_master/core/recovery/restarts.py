@@ -33,6 +33,7 @@ from pool_master.core.ha.overcommit import planned
 from pool_master.core.ha.planner import (
     ALIVE,
     BEST_EFFORT,
+    RESTART,
     is_protected,
 )
 from pool_master.core.ha.restart_plan import plan_restarts
@@ -55,6 +56,7 @@ from pool_master.core.rules.needs import Awaited, StartOrder, awaited_by, start_
 from pool_master.core.rules.placement import (
     choose_among,
     choose_host,
+    hosts_if_memory_freed,
     memory_needed,
     possible_hosts,
 )
@@ -71,7 +73,7 @@ from pool_master.core.vm.replicas import failover_due
 from shared.protocol.codec import EPOCH
 from shared.protocol.messages import DomainChange, DomainChanged
 from shared.xenapi.enums import OnNormalExit, PowerState, TaskStatus
-from shared.xenapi.errors import HostIsLive, HostNotEnoughFreeMemory, XenApiError
+from shared.xenapi.errors import HostIsLive, XenApiError
 from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
 
 # Tries on different hosts without a pause between them.
@@ -276,8 +278,7 @@ def _begin_starts(draft: Draft) -> None:
     headroom = Headroom(draft.pool, unprotected, chance=draft.context.chance)
     starts = _Starts(draft, _starts_max(draft.pool) - in_flight, headroom)
     is_held = starts.begin_in_order(protected, is_held=False)
-    # Memory that an operator frees for a protected VM must not go to best-effort VMs piece by piece.
-    starts.begin(others, is_held=is_held or starts.is_short_of_memory)
+    starts.begin(others, is_held=is_held)
     # Hosts that are being evacuated need the memory: VMs without high availability wait.
     is_held |= bool(draft.pool.in_flight(Evacuation))
     starts.begin_in_order(with_host, is_held=is_held)
@@ -326,7 +327,9 @@ class _Starts:
         self._draft = draft
         self._room = room
         self._headroom = headroom
-        self.is_short_of_memory = False
+        # Hosts on which a waiting protected VM lacks only memory. Memory that an operator frees
+        # there must not go to best-effort VMs piece by piece.
+        self._claimed: set[HostRef] = set()
 
     def begin_in_order(self, owed: list[Restart], *, is_held: bool) -> bool:
         """Begin restarts by their start order; return whether restarts of a lower priority must wait."""
@@ -350,6 +353,7 @@ class _Starts:
     def _look(self, owed: Restart, *, is_held: bool) -> bool:
         """Begin the start if it can begin; return whether later groups must wait for it."""
         now = self._draft.context.now
+        is_held = is_held or self._fits_only_on_claimed_hosts(owed)
         self._draft.add(*limit_wait(self._draft.pool, owed, now=now, is_held=is_held))
         if is_held and not is_overdue(owed, now):
             return False
@@ -358,7 +362,7 @@ class _Starts:
             return False
         turn, host = self._turn(owed)
         if turn is RestartAttempt.NO_ROOM:
-            self.is_short_of_memory = self.is_short_of_memory or self._lacks_memory(owed)
+            self._claim_hosts(self._draft.pool.vms[owed.vm])
             self._explain(owed)
         # Retries for a lock leave one slot free, so that they cannot starve other restarts.
         if turn is RestartAttempt.READY and self._room > (1 if owed.is_locked else 0):
@@ -390,14 +394,28 @@ class _Starts:
             return RestartAttempt.LATER, NULL_HOST
         return RestartAttempt.READY, self._choose(owed, untried or fitting)
 
-    def _lacks_memory(self, owed: Restart) -> bool:
-        pool = self._draft.pool
-        return _obstacle(pool, pool.vms[owed.vm]) == HostNotEnoughFreeMemory.code
+    def _claim_hosts(self, vm: Vm) -> None:
+        if is_protected(vm) and self._draft.pool.record.ha_enabled:
+            self._claimed.update(hosts_if_memory_freed(self._draft.pool, vm))
+
+    def _barred_hosts(self, owed: Restart) -> set[HostRef]:
+        """Return the claimed hosts if this is a best-effort VM that has not yet waited to its limit."""
+        is_best_effort = self._draft.pool.vms[owed.vm].config.ha_restart_priority == BEST_EFFORT
+        is_barred = is_best_effort and not is_overdue(owed, self._draft.context.now)
+        return self._claimed if is_barred else set()
+
+    def _fits_only_on_claimed_hosts(self, owed: Restart) -> bool:
+        pool, barred = self._draft.pool, self._barred_hosts(owed)
+        possible = possible_hosts(pool, pool.vms[owed.vm]) if barred else []
+        return bool(possible) and barred.issuperset(possible)
 
     def _admit(self, owed: Restart, best: HostRef) -> HostRef:
         """Return the host for a VM that is ready; NULL_HOST if an unprotected VM would break the failover plan."""
         vm = self._draft.pool.vms[owed.vm]
         if is_protected(vm) or not self._draft.pool.record.ha_enabled:
+            return best
+        # A protected VM that its schedule has stopped is protected again once it runs.
+        if vm.config.ha_restart_priority == RESTART and not lost_host_count(self._draft.pool):
             return best
         is_pausing = self._draft.context.now < owed.tried_at + _pause(owed.tries)
         excluded = (best, *(owed.tried if is_pausing else ()))
@@ -410,7 +428,9 @@ class _Starts:
 
         Its reserved host always counts: elsewhere the VM could break the failover plan.
         """
-        fitting = possible_hosts(self._draft.pool, self._draft.pool.vms[owed.vm])
+        possible = possible_hosts(self._draft.pool, self._draft.pool.vms[owed.vm])
+        barred = self._barred_hosts(owed)
+        fitting = [host for host in possible if host not in barred]
         wanted = (*prefer_responsive(self._draft.pool, fitting), owed.host)
         return [host for host in fitting if host in wanted]
 

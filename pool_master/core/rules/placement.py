@@ -333,6 +333,19 @@ def fitting_hosts(pool: Pool, vm: Vm) -> list[HostRef]:
     return [host for host in pool.hosts if host_error(pool, needs, host) is None]
 
 
+def hosts_if_memory_freed(pool: Pool, vm: Vm) -> list[HostRef]:
+    """Return the hosts on which the VM could boot now if other VMs freed their memory there."""
+    if attach_error(pool, vm):
+        return []
+    needs = needs_of(pool, vm)
+    return [
+        host.ref
+        for host in pool.hosts.values()
+        if needs.memory <= pool.host_metrics[host.metrics].memory_total
+        and host_error(pool, needs, host.ref, is_memory_counted=False) is None
+    ]
+
+
 def lasting_hosts(pool: Pool, vm: Vm, *, srs: Sequence[SrRef] = ()) -> list[HostRef]:
     """Return the hosts on which the VM could boot, regardless of the memory and networks that other VMs use.
 

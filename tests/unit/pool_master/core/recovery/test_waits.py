@@ -20,7 +20,17 @@ from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import PowerState, VmOperation
 from tests.support.controllers import alerts, context_of
-from tests.support.facts import HOST, HOST_2, MASTER, a_pool, accepted, host_ref, vm_started
+from tests.support.facts import (
+    GIB,
+    HOST,
+    HOST_2,
+    MASTER,
+    a_pool,
+    accepted,
+    host_described,
+    host_ref,
+    vm_started,
+)
 from tests.support.spec import Example, given
 from tests.unit.pool_master.core.ha.test_needs import after_power_failure, runs
 from tests.unit.pool_master.core.ha.test_restart import (
@@ -141,9 +151,25 @@ def test_a_protected_vm_that_no_host_can_run_does_not_hold_best_effort_vms() -> 
     assert busy(a_loss(*stuck, *protected("batch", ha_restart_priority="best-effort"))) == ["batch"]
 
 
-def test_a_protected_vm_without_memory_holds_best_effort_vms_for_a_limited_time() -> None:
+def test_a_protected_vm_that_is_larger_than_every_host_does_not_hold_best_effort_vms() -> None:
     huge = protected("huge", **memory(1_000))
-    example = a_loss(*huge, *protected("batch", ha_restart_priority="best-effort"))
+    assert busy(a_loss(*huge, *protected("batch", ha_restart_priority="best-effort"))) == ["batch"]
+
+
+def big_vm_lacks_memory_on_second_host(*facts: ev.Event, hosts: int) -> Example:
+    other = guest("other", HOST_2, ha_restart_priority="", **memory(3))
+    batch = protected("batch", ha_restart_priority="best-effort")
+    return a_loss(*protected("big", **memory(6)), *other, *batch, *facts, hosts=hosts)
+
+
+def test_best_effort_vms_use_hosts_that_are_too_small_for_the_waiting_protected_vm() -> None:
+    example = big_vm_lacks_memory_on_second_host(host_described(3, memory_total=3 * GIB), hosts=3)
+    assert busy(example) == ["batch"]
+    assert example.vm(vm_ref("batch")).scheduled_to_be_resident_on == host_ref(3)
+
+
+def test_a_protected_vm_without_memory_holds_best_effort_vms_for_a_limited_time() -> None:
+    example = big_vm_lacks_memory_on_second_host(hosts=2)
     for _ in range(6):
         assert busy(example) == []
         example.after(5 * MINUTE_S)
