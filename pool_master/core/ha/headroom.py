@@ -49,10 +49,14 @@ class Headroom:
 
     `waiting` are the unprotected VMs that are due for a start. `chance` in [0, 1) selects one of
     them, and one of its hosts, for a check beyond CHECK_STEPS_MAX, so that no VM is skipped forever.
+    `layout` replaces the pool's present layout, for a simulated failure.
     """
 
-    def __init__(self, pool: Pool, waiting: Sequence[VmRef], *, chance: float) -> None:
+    def __init__(
+        self, pool: Pool, waiting: Sequence[VmRef], *, chance: float, layout: Layout | None = None
+    ) -> None:
         self._pool = pool
+        self._initial = layout
         self._steps = CHECK_STEPS_MAX
         index, self._chance = divmod(chance * len(waiting), 1)
         self._sampled = waiting[int(index)] if waiting else None
@@ -62,7 +66,7 @@ class Headroom:
     @cached_property
     def _layout(self) -> Layout:
         """The layout with the VMs admitted so far. It is built when the first VM needs it."""
-        return layout_of(self._pool).protectable()
+        return (self._initial or layout_of(self._pool)).protectable()
 
     @cached_property
     def _failures(self) -> int:

@@ -3,9 +3,12 @@
 from dataclasses import replace
 
 from pool_master.core.apply.transaction import Transaction
+from pool_master.core.ha.headroom import Headroom
 from pool_master.core.ha.planner import (
+    BEST_EFFORT,
     PRIORITIES,
     RESTART,
+    Layout,
     guest_of,
     is_protected,
     layout_of,
@@ -16,6 +19,7 @@ from pool_master.core.ha.restart_throttle import awaited_hosts
 from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import host_of, vm_of
+from pool_master.core.rules.scheduler import Places
 from pool_master.core.rules.vm_operations import restart_error
 from pool_master.core.schema.datamodel import BOOL, INT, STRING, map_of, query, ref_to
 from pool_master.core.state.host import Host
@@ -23,6 +27,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import (
+    HaOperationWouldBreakFailoverPlan,
     HostNotEnoughFreeMemory,
     InvalidValue,
     NoHostsAvailable,
@@ -86,6 +91,7 @@ def ha_compute_vm_failover_plan(
 
     XenAPI reference 6.4: for each VM its new host and the reason, or the error with which its restart would fail.
     That is OPERATION_BLOCKED if its blocked_operations contain start. Protected VMs are placed before all others.
+    It is HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN for a best-effort VM that would take the room for further failures.
 
     `awaits_hosts` is vmpool's own: so many hosts failed at once that restarts would first wait for their return.
     So is `awaits_confirmation`: the VM's host has neither a watchdog nor a working fence agent, so the restart would wait
@@ -106,11 +112,12 @@ def ha_compute_vm_failover_plan(
     for vm in (vm for vm in others if vm.resident_on in layout.room.memory):
         layout.room.take(guest_of(pool, vm), vm.resident_on, -1)
     places = layout.places()
-    # Unprotected VMs get only the capacity that protected ones leave.
-    unprotected = tuple(guest_of(pool, vm) for vm in others)
-    places |= replace(layout.with_places(places), homeless=unprotected).places()
     lost: list[ev.Event] = [ev.HostLost(host=host, evidence="what if") for host in failed_hosts]
-    waits = {"awaits_hosts": "true"} if awaited_hosts(_what_if(pool, lost)) else {}
+    after = _what_if(pool, lost)
+    # Unprotected VMs get only the capacity that protected ones leave.
+    unprotected, held = _place_unprotected(after, layout.with_places(places), others)
+    places |= unprotected
+    waits = {"awaits_hosts": "true"} if awaited_hosts(after) else {}
     plan = {}
     for vm in asked.values():
         guest = guest_of(pool, vm)
@@ -119,9 +126,34 @@ def ha_compute_vm_failover_plan(
             plan[str(vm.ref)] = {"host": str(places[vm.ref]), "reason": reason, **waits}
             if vm.resident_on in failed_hosts and not _can_be_fenced(pool.hosts[vm.resident_on]):
                 plan[str(vm.ref)]["awaits_confirmation"] = "true"
+        elif vm.ref in held:
+            plan[str(vm.ref)] = {"error_code": HaOperationWouldBreakFailoverPlan.code}
         else:
             plan[str(vm.ref)] = _refusal(vm, has_host=not guest.may_boot_on <= {*failed_hosts})
     return plan
+
+
+def _place_unprotected(pool: Pool, layout: Layout, vms: list[Vm]) -> tuple[Places, set[VmRef]]:
+    """Return hosts for unprotected VMs, and the VMs that `Headroom` would hold back.
+
+    The pool restarts best-effort VMs one by one. The others are placed as if a user started them.
+    """
+    layout = replace(layout, homeless=())
+    headroom = Headroom(pool, (), chance=0.0, layout=layout)
+    room, places, held, manual = layout.room.without(), Places(), set[VmRef](), []
+    rank = {x: n for n, x in enumerate(x for host in pool.hosts for x in pool.residents_of(host))}
+    for vm in sorted(vms, key=lambda vm: rank.get(vm.ref, len(rank))):
+        guest = guest_of(pool, vm)
+        if vm.config.ha_restart_priority != BEST_EFFORT:
+            manual.append(guest)
+        elif best := room.choose(guest):
+            fitting = (x for x in room.memory if x != best and room.takes(guest, x))
+            if (host := headroom.admit(vm, [best, *fitting])) == NULL_HOST:
+                held.add(vm.ref)
+            else:
+                room.take(guest, host)
+                places[vm.ref] = host
+    return places | Layout(room, layout.guests, tuple(manual)).places(), held
 
 
 def _can_be_fenced(host: Host) -> bool:

@@ -125,6 +125,7 @@ export async function onceDead(work: () => Promise<unknown>): Promise<void> {
 export type Places = Map<Ref, { host?: Ref; reason?: string }>;
 
 const RESTART_PROBLEMS: Record<string, string> = {
+  HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN: "The free memory is reserved for protected VMs, in case another host fails.",
   HOST_NOT_ENOUGH_FREE_MEMORY: "No host has enough free memory.",
   OPERATION_BLOCKED: "Its start is blocked, so high availability does not restart it. Remove start from its blocked operations.",
 };

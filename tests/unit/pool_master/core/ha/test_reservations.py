@@ -136,6 +136,22 @@ def test_a_waiting_vm_keeps_its_place_in_a_strict_group() -> None:
     assert refusal(example, "VM.start", OTHER, *(False, False)) == "VM_INCOMPATIBLE_WITH_THIS_HOST"
 
 
+def test_a_waiting_vm_keeps_its_internal_network_on_its_reserved_host() -> None:
+    example = given(*a_pool(3, capabilities=("internal-networks",)), ENABLED, *guest("db"))
+    example.when_called("network.create", {"name_label": "internal"}).then_so()
+    created, started = guest("app", order=1)
+    with_vif(example.and_given(created), vm=APP)
+    with_vif(example.and_given(started, halted("other", 1)), vm=OTHER)
+    look(example.when_lost(HOST).then_so())
+    reserved = example.pool.restarts[APP].host
+    (elsewhere,) = {HOST_2, HOST_3} - {reserved}
+    assert (
+        refusal(example, "VM.start_on", OTHER, elsewhere, *(False, False)) == "VM_REQUIRES_NETWORK"
+    )
+    assert refusal(example, "VM.start_on", OTHER, reserved, *(False, False)) == ""
+    assert refusal(example, "VM.start_on", APP, elsewhere, *(False, False)) == ""
+
+
 def test_a_reservation_moves_when_its_host_is_disabled() -> None:
     example = app_waits_for_its_order(hosts=3)
     first = example.pool.restarts[APP].host
@@ -193,6 +209,17 @@ def test_nothing_is_held_back_if_no_further_failure_must_be_survived(fact: ev.Ev
 def test_a_vm_that_cannot_restart_does_not_end_the_headroom_of_the_others() -> None:
     blocked = guest("app", HOST_2, blocked_operations={VmOperation.START: "no"})
     assert begun(look(batch_competes_with_the_second_failure(SPARE, *blocked))) == {}
+
+
+@pytest.mark.parametrize(("gib", "host"), [(8, None), (12, HOST_2)])
+def test_the_plan_applies_the_headroom_to_best_effort_vms(gib: int, host: str | None) -> None:
+    vms = (*guest("batch", **SPARE, **memory(5)), *guest("db", HOST_2, **memory(5)))
+    size = host_described(2, memory_total=gib * GIB)
+    example = given(*a_pool(3), ENABLED, tolerating(2), size, *vms)
+    entry = plan_for_first_host(example, BATCH)[BATCH]
+    assert entry.get("host") == host
+    assert entry.get("error_code") == (None if host else HaOperationWouldBreakFailoverPlan.code)
+    assert begun(look(example.when_lost(HOST).then_so())).get(BATCH) == host
 
 
 def test_users_may_use_the_room_for_the_remaining_failures() -> None:
