@@ -310,6 +310,15 @@ def test_the_failover_plan_does_not_count_on_a_replica_that_could_exceed_max_los
     assert max_failures(layout_of(example.pool)) == 1
 
 
+def test_a_vm_whose_replica_could_exceed_max_loss_can_still_be_protected() -> None:
+    example = ordered(max_loss=EVERY + 10)
+    go_on(example)
+    example.when_called("pool.enable_ha", [], {}).then_so()
+    example.when_called("pool.set_ha_host_failures_to_tolerate", POOL, 1).then_so()
+    example.when_called("VM.set_ha_restart_priority", VM, "restart").then_so()
+    assert max_failures(layout_of(example.pool)) == 0
+
+
 def test_a_copy_that_is_late_protects_nobody() -> None:
     example = ordered()
     go_on(example)
