@@ -260,5 +260,4 @@ def assert_unprotected_vms_wait_for_a_reason(example: spec.Example, *, has_reser
         if is_down and not is_blocked and possible_hosts(example.pool, vm):
             event("an unprotected VM is held back")
             assert has_reserve
-            # After an attempt the reason stays as it is, because a new one would reset the count.
-            assert HELD_BACK in restart.reason or restart.tries
+            assert HELD_BACK in restart.reason

@@ -137,7 +137,9 @@ def _(pool: Pool, event: VmDowntimeChanged, _recorded: ev.Recorded, vm: Vm) -> T
 
 @applies_shapeless
 def _(pool: Pool, event: ev.VmRestartDue, recorded: ev.Recorded) -> Touched:
-    if event.vm in pool.vms:
+    if event.keeps_attempts and (due := pool.restarts.get(event.vm)) is not None:
+        pool.restarts[event.vm] = changed(due, reason=event.reason)
+    elif event.vm in pool.vms:
         pool.restarts[event.vm] = Restart(
             vm=event.vm,
             reason=event.reason,

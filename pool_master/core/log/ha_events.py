@@ -153,6 +153,7 @@ class VmRestartDue(Event, frozen=True, kw_only=True):
     """A restart of the VM was scheduled: on `host` if it fits there then, not before `not_before_us` (UTC, microseconds).
 
     `is_owed`: the pool itself had ended the guest, so it starts again whatever its priority.
+    `keeps_attempts`: the restart was already scheduled, and only its reason changes.
     """
 
     vm: VmRef
@@ -160,6 +161,7 @@ class VmRestartDue(Event, frozen=True, kw_only=True):
     host: HostRef = NULL_HOST
     not_before_us: int = 0
     is_owed: bool = False
+    keeps_attempts: bool = False
 
 
 class VmRestartPlanned(Event, frozen=True, kw_only=True):

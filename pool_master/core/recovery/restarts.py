@@ -437,12 +437,18 @@ class _Starts:
     def _explain(self, owed: Restart, obstacle: str = "") -> None:
         """Record what the VM waits for, once; why a start has failed is in its task."""
         cause, _, known = owed.reason.partition(WAITING)
-        if owed.tries or (known and obstacle in {"", known}):
+        if (owed.tries and not obstacle) or (known and obstacle in {"", known}):
             return
         vm = self._draft.pool.vms[owed.vm]
         reason = f"{cause}{WAITING}{obstacle or _obstacle(self._draft.pool, vm)}"
         self._draft.add(
-            ev.VmRestartDue(vm=vm.ref, reason=reason, host=owed.host, is_owed=owed.is_owed)
+            ev.VmRestartDue(
+                vm=vm.ref,
+                reason=reason,
+                host=owed.host,
+                is_owed=owed.is_owed,
+                keeps_attempts=owed.tries > 0,
+            )
         )
 
     def _is_exhausted(self, owed: Restart) -> bool:

@@ -13,7 +13,7 @@ from pool_master.core.log.vm_group_events import VmGrouped
 from pool_master.core.recovery.restarts import HELD_BACK
 from shared.xenapi.enums import PlacementPolicy, VmOperation
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
-from shared.xenapi.refs import NULL_HOST, derive
+from shared.xenapi.refs import NULL_HOST, TaskRef, derive
 from tests.support.facts import (
     GIB,
     HOST,
@@ -199,6 +199,16 @@ def test_an_unprotected_vm_is_held_back_says_so_and_starts_when_there_is_room(
     assert HELD_BACK in reasons_of(example.pool, BATCH)[0].advice
     example.record([host_described(2, memory_total=12 * GIB)])
     assert begun(look(example)) == {BATCH: HOST_2}
+
+
+def test_a_vm_that_is_held_back_after_a_failed_attempt_says_so_and_keeps_its_count() -> None:
+    example = batch_competes_with_the_second_failure(SPARE)
+    example.record([ev.VmReset(vm=BATCH, evidence="lost", incarnation_left=1)])
+    example.record([ev.VmRestartDue(vm=BATCH, reason="its host was lost")])
+    example.record([ev.VmRestartTried(vm=BATCH, host=HOST, task=TaskRef("OpaqueRef:failed"))])
+    assert begun(look(example)) == {}
+    assert HELD_BACK in reasons_of(example.pool, BATCH)[0].advice
+    assert example.pool.restarts[BATCH].tries == 1
 
 
 @pytest.mark.parametrize("fact", [tolerating(1), setting("ha_allow_overcommit", value=True)])
