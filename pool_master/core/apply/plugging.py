@@ -21,7 +21,7 @@ from pool_master.core.state.storage import Vbd
 from pool_master.core.state.task import DeviceOperation
 from shared.protocol.fields import made_of
 from shared.xenapi.enums import HostOperation, VbdMode, VbdType
-from shared.xenapi.refs import NULL_HOST, NULL_VDI, NULL_VM, HostRef, VbdRef, VdiRef
+from shared.xenapi.refs import NULL_HOST, NULL_VDI, NULL_VM, HostRef, PifRef, VbdRef, VdiRef, VifRef
 
 UNDER_WAY = "device.operations"
 # The drives into which a disk is being inserted.
@@ -120,6 +120,27 @@ def pluggable_vbds(pool: Pool, refs: Iterable[str]) -> Touched:
         if is_unplugged and vm is not None and vm.resident_on != NULL_HOST:
             touched.append(("VBD", ref))
     return touched
+
+
+def pluggable_vifs(pool: Pool, touched: Touched) -> Touched:
+    """Return the unplugged VIFs of resident VMs on the networks of the touched PIFs.
+
+    Their `allowed_operations` contain `plug` only if the VM's host has the network.
+    """
+    pifs = (pool.pifs.get(PifRef(ref)) for name, ref in touched if name == "PIF")
+    # A PIF that was removed has touched its network.
+    networks = [pif.network for pif in pifs if pif] + [
+        x for name, x in touched if name == "network"
+    ]
+    refs = (
+        ref for network in dict.fromkeys(networks) for ref in pool.linked("network.VIFs", network)
+    )
+    unplugged = (vif for ref in refs if not (vif := pool.vifs[VifRef(ref)]).currently_attached)
+    return [
+        ("VIF", vif.ref)
+        for vif in unplugged
+        if (vm := pool.vms.get(vif.config.VM)) and vm.resident_on != NULL_HOST
+    ]
 
 
 @applies

@@ -22,14 +22,6 @@ VIF_OPERATIONS: Final = (VifOperation.PLUG, VifOperation.UNPLUG)
 
 def vif_operation_error(pool: Pool, vif: Vif, operation: VifOperation) -> XenApiError | None:
     """Return why `operation` is not allowed on `vif` now; None if it is."""
-    if (error := _device_error(pool, vif, operation)) or operation is not VifOperation.PLUG:
-        return error
-    vm = pool.vms[vif.config.VM]
-    return lacking_network(pool, vm, vif, vm.resident_on)
-
-
-def _device_error(pool: Pool, vif: Vif, operation: VifOperation) -> XenApiError | None:
-    """Return why the state of the VIF or its VM forbids the operation; None if it does not."""
     vm = pool.vms[vif.config.VM]
     if current := current_vif_operations(pool, vif):
         return OtherOperationInProgress("VIF", vif.ref, current)
@@ -38,7 +30,9 @@ def _device_error(pool: Pool, vif: Vif, operation: VifOperation) -> XenApiError 
     is_plug = operation is VifOperation.PLUG
     if is_plug == vif.currently_attached:
         return DeviceAlreadyAttached(vif.ref) if is_plug else DeviceAlreadyDetached(vif.ref)
-    return domain_error(pool, vm)
+    if error := domain_error(pool, vm):
+        return error
+    return lacking_network(pool, vm, vif, vm.resident_on) if is_plug else None
 
 
 def current_vif_operations(pool: Pool, vif: Vif) -> dict[TaskRef, VifOperation]:
@@ -47,11 +41,9 @@ def current_vif_operations(pool: Pool, vif: Vif) -> dict[TaskRef, VifOperation]:
 
 
 def allowed_vif_operations(pool: Pool, vif: Vif) -> tuple[VifOperation, ...]:
-    """Return the operations allowed on a VIF now, considering only the VIF and its VM.
-
-    Whether the host has the network is checked only by the call. That depends on PIFs and on the
-    other VMs of an internal network, and changes of those objects cause no event for the VIF.
-    """
+    """Return the operations allowed on a VIF now."""
     return tuple(
-        operation for operation in VIF_OPERATIONS if _device_error(pool, vif, operation) is None
+        operation
+        for operation in VIF_OPERATIONS
+        if vif_operation_error(pool, vif, operation) is None
     )

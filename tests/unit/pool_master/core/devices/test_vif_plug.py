@@ -6,7 +6,7 @@ import pytest
 
 from pool_master.core.api.classes import RECORD_BUILDERS
 from pool_master.core.log import events as ev
-from pool_master.core.log.network_events import PifForgotten, PifUnplugged
+from pool_master.core.log.network_events import PifUnplugged
 from pool_master.core.reconciler.commands import plan, plan_all
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.task import DeviceOperation
@@ -236,12 +236,11 @@ def test_a_vif_is_not_attached_any_more_when_its_vm_is_halted() -> None:
     assert record(example, vif)["currently_attached"] is False
 
 
-def test_the_record_of_a_vif_does_not_depend_on_the_networks_of_its_host() -> None:
+def test_the_record_of_a_vif_follows_the_networks_of_its_host() -> None:
     example, vif = a_vm_with_a_vif()
     (pif,) = example.pool.pifs
-    cached = record(example, vif)
+    assert record(example, vif)["allowed_operations"] == ["plug"]
 
-    example.and_given(PifUnplugged(pif=pif), PifForgotten(pif=pif))
+    example.and_given(PifUnplugged(pif=pif))
 
-    example.pool.wire_records.clear()
-    assert record(example, vif) == cached
+    assert record(example, vif)["allowed_operations"] == []
