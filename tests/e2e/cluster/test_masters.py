@@ -112,7 +112,8 @@ def test_a_leader_that_hangs_ends_and_says_where(cluster: RunningCluster) -> Non
     argv = [sys.executable, "-c", HANG, str(cluster.parts[first].pid)]
     ended = subprocess.run(argv, check=True, capture_output=True, timeout=2 * AUTHORITY_S)
     assert ended.stdout == b"1\n"
-    assert "Timeout (" in cluster.logs()
+    # The stacks of all threads follow this header, so the end of the log may not include it.
+    assert "Timeout (" in (cluster.data / "logs" / f"{first}.log").read_text()
     until(lambda: cluster.leader() not in {"", first}, what="another one leads")
     cluster.parts[first].start()
     until(lambda: first in cluster.standbys(), what="the old leader follows")
