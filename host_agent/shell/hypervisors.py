@@ -191,7 +191,7 @@ def _simulated_targets(folder: Path, unbound: UnboundGuests) -> Targets:
     return Targets(
         command=("sh", "-c", script.format(""), *arguments),
         # Only the agent can freeze a simulated guest.
-        freeze_command=("sh", "-c", script.format('grep -q is_frozen "$vm" ||'), *arguments),
+        freeze_command=("sh", "-c", script.format('grep -qs is_frozen "$vm" ||'), *arguments),
     )
 
 
