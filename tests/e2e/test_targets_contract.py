@@ -33,6 +33,7 @@ from client.pool_client import PoolClient, logged_in
 from client.settings import options_in, target_of
 from client.transfers import OnMoved
 from shared.protocol.settings import SITE_KEEP
+from shared.xenapi.errors import OtherOperationInProgress
 from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, attach, get, new_disk, put
 from tests.e2e.test_second_site import written
 from tests.support.cli import vmpool
@@ -130,7 +131,14 @@ class OtherSr:
 
     def last(self) -> list[bytes]:
         (replica,) = {*self.source.snapshots()} - {*self.bases()}
-        return contents_of(self.source.pool, self.source.client, replica)
+
+        def export_when_idle() -> list[bytes]:
+            # The pool clones each disk for the next replica in the background, and no field announces that.
+            contents = contents_of(self.source.pool, self.source.client, replica)
+            is_busy = any(x.startswith(OtherOperationInProgress.code.encode()) for x in contents)
+            return [] if is_busy else contents
+
+        return until(export_when_idle, what="the replica's disks are idle")
 
     def bases(self) -> list[str]:
         name_of = partial(self.source.client.call, "VM.get_name_label")
