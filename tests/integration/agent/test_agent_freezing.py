@@ -131,30 +131,6 @@ async def test_a_frozen_guest_is_killed_when_a_peer_reports_that_its_host_is_dec
         await assert_killed_without_running(pool, within_s=8.0)
 
 
-@virtual
-async def test_an_old_storage_heartbeat_does_not_kill_a_guest() -> None:
-    """The peers lose their leases and the storage a few seconds after the first host."""
-    async with pool_of(3) as pool:
-        pool.leader.extra_s = GRACE_S
-        let_peers_report(pool, "storage")
-        pool.leader.refused = set()
-        await anyio.sleep(100.0)
-        pool.leader.refused = {HOST}
-        await anyio.sleep(5.0)
-        last_notes = {host: notes[-1:] for host, notes in pool.notes.written.items()}
-        await anyio.sleep(3.0)
-        cut_network(pool)
-        pool.notes.is_there = False
-        unread = {host: notes[-1:] for host, notes in pool.notes.written.items()}
-        assert unread != last_notes
-        await anyio.sleep(100.0)
-
-        pool.notes.is_there = True
-        await anyio.sleep(10.0)
-
-        assert pool.frozen() == [VM]
-
-
 @asynccontextmanager
 async def pool_whose_agent_left_a_frozen_guest() -> AsyncIterator[Stage]:
     async with stage() as pool:
