@@ -260,7 +260,7 @@ class Contracts:
             self.on_self_fenced(name, domain.config.vm_uuid)
         who = f"{domain.config.vm_uuid} on {name}"
         if domain.config.vm_uuid in guard.unbound:
-            self._fail(KILLS, f"{who} is stopped, though nobody would start it elsewhere")
+            self._fail(KILLS, f"{who} is stopped, although the pool would not restart it elsewhere")
         if now < guard.kept_until:
             self._fail(KILLS, f"{who} is stopped {guard.kept_until - now:.2f} s too early")
         if self._had_peer_promises(name, guard):

@@ -1,6 +1,6 @@
-"""Whatever the failover plan promises, the restarts deliver.
+"""Every VM that the failover plan counts on is restarted after the tolerated host failures.
 
-Each example builds a pool through the API, and lets hosts fail at once or one after another. The
+Each example builds a pool through the API, and lets hosts fail simultaneously or one after another. The
 leader's real decisions run on the result. Hosts are simulated only by completing or failing starts.
 """
 
@@ -60,7 +60,7 @@ class VmSpec:
 
 @dataclass(frozen=True)
 class Failure:
-    """`hosts` fail at once, beginning at the index `first`, `rounds` decisions after the previous failure.
+    """`hosts` fail simultaneously, beginning at the index `first`, `rounds` decisions after the previous failure.
 
     `is_staggered`: all become unresponsive together, but are declared dead one at a time.
     """
@@ -148,7 +148,7 @@ def test_restarts_deliver_what_the_plan_promises(
 
 
 def build_pool(host_gibs: list[int], vms: list[VmSpec]) -> spec.Example:
-    """Return a pool in which those of the VMs run that could be started."""
+    """Return a pool in which every VM runs that could be started."""
     hosts = [host_ref(number + 1) for number in range(len(host_gibs))]
     example = spec.given(*a_pool(0), POOL_ON, *(made(VmGroupRef(x), x) for x in POLICIES))
     for number, gib in enumerate(host_gibs, start=1):

@@ -1,8 +1,8 @@
-"""Guests that their disks have stopped: QEMU stops a guest whose disk fails, and only the host can let it go on.
+"""Recovers guests that QEMU has paused because of a disk error.
 
-Rules: QEMU repeats the request that has failed when the guest goes on, so the guest notices nothing but the time. One that
-somebody has paused stays paused. A guest whose NFS locks were revoked can never continue: it is killed and reported as
-fenced, so that the pool starts it again.
+When the agent resumes such a guest, QEMU repeats the failed request, so the guest notices only a delay.
+A guest that a user has paused stays paused. A guest whose NFS locks were revoked can never continue.
+The agent kills it and reports it as fenced, so that the pool restarts it.
 """
 
 import asyncio

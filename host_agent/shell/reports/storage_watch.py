@@ -25,7 +25,7 @@ Mounts = Mapping[str, Mapping[str, str]]
 
 
 class GuestFiles(NamedTuple):
-    """What finds out on which file systems running guests have files, which images, and which file systems are shared."""
+    """Functions that list the mounts and images that running guests use, and the shared file systems."""
 
     mounts: Callable[[], Mounts]
     images: Callable[[], list[Path]]

@@ -5,8 +5,8 @@ Rules:
 - What hinders one is waited for, for an hour at most: storage may take longer to be there after a boot than the host.
 - A return restores the earlier state, so it need not leave a failover plan. It must leave room for waiting protected VMs.
 - Guests wait for an unresponsive host to recover, except in the last minutes of that hour.
-- Those that were shut down or suspended begin again in their `order`, and once those that they need answer, as in
-  recovery/restarts.py: who cannot start now holds nobody up. In the last minutes of the hour they start in any order.
+- VMs that were shut down or suspended start in their `order`, and after the VMs that they need respond, as in
+  recovery/restarts.py. A VM that cannot start does not delay others. In the last minutes of the hour the order is ignored.
 """
 
 from collections import Counter

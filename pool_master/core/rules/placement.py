@@ -377,7 +377,7 @@ _MOST_USEFUL: Final = (
 def room_of(
     pool: Pool, hosts: Iterable[HostRef], groups: Iterable[VmGroupRef], *, placed: Vm | None = None
 ) -> Room:
-    """Return what these hosts have left, and where the VMs of these groups are.
+    """Return the free capacity of these hosts, and the hosts of these groups' VMs.
 
     The reservation of the VM that is being `placed` does not count.
     """

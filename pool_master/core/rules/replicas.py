@@ -62,7 +62,7 @@ def replicas_of(pool: Pool, vm: Vm) -> list[Vm]:
 
 
 def protecting_replicas(pool: Pool, vm: Vm) -> list[Vm]:
-    """Return those of its replicas on which a plan may count: none if they are late, or may exceed `max_loss`."""
+    """Return the VM's replicas that the failover plan may use: none if they are late or may exceed `max_loss`."""
     order = vm.replication
     if order is not None and (order.is_late or _may_exceed_max_loss(pool, order)):
         return []

@@ -1,4 +1,4 @@
-"""A guest on a real QEMU whose disk has no room left stands still, and goes on by itself when there is some.
+"""QEMU pauses a guest whose storage is full, and the agent resumes it when space is available.
 
 A guest that has lost its locks is killed instead. test_nfs_locks.py shows that with a real NFS server.
 """

@@ -75,8 +75,8 @@ def test_lost_hosts_are_no_witnesses_of_each_other() -> None:
 def test_a_host_that_has_lived_is_no_newcomer() -> None:
     example = joined(2, ev.HostLost(host=HOST, evidence="silent"))
     host = example.pool.hosts[HOST]
-    nobody = {"knows_all": lambda _uuid: False, "is_steady": lambda _uuid: False}
-    assert may_be_full_member(example.pool, host, **nobody)
+    no_evidence = {"knows_all": lambda _uuid: False, "is_steady": lambda _uuid: False}
+    assert may_be_full_member(example.pool, host, **no_evidence)
 
 
 def test_a_host_is_steady_after_holding_leases_as_long_as_a_host_takes_to_die() -> None:
