@@ -28,12 +28,16 @@ class DiskConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class StorageConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An SR as one host accesses it: XenAPI's SR.type and PBD.device_config."""
+    """An SR as one host accesses it: XenAPI's SR.type and PBD.device_config.
+
+    `space_reserve` is the number of bytes that bulk writes leave free; 0 selects the default.
+    """
 
     sr_uuid: str
     type: str
     shared: bool = False
     device_config: dict[str, str] = field(default_factory=dict)
+    space_reserve: int = 0
 
 
 class DiskOrder(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -12,7 +12,8 @@ class Extent(Struct, frozen=True, kw_only=True):
     """A range of a disk as `qemu-img map` lists it.
 
     `depth`: how many images lie above the one that decides its content. `offset`: where that has the data in its file, if it
-    is there as it is.
+    is there as it is. `present` is false if no image has allocated the range. `depth` then names the last image that is
+    large enough to contain the range, which after a resize may be the uppermost one.
     """
 
     start: int
@@ -20,6 +21,7 @@ class Extent(Struct, frozen=True, kw_only=True):
     depth: int
     data: bool
     zero: bool = False
+    present: bool = True
     offset: int | None = None
 
 

@@ -5,13 +5,13 @@ not scanned: nobody would scan it again afterwards.
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from host_agent.shell.commands.carries_out import Host, Result, carries_out
 from host_agent.shell.commands.live_copies import copy_live
 from host_agent.shell.commands.live_snapshots import merge_live, resize, snapshot_live
 from host_agent.shell.commands.pending_command import PendingCommand
-from host_agent.shell.ports.storage import Work
+from host_agent.shell.ports.storage import Cancelled, MergeWrite, Work
 from host_agent.shell.storage import iso_uploads
 from shared.protocol.messages import HostCommand
 from shared.protocol.sr_places import ISO
@@ -33,7 +33,13 @@ from shared.protocol.storage import (
 )
 from shared.protocol.vtpm import CopyVtpm
 from shared.xenapi.enums import StorageOperation
-from shared.xenapi.errors import HostNotLive, OtherOperationInProgress, VdiIoError, XenApiError
+from shared.xenapi.errors import (
+    HostNotLive,
+    OtherOperationInProgress,
+    SrFull,
+    VdiIoError,
+    XenApiError,
+)
 from shared.xenapi.refs import TaskRef
 
 
@@ -142,7 +148,19 @@ async def _installed(
 
 @carries_out
 async def _(host: Host, pending: PendingCommand, merge: MergeImages) -> Result:
-    work = host.work_on(pending)
+    write = MergeWrite(above=merge.above, source=merge.top, target=merge.base or merge.above)
+    try:
+        async with host.storage.claim_space(merge.storage, write, host.work_on(pending)) as work:
+            return await _merge(host, merge, work)
+    except SrFull:
+        if pending.is_resumed and merge.vm_uuid:
+            # QEMU may still be running the job that the previous agent started.
+            with suppress(Cancelled):
+                return await _merge(host, merge, Work(lambda _share: None, lambda: True))
+        raise
+
+
+async def _merge(host: Host, merge: MergeImages, work: Work) -> StorageObservation:
     if not merge.vm_uuid:
         return await host.storage.merge(merge.storage, (merge.above, merge.top, merge.base), work)
     return await merge_live(host.storage, host.hypervisor, merge, work)

@@ -39,7 +39,7 @@ class QemuImages:
         stored: StoredData | None = None,
     ) -> None:
         """Add what `qemu-img map` lists."""
-        async with aclosing(_extents(place, blocks.size, work)) as listed:
+        async with aclosing(list_extents(place, blocks.size, work)) as listed:
             async for extents in listed:
                 add_extents(blocks, extents, layers)
                 if stored is not None:
@@ -98,13 +98,15 @@ async def read_filled(image: OpenImage, start: int, length: int) -> bytes:
     return data.ljust(length, b"\0")
 
 
-async def _extents(place: ImagePlace, size: int, work: Work) -> AsyncGenerator[list[Extent], None]:
+async def list_extents(
+    place: ImagePlace, size: int, work: Work | None
+) -> AsyncGenerator[list[Extent], None]:
     """Yield all ranges of a disk, in their order."""
     start, length = 0, _RANGE_BYTES
     while start < size:
         taken = min(length, size - start)
         limits = (f"--start-offset={start}", f"--max-length={taken}")
-        arguments = ("map", "-U", "--output=json", *limits, "--image-opts", place)
+        arguments = ("map", *place.objects, "-U", "--output=json", *limits, "--image-opts", place)
         output = await run(arguments, work=work, key=place.key)
         yield msgspec.json.decode(output, type=list[Extent])
         start += taken

@@ -5,6 +5,7 @@ complete. A refusal is a XenApiError; an OSError is a failure of the storage its
 """
 
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
@@ -83,6 +84,19 @@ class Work:
             raise Cancelled
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MergeWrite:
+    """A merge of the image `source` into `target`; it is complete when `above` has another base."""
+
+    above: str
+    source: str
+    target: str
+
+
+# A job that writes much data to an SR, described so that the storage can estimate its size.
+BulkWrite = MergeWrite
+
+
 class Storage(Protocol):
     """The storage repositories (SRs) of one host."""
 
@@ -111,6 +125,16 @@ class Storage(Protocol):
 
         Raises:
             Cancelled, SrFull, SrBackendFailure: none was created.
+        """
+        ...
+
+    def claim_space(
+        self, storage: StorageConfig, write: BulkWrite, work: Work
+    ) -> AbstractAsyncContextManager[Work]:
+        """Claim space for a bulk write, and yield a `Work` that is cancelled if the space runs out.
+
+        Raises:
+            SrFull: The write does not fit above the SR's reserve, or was stopped to protect it.
         """
         ...
 

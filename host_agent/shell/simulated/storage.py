@@ -6,6 +6,7 @@ does not, so that a directory that is wrongly configured as shared causes errors
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -13,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from host_agent.shell.images.qemu_img import exported_place, file_place, fill
-from host_agent.shell.ports.storage import ImagePlace, Work, full, gone
+from host_agent.shell.ports.storage import BulkWrite, ImagePlace, Work, full, gone
 from host_agent.shell.simulated.images import MARK, SimulatedImages
 from shared.protocol.codec import decode, encode
 from shared.protocol.sr_places import place_of
@@ -248,6 +249,12 @@ class SimulatedStorage:
             is_used = source in self._disks and self._read(storage, order.source).content
             if base in self._disks and not is_used:
                 self._disks[source] = self._disks.pop(base)
+
+    def claim_space(
+        self, _storage: StorageConfig, _write: BulkWrite, work: Work
+    ) -> AbstractAsyncContextManager[Work]:
+        """Claim nothing: simulated disks are never written in bulk."""
+        return nullcontext(work)
 
     async def stage(self, order: DiskOrder) -> str:
         """Return the path; the disk exists only once it is complete."""

@@ -8,6 +8,8 @@ them from the content, a guest could choose which files its host opens.
 
 import json
 import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from shutil import rmtree
@@ -27,7 +29,9 @@ from host_agent.shell.images.cluster_sizes import USUAL_BYTES, cluster_bytes
 from host_agent.shell.images.image_map import empty
 from host_agent.shell.images.merges import build_on, merge_down
 from host_agent.shell.images.qemu_img import ImageOf, chain_place, run, source_of
-from host_agent.shell.ports.storage import ImagePlace, Work, full, gone, image_named
+from host_agent.shell.images.space_guard import guard_space
+from host_agent.shell.ports.storage import BulkWrite, ImagePlace, Work, full, gone, image_named
+from host_agent.shell.storage.bulk_writes import space_request
 from host_agent.shell.storage.isos import measured
 from shared.process.files import flush
 from shared.protocol.disk_images import RAW, Qcow2Header
@@ -188,6 +192,16 @@ class FileStorage:
         await anyio.to_thread.run_sync(link)
         if await anyio.to_thread.run_sync(os.path.samefile, source, base):
             await _overlay(base, source, order, work)
+
+    @asynccontextmanager
+    async def claim_space(
+        self, storage: StorageConfig, write: BulkWrite, work: Work
+    ) -> AsyncIterator[Work]:
+        """Claim the space in the SR's directory, where the other hosts of the SR see the claim."""
+        folder = await anyio.to_thread.run_sync(_check, storage)
+        request = await space_request(storage, write, folder=folder, work=work)
+        async with guard_space(request, work) as guarded:
+            yield guarded
 
     async def stage(self, order: DiskOrder) -> str:
         """Create the draft."""

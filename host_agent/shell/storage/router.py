@@ -35,6 +35,7 @@ class StorageRouter:
     scan = _routed(Storage.scan)
     delete = _routed(Storage.delete)
     resize = _routed(Storage.resize)
+    claim_space = _routed(Storage.claim_space)
     merge = _routed(Storage.merge)
     rebased = _routed(Storage.rebased)
     reserve = _routed(Storage.reserve)

@@ -6,6 +6,7 @@ stopped. Volumes are not files, so these SRs cannot hold the memory of guests.
 
 import asyncio
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
@@ -31,7 +32,7 @@ from host_agent.shell.images.qemu_img import (
     zeroes_place,
 )
 from host_agent.shell.libvirt.pools import Pool, PoolBusy, Volume, VolumeHeld
-from host_agent.shell.ports.storage import ImagePlace, Work, full, gone, image_named
+from host_agent.shell.ports.storage import BulkWrite, ImagePlace, Work, full, gone, image_named
 from host_agent.shell.storage.lvm import enlarge
 from shared.protocol.sr_places import LVM, RBD, RBD_PREFIX, place_of, rbd_access
 from shared.protocol.storage import (
@@ -175,6 +176,12 @@ class PoolStorage:
         place = await self.image_of(disk.storage, disk.name, disk.format)
         await empty(place, disk.size, work)
         return place
+
+    def claim_space(
+        self, _storage: StorageConfig, _write: BulkWrite, work: Work
+    ) -> AbstractAsyncContextManager[Work]:
+        """Claim nothing: volumes are never merged."""
+        return nullcontext(work)
 
     async def stage(self, order: DiskOrder) -> str:
         """Create the volume, marked as a draft.

@@ -1,0 +1,195 @@
+"""Admission control for bulk writes to a directory (ADR 66).
+
+Problem: QEMU pauses a guest whose write fails with ENOSPC. A merge, copy, import or backup that
+fills a file system therefore stops every VM that has a thin disk there.
+
+Mechanism: a job claims the bytes that it expects to write. The claim is granted if those bytes fit
+into the free space, less the reserve and less the outstanding claims of other jobs. Each claim is a
+small file in the directory, so jobs in other processes and on other hosts see it. While the job
+runs, `SpaceClaim.check` fails as soon as the rest of the job would no longer fit above the reserve.
+
+Safety: a claim counts only while its owner holds a lock on the file, so a crash leaves no claim in
+force and no clock is involved. A job that cannot see another job's claim (a mount without locks, or
+another directory of the same file system) is still stopped by the check of the actual free space.
+"""
+
+import fcntl
+import os
+import random
+import secrets
+import stat
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from shared.protocol.space_reserve import reserve_bytes
+from shared.xenapi.errors import SrFull
+
+CLAIM_PREFIX: Final = ".vmpool-claim-"
+_CLAIM_DIGITS: Final = 20
+_ADMISSION_ATTEMPTS: Final = 4
+_RETRY_DELAY_S_MAX: Final = 0.1
+_PUBLISH_INTERVAL_S: Final = 0.5
+_CHECK_INTERVAL_S_MAX: Final = 0.5
+# The assumed top speed of all writers together. It sets how soon the next check is due.
+_FILL_BYTES_PER_S_MAX: Final = 8 << 30
+_SECTOR_BYTES: Final = 512
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SpaceRequest:
+    """The space that one job needs.
+
+    Attributes:
+        directory: The root of the SR or backup store. Jobs with the same root see each other.
+        needed: The estimated number of bytes to allocate; 0 if none, or if the amount is unknown.
+        paths: The files, or directories of files, that the job writes. They may not exist yet.
+            Their growth measures the job's progress.
+        reserve: The reserve in bytes; 0 selects the default for the file system's size.
+    """
+
+    directory: Path
+    needed: int
+    paths: tuple[Path, ...]
+    reserve: int = 0
+
+
+@contextmanager
+def claim_space(request: SpaceRequest) -> Iterator["SpaceClaim"]:
+    """Hold a claim while the block runs. The block must call `check` between its writes.
+
+    Raises:
+        SrFull: The job does not fit. The parameters are the needed and the available bytes.
+    """
+    claim = SpaceClaim(request)
+    try:
+        claim.acquire()
+        yield claim
+    finally:
+        claim.release()
+
+
+class SpaceClaim:
+    """One job's claim on free space. Every method does blocking I/O."""
+
+    def __init__(self, request: SpaceRequest) -> None:
+        self._request = request
+        self._path = request.directory / f"{CLAIM_PREFIX}{secrets.token_hex(8)}"
+        self._descriptor: int | None = None
+        self._allocated_before = 0
+        self._written = 0
+        self._check_at = self._publish_at = 0.0
+
+    def acquire(self) -> None:
+        """Claim the space. A job that needs none is always admitted, even on full storage.
+
+        Raises:
+            SrFull: The job does not fit.
+        """
+        self._allocated_before = allocated_bytes(*self._request.paths)
+        needed, available = self._request.needed, 0
+        if not needed:
+            return
+        for _ in range(_ADMISSION_ATTEMPTS):
+            if needed > (available := self._available()):
+                break
+            self._create_file()
+            # Of two jobs that passed the first test together, at least one sees the other now.
+            if needed <= (available := self._available()):
+                return
+            self.release()
+            time.sleep(random.SystemRandom().uniform(0, _RETRY_DELAY_S_MAX))
+        raise SrFull(str(needed), str(max(0, available)))
+
+    def check(self) -> None:
+        """Verify that the job may continue. This is cheap enough to call before every write.
+
+        Raises:
+            SrFull: The rest of the job no longer fits, or the job is writing into the reserve.
+                Both figures refer to the whole job, including the bytes already written.
+        """
+        now = time.monotonic()
+        if now < self._check_at:
+            return
+        # In this order, a write between the two measurements cannot cause a false alarm.
+        headroom = self._headroom()
+        written = max(0, allocated_bytes(*self._request.paths) - self._allocated_before)
+        outstanding = max(0, self._request.needed - written)
+        is_writing, self._written = outstanding > 0 or written > self._written, written
+        if is_writing and outstanding > headroom:
+            raise SrFull(str(written + outstanding), str(max(0, written + headroom)))
+        delay_s = max(0, headroom - outstanding) / _FILL_BYTES_PER_S_MAX
+        self._check_at = now + min(delay_s, _CHECK_INTERVAL_S_MAX)
+        if now >= self._publish_at:
+            self._publish_at = now + _PUBLISH_INTERVAL_S
+            with suppress(OSError):  # The previous, larger figure stays in force.
+                self._publish(outstanding)
+
+    def release(self) -> None:
+        """Withdraw the claim, if it is held."""
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            # Closed first: NFS would keep a deleted file that is still open under another name.
+            with suppress(OSError):
+                os.close(descriptor)
+            with suppress(OSError):  # The next job removes a file that is not locked.
+                self._path.unlink()
+
+    def _headroom(self) -> int:
+        """Return the free bytes above the reserve; negative if the reserve is partly used."""
+        status = os.statvfs(self._request.directory)
+        size, free = (blocks * status.f_frsize for blocks in (status.f_blocks, status.f_bavail))
+        if not size:  # Some FUSE file systems report no figures.
+            return 1 << 62
+        return free - reserve_bytes(size, self._request.reserve)
+
+    def _available(self) -> int:
+        others = (x for x in self._request.directory.glob(f"{CLAIM_PREFIX}*") if x != self._path)
+        return self._headroom() - sum(map(_claimed_bytes, others))
+
+    def _create_file(self) -> None:
+        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        self._descriptor = os.open(self._path, flags, 0o644)
+        with suppress(OSError):  # The file system has no locks, so other jobs ignore the claim.
+            fcntl.flock(self._descriptor, fcntl.LOCK_EX)
+        self._publish(self._request.needed)
+
+    def _publish(self, outstanding: int) -> None:
+        if self._descriptor is not None:
+            os.pwrite(self._descriptor, b"%0*d" % (_CLAIM_DIGITS, outstanding), 0)
+            # Closing a descriptor makes an NFS client send the data. fsync would also work, but on
+            # a local file system it can wait for the job's own bulk data.
+            os.close(os.dup(self._descriptor))
+
+
+def _claimed_bytes(path: Path) -> int:
+    """Return the outstanding bytes of another job's claim, and delete the claim of a dead job."""
+    with suppress(OSError, ValueError):
+        if not stat.S_ISREG(path.lstat().st_mode):
+            return 0
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            # An empty file belongs to a job that may be about to lock it: int() skips it.
+            claimed = max(0, int(os.pread(descriptor, _CLAIM_DIGITS, 0)))
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return claimed
+        finally:
+            os.close(descriptor)
+        path.unlink()
+    return 0
+
+
+def allocated_bytes(*paths: Path) -> int:
+    """Return the bytes allocated to these files, and to the files directly in these directories."""
+    total = 0
+    for path in paths:
+        with suppress(FileNotFoundError):
+            for file in list(path.iterdir()) if path.is_dir() else [path]:
+                with suppress(FileNotFoundError):
+                    total += file.lstat().st_blocks * _SECTOR_BYTES
+    return total

@@ -1,0 +1,120 @@
+"""Estimates how many bytes a merge or a copy of disk images allocates (ADR 66).
+
+The estimates come from allocation maps, not from virtual sizes. They read only metadata, and work
+on images that a running guest has open.
+"""
+
+import struct
+from array import array
+from collections.abc import Callable
+from contextlib import aclosing
+from pathlib import Path
+from typing import Final
+
+import anyio
+
+from host_agent.core.images.blocks import BLOCK_BYTES, Extent
+from host_agent.shell.images.chains import header_of, open_image
+from host_agent.shell.images.image_map import list_extents
+from host_agent.shell.ports.storage import ImagePlace, Work
+from shared.protocol.disk_images import RAW
+
+# qcow2 metadata: 10 bytes for each cluster of 64 KiB, in tables that are allocated whole.
+_METADATA_DIVISOR: Final = 1024
+_METADATA_BYTES_MIN: Final = 4 * BLOCK_BYTES
+_CLUSTER_BITS: Final = struct.Struct(">20xI")
+_CLUSTER_BITS_MAX: Final = 21
+
+
+async def merge_bytes(source: Path, target: Path, work: Work | None = None) -> int:
+    """Return the bytes that `target` grows by when the data of the image `source` is merged into it.
+
+    Clusters that the target has allocated already cost nothing. The target may be the image below
+    the source (a commit) or the image above it (a pull).
+
+    Raises:
+        SrBackendFailure: An image cannot be read.
+    """
+    size, _, _ = await anyio.to_thread.run_sync(_geometry, source)
+    target_size, unit, below = await anyio.to_thread.run_sync(_geometry, target)
+    is_pull = Path(below).name == source.name and source.parent == target.parent
+    incoming = await _cluster_runs(
+        _without_backing(source), size, work, unit=unit, select=lambda x: x.depth == 0 and x.data
+    )
+    present = await _cluster_runs(
+        _without_backing(target),
+        min(size, target_size),
+        work,
+        unit=unit,
+        select=lambda x: (
+            x.depth == 0 and (x.present if is_pull else x.data and x.offset is not None)
+        ),
+    )
+    return with_metadata((_length(incoming) - _overlap(incoming, present)) * unit)
+
+
+async def copy_bytes(source: ImagePlace, size: int, work: Work | None = None) -> int:
+    """Return the bytes that a sparse copy of a disk of `size` bytes allocates.
+
+    Raises:
+        SrBackendFailure: The disk cannot be read.
+    """
+    runs = await _cluster_runs(
+        source, size, work, unit=BLOCK_BYTES, select=lambda x: x.data and not x.zero
+    )
+    return with_metadata(_length(runs) * BLOCK_BYTES)
+
+
+def with_metadata(data_bytes: int) -> int:
+    """Return the bytes that this much new data takes in a qcow2 image."""
+    return data_bytes and data_bytes + data_bytes // _METADATA_DIVISOR + _METADATA_BYTES_MIN
+
+
+def _geometry(image: Path) -> tuple[int, int, str]:
+    """Return an image's virtual size, its cluster size, and the name of its backing file."""
+    with open_image(image) as file:
+        if image.suffix == f".{RAW}":
+            return file.seek(0, 2), BLOCK_BYTES, ""
+        header = header_of(image)
+        (bits,) = _CLUSTER_BITS.unpack(file.read(_CLUSTER_BITS.size))
+    return header.virtual_size, 1 << min(bits, _CLUSTER_BITS_MAX), header.below
+
+
+def _without_backing(image: Path) -> ImagePlace:
+    """Return options that open only this image, whichever backing file its header names."""
+    options = {"file.driver": "file", "file.filename": str(image), "file.locking": "off"}
+    if image.suffix == f".{RAW}":
+        return ImagePlace(options={"driver": RAW, **options})
+    return ImagePlace(options={"driver": "qcow2", **options, "backing": ""})
+
+
+async def _cluster_runs(
+    place: ImagePlace, size: int, work: Work | None, *, unit: int, select: Callable[[Extent], bool]
+) -> "array[int]":
+    """Return the runs of clusters that the selected extents touch, as first, end, first, end..."""
+    runs = array("Q")
+    async with aclosing(list_extents(place, size, work)) as listed:
+        async for extents in listed:
+            for extent in filter(select, extents):
+                first, end = extent.start // unit, -(-(extent.start + extent.length) // unit)
+                if runs and first <= runs[-1]:
+                    runs[-1] = end
+                else:
+                    runs.extend((first, end))
+    return runs
+
+
+def _length(runs: "array[int]") -> int:
+    return sum(runs[1::2]) - sum(runs[::2])
+
+
+def _overlap(left: "array[int]", right: "array[int]") -> int:
+    total = at_left = at_right = 0
+    while at_left < len(left) and at_right < len(right):
+        left_end, right_end = left[at_left + 1], right[at_right + 1]
+        total += max(0, min(left_end, right_end) - max(left[at_left], right[at_right]))
+        if left_end <= right_end:
+            at_left += 2
+        else:
+            at_right += 2
+    return total

@@ -1,0 +1,95 @@
+"""Bulk writes leave the reserve free, on a real file system of 40 MiB."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import anyio
+import pytest
+
+from host_agent.shell.images.space_claims import CLAIM_PREFIX, SpaceRequest, claim_space
+from host_agent.shell.images.space_estimates import merge_bytes
+from host_agent.shell.images.space_guard import guard_space
+from shared.protocol.space_reserve import reserve_bytes
+from shared.xenapi.errors import SrFull
+from tests.contract.conftest import ROOM
+
+MIB, GIB, TIB = 1 << 20, 1 << 30, 1 << 40
+USABLE = ROOM - reserve_bytes(ROOM)
+
+pytestmark = pytest.mark.skipif(
+    os.geteuid() != 0 or shutil.which("qemu-img") is None, reason="requires root and qemu-img"
+)
+
+
+def request_for(directory: Path, name: str, needed: int) -> SpaceRequest:
+    return SpaceRequest(directory=directory, needed=needed, paths=(directory / name,))
+
+
+def figures(error: pytest.ExceptionInfo[SrFull]) -> list[int]:
+    """Return the needed and the available space, in MiB."""
+    return [round(int(x) / MIB) for x in error.value.parameters]
+
+
+def create_image(path: Path, *writes: str, options: str = "compat=1.1") -> Path:
+    subprocess.run(("qemu-img", "create", "-qfqcow2", "-o", options, path, "1T"), check=True)
+    subprocess.run(("qemu-io", *(f"-c{x}" for x in writes), path), check=True, capture_output=True)
+    return path
+
+
+def test_the_default_reserve_scales_with_the_storage() -> None:
+    sizes = (200 * MIB, 100 * GIB, 2 * TIB, 100 * TIB)
+    assert [reserve_bytes(x) for x in sizes] == [10 * MIB, 5 * GIB, 16 * GIB, 512 * GIB]
+    assert reserve_bytes(TIB, 7) == 7
+
+
+def test_concurrent_jobs_do_not_count_the_same_free_space(small: Path) -> None:
+    with claim_space(request_for(small, "first", 24 * MIB)) as first:
+        with pytest.raises(SrFull) as refusal, claim_space(request_for(small, "second", 24 * MIB)):
+            pass
+        assert figures(refusal) == [24, USABLE // MIB - 24]
+        # Written data is not counted twice.
+        (small / "first").write_bytes(bytes(20 * MIB))
+        first.check()
+        with claim_space(request_for(small, "third", 12 * MIB)):
+            pass
+    assert [path.name for path in small.iterdir()] == ["first"]
+
+
+def test_the_claim_of_a_dead_process_is_removed(small: Path) -> None:
+    (small / f"{CLAIM_PREFIX}dead").write_text(str(ROOM))
+    with claim_space(request_for(small, "job", 30 * MIB)):
+        pass
+    assert not list(small.iterdir())
+
+
+async def test_a_job_stops_when_guests_have_used_its_space(small: Path) -> None:
+    async def job() -> None:
+        async with guard_space(request_for(small, "job", 24 * MIB)) as work:
+            (small / "guest").write_bytes(bytes(20 * MIB))
+            for _ in range(3000):
+                work.check()
+                await anyio.sleep(0.01)
+
+    with pytest.raises(SrFull) as stop:
+        await job()
+    assert figures(stop) == [24, USABLE // MIB - 20]
+
+
+def test_a_job_that_allocates_nothing_runs_on_full_storage(small: Path) -> None:
+    (small / "guest").write_bytes(bytes(ROOM))
+    with claim_space(request_for(small, "guest", 0)) as claim:
+        claim.check()
+
+
+async def test_a_merge_needs_only_the_clusters_that_its_target_lacks(tmp_path: Path) -> None:
+    base = create_image(tmp_path / "base.qcow2", "write 0 4M", "write 600G 1M")
+    writes = ("write 2M 5M", "write -z -u 8M 8M", "write 600G 64k")
+    top = create_image(
+        tmp_path / "top.qcow2", *writes, options="backing_file=base.qcow2,backing_fmt=qcow2"
+    )
+    assert await merge_bytes(top, base) // MIB == 3
+    assert await merge_bytes(base, top) // MIB == 3  # a pull
+    await anyio.run_process(("qemu-img", "commit", "-qd", top))
+    assert await merge_bytes(top, base) == 0
