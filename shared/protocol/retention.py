@@ -1,8 +1,10 @@
 """Which backups and copies are kept: so many last ones, and the last of each of so many hours, days, weeks and months."""
 
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from operator import itemgetter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,9 +22,19 @@ class Retention:
         newest_first = sorted({*moments}, reverse=True)
         return [newest_first[number] for number in self.among(newest_first)]
 
-    def among(self, newest_first: Sequence[datetime]) -> list[int]:
-        """Return which of them to keep, by their number: what came later counts as newer, also by a clock that was wrong."""
-        kept = {*range(min(len(newest_first), max(1, self.last)))}
+    def among(self, newest_first: Sequence[datetime], now: datetime | None = None) -> list[int]:
+        """Return the indexes of the entries to keep, given their dates in reverse order of creation.
+
+        An entry that was dated by a wrong clock falls into a period of its own, and would displace
+        a correctly dated entry. If `now` is given, the rules are therefore applied a second time,
+        without the entries that are dated after `now` or out of order, and both results are kept.
+        """
+        dated = list(enumerate(newest_first))
+        plausible = _longest_ordered([x for x in dated if x[1] <= now]) if now else []
+        return sorted(self._select(dated) | self._select(plausible))
+
+    def _select(self, dated: Sequence[tuple[int, datetime]]) -> set[int]:
+        kept = {index for index, _ in dated[: max(1, self.last)]}
         for count, period in (
             (self.hourly, _hour),
             (self.daily, _day),
@@ -30,10 +42,24 @@ class Retention:
             (self.monthly, _month),
         ):
             last_of: dict[Sequence[int], int] = {}
-            for number, moment in enumerate(newest_first):
-                last_of.setdefault(period(moment), number)
+            for index, moment in dated:
+                last_of.setdefault(period(moment), index)
             kept.update(list(last_of.values())[:count])
-        return sorted(kept)
+        return kept
+
+
+def _longest_ordered(dated: Sequence[tuple[int, datetime]]) -> list[tuple[int, datetime]]:
+    """Return the longest subsequence whose dates do not increase (patience sorting)."""
+    ends: list[tuple[int, datetime]] = []
+    older: dict[int, tuple[int, datetime] | None] = {}
+    for entry in reversed(dated):
+        length = bisect_right(ends, entry[1], key=itemgetter(1))
+        older[entry[0]] = ends[length - 1] if length else None
+        ends[length : length + 1] = [entry]
+    found = ends[-1:]
+    while found and (previous := older[found[-1][0]]):
+        found.append(previous)
+    return found
 
 
 def _hour(moment: datetime) -> Sequence[int]:

@@ -101,6 +101,12 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
             "vmpool's own: the pool was restored from a backup, and begins no operation before these hosts have reported"
         ),
     ] = ()
+    retention_hold: Annotated[
+        str,
+        runtime(
+            "vmpool's own: why retention is suspended because a clock may be wrong; empty if it is not"
+        ),
+    ] = ""
     software_update: Annotated[
         StringMap,
         runtime(

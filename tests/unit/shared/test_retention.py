@@ -32,3 +32,14 @@ def test_the_last_backup_is_never_deleted() -> None:
 def test_what_came_later_counts_as_newer_also_after_a_clock_was_ahead() -> None:
     ahead = [NOW + timedelta(days=365 - day) for day in range(3)]
     assert Retention(last=2, daily=4).among([*NIGHTS[:2], *ahead, *NIGHTS[2:]]) == [0, 1, 2, 3]
+
+
+def test_a_wrongly_dated_backup_displaces_no_other() -> None:
+    now = datetime(2026, 3, 10, 12, tzinfo=UTC)
+    days = [now - timedelta(days=age) for age in range(5)]
+    retention = Retention(daily=3)
+
+    for wrong in (now + timedelta(days=30), now - timedelta(days=3000)):
+        assert retention.among([wrong, *days], now) == [0, 1, 2, 3]
+        assert retention.among([days[0], wrong, *days[1:]], now) == [0, 1, 2, 3]
+        assert retention.among([*days[:3], wrong, *days[3:]], now) == [0, 1, 2]
