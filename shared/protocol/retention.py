@@ -3,13 +3,17 @@
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from operator import itemgetter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retention:
-    """How many last ones, hours, days, ISO weeks and months, in UTC. The last ones of a VM stay for ever."""
+    """How many last ones, hours, days, ISO weeks and months. The last ones of a VM stay for ever.
+
+    Each moment counts for the day, week and month of its own UTC offset. A backup records the offset
+    with which it was made, so changing a schedule's time zone never regroups existing backups.
+    """
 
     hourly: int = 0
     daily: int = 0
@@ -63,7 +67,8 @@ def _longest_ordered(dated: Sequence[tuple[int, datetime]]) -> list[tuple[int, d
 
 
 def _hour(moment: datetime) -> Sequence[int]:
-    return (*_day(moment), moment.hour)
+    # The offset distinguishes the two hours with the same number when daylight saving time ends.
+    return (*_day(moment), moment.hour, int((moment.utcoffset() or timedelta()).total_seconds()))
 
 
 def _day(moment: datetime) -> Sequence[int]:

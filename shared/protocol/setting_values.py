@@ -7,12 +7,13 @@ text that came otherwise, as with an imported VM, counts as if there were none.
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from datetime import datetime, time
+from datetime import UTC, datetime, time
 from difflib import get_close_matches
 from typing import Final, Generic, TypeVar
 
 from shared.protocol.ranges import Range
-from shared.protocol.recurrence import read_recurrence
+from shared.protocol.recurrence import Recurrence, read_recurrence, split_zone
+from shared.protocol.time_zones import UTC_NAME, UnknownTimeZone, load_zone
 
 DIGITS_MAX: Final = 6
 # How like a setting's name a key must be to be taken for a slip of the keyboard.
@@ -67,6 +68,8 @@ class Setting(Generic[T_co]):
         """Return why a text cannot be its value, "" if it can."""
         try:
             self.values.read(text)
+        except UnknownTimeZone as error:
+            return str(error)
         except ValueError:
             is_one = False
         else:
@@ -143,6 +146,15 @@ def _window(text: str) -> tuple[datetime, datetime]:
     return begin, end
 
 
+def _daily(text: str) -> Recurrence:
+    times, zone = split_zone(text)
+    at = time.fromisoformat(times)
+    if at.tzinfo not in {None, UTC}:
+        raise ValueError(text)
+    load_zone(zone or UTC_NAME)
+    return Recurrence(at.replace(tzinfo=None), time_zone=zone or UTC_NAME)
+
+
 _SHARE_RANGE: Final = Range(0, 1)
 SHARE: Final = Values(
     f"a share from {_SHARE_RANGE}, as 0.5",
@@ -151,7 +163,8 @@ SHARE: Final = Values(
     range=_SHARE_RANGE,
 )
 WINDOW: Final = Values("START/END in ISO 8601, as 2026-12-24T22:00Z/2026-12-25T02:00Z", _window)
-TIME: Final = Values("a time, as 06:00", time.fromisoformat)
+TIME: Final = Values("a time, as 06:00", _daily)
 RECURRENCE: Final = Values(
-    "a time in UTC, as 07:00, Mon-Fri 07:00 or Sat,Sun 22:30", read_recurrence
+    "a time and optionally a zone, as 07:00, Mon-Fri 07:00 or Sat,Sun 22:30 Europe/Berlin",
+    read_recurrence,
 )

@@ -38,6 +38,7 @@ from pool_master.core.schema.query_language import parse_query, text_of
 from pool_master.core.schema.ranges import with_ranges
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.table import Records, Table
+from shared.protocol.schedule_settings import with_zones
 from shared.protocol.setting_values import meant_by
 from shared.protocol.settings import NEEDS, settings_of
 from shared.xenapi.errors import HandleInvalid, InvalidValue, MapDuplicateKey, UuidInvalid
@@ -286,7 +287,7 @@ def _setters(model: ClassModel, field: Field) -> list[Message]:
         is_named = field.type.kind is Kind.REF and field.name not in HINTS
         if is_named and not is_null(request.value):
             _assert_there(pool, field.type.name, request.value)
-        value = to_wire(request.value, field.type)
+        value = to_wire(_with_zones(pool, model, field, held, request.value), field.type)
         assert_storable(value, field.name)
         return [_field_set(request.self, value)]
 
@@ -334,6 +335,13 @@ def _check_settings(
             raise InvalidValue(f"{field.name}:{key}", f"{value} ({why})")
 
 
+def _with_zones(pool: Pool, model: ClassModel, field: Field, held: Any, given: Any) -> Any:
+    """Return the value to store for a field: in `other_config`, new times of day get their zone."""
+    if field.name != "other_config":
+        return given
+    return with_zones(model.name, given, held=held, pool_zone=pool.record.time_zone)
+
+
 def _check_needs(
     pool: Pool, model: ClassModel, field: Field, ref: str, given: Mapping[str, Any]
 ) -> None:
@@ -349,14 +357,15 @@ def _map_writers(model: ClassModel, field: Field) -> list[Message]:
         _check_needs(pool, model, field, request.self, {request.key: request.value})
         if request.key in held:
             raise MapDuplicateKey(model.name, field.name, request.self, request.key)
-        assert_storable({**held, request.key: request.value}, field.name)
+        added = _with_zones(pool, model, field, held, {request.key: request.value})
+        assert_storable({**held, **added}, field.name)
         return [
             ev.MapKeySet(
                 object_class=model.name,
                 ref=request.self,
                 field=field.name,
                 key=request.key,
-                value=request.value,
+                value=added[request.key],
             )
         ]
 

@@ -7,12 +7,14 @@ maintenance window is recorded, but not sent.
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import datetime, timedelta
 from typing import Any, Final
 
 from pool_master.core.state.alert import Alert
 from pool_master.core.state.pool import Pool
+from shared.protocol.recurrence import Recurrence
 from shared.protocol.settings import MAINTENANCE
+from shared.protocol.time_zones import format_time
 from shared.xenapi.enums import MessageClass, PowerState
 
 NAMES_MAX: Final = 10
@@ -43,7 +45,7 @@ class Notice:
 
 
 def next_notice(
-    pool: Pool, channel: str, *, priority_max: int, summary_at: time | None, now: datetime
+    pool: Pool, channel: str, *, priority_max: int, summary_at: Recurrence | None, now: datetime
 ) -> Notice | None:
     """Return what the channel is to send next, None if there is nothing to do."""
     record = pool.record
@@ -98,7 +100,8 @@ def _notice_of(alerts: list[Alert], sequence: int, pool: Pool, *, is_begun: bool
         identity=f"{record.uuid}-{sequence}",
         title=f"[{record.name_label}] {alerts[0].body}{more}",
         text="\n\n".join(
-            f"{x.timestamp:%Y-%m-%d %H:%M:%S} UTC  {x.name}\n{x.body}\n{page_of(pool, x)}"
+            f"{format_time(x.timestamp, record.time_zone, seconds=True)}  {x.name}\n"
+            f"{x.body}\n{page_of(pool, x)}"
             for x in alerts
         ),
         sequence=sequence,
@@ -113,13 +116,9 @@ def page_of(pool: Pool, alert: Alert | None = None) -> str:
     return f"{pool.master_url}/ui/{shown}"
 
 
-def summary_day(summary_at: time | None, now: datetime) -> str:
+def summary_day(summary_at: Recurrence | None, now: datetime) -> str:
     """Return the day whose summary is the latest that is due, "" if there are none."""
-    if summary_at is None:
-        return ""
-    today: date = now.astimezone(UTC).date()
-    is_due = now.astimezone(UTC).time() >= summary_at
-    return (today if is_due else today - timedelta(days=1)).isoformat()
+    return summary_at.last_occurrence(now).wall_time.date().isoformat() if summary_at else ""
 
 
 def is_in_maintenance(pool: Pool, alert: Alert) -> bool:

@@ -7,6 +7,7 @@ Rules:
   given up, with an alert. If both are the same, the VM is stopped.
 - A start is a restart that the pool owes (restarts.py), with its order, delays and tries. Stops go in the reverse order,
   with limited waits (rules/waits.py).
+- A time in a zone that this master does not know is ignored, so no VM stops at a wrong hour.
 - Suspended and paused VMs are left as they are.
 """
 
@@ -35,7 +36,10 @@ from pool_master.core.vm.boot import start
 from pool_master.core.vm.shutdown import shutdown
 from pool_master.core.vm.snapshot_schedules import is_ours
 from shared.protocol.codec import EPOCH
+from shared.protocol.recurrence import Occurrence
+from shared.protocol.schedule_settings import zone_of
 from shared.protocol.settings import RESTORES, START_AT, STOP_AT
+from shared.protocol.time_zones import format_time
 from shared.xenapi.enums import MessageClass, PowerState, VmOperation
 from shared.xenapi.errors import (
     HaOperationWouldBreakFailoverPlan,
@@ -47,6 +51,7 @@ from shared.xenapi.errors import (
 from shared.xenapi.refs import NULL_TASK
 
 LATE_MAX: Final = timedelta(hours=1)
+NEVER: Final = Occurrence(EPOCH, EPOCH.replace(tzinfo=None))
 FAILED: Final = "VM_SCHEDULE_FAILED"
 PRIORITY: Final = 3
 REASON: Final = f"it is the time of its {START_AT.key}"
@@ -85,9 +90,10 @@ def _next(pool: Pool, vm: Vm, own: Context) -> list[ev.Event]:
         noted = PowerOrderAdvanced(vm=vm.ref, order=new if start_at or stop_at else None)
         return [*_without_start(pool, vm), noted]
     starts, stops = (x.of(vm.config.other_config) for x in (START_AT, STOP_AT))
-    last_start, last_stop = (x.last(own.now) if x else EPOCH for x in (starts, stops))
-    if (due := max(last_start, last_stop)) > order.due:
-        is_stop = due == last_stop
+    # Times that daylight saving skips are due at the same moment; the later wall time then wins.
+    last_start, last_stop = (x.last_occurrence(own.now) if x else NEVER for x in (starts, stops))
+    if (due := max(last_start, last_stop).moment) > order.due:
+        is_stop = last_stop >= last_start
         order = changed(
             order, due=due, is_starting=not is_stop, is_stopping=is_stop, task=NULL_TASK
         )
@@ -218,7 +224,10 @@ def _closed(vm: Vm, order: PowerOrder, own: Context, why: str = "") -> list[ev.E
     events: list[ev.Event] = [PowerOrderAdvanced(vm=vm.ref, order=done)]
     if why:
         what = "started" if order.is_starting else "shut down"
-        text = f"{vm.config.name_label} was not {what} for {order.due:%Y-%m-%d %H:%M} UTC: {why}."
+        due = format_time(
+            order.due, zone_of(order.start_at if order.is_starting else order.stop_at)
+        )
+        text = f"{vm.config.name_label} was not {what} for {due}: {why}."
         about = MessageClass.VM
         events.append(
             alert_raised(

@@ -11,6 +11,7 @@ from typing import Annotated, ClassVar
 from msgspec import Struct
 
 from pool_master.core.schema.datamodel import NO_ENTRIES, runtime
+from shared.protocol.time_zones import UTC_NAME
 from shared.xenapi.enums import BackupState
 from shared.xenapi.refs import (
     NULL_HOST,
@@ -27,7 +28,7 @@ from shared.xenapi.refs import (
 class BackupSchedule(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """When which VMs are backed up where. Without `time` only on demand; without `tags` and `VMs` (uuids) all.
 
-    `time` is HH:MM in UTC, from which on backups are made every `every_hours`. Of so many hours, days, weeks and months the
+    `time` is HH:MM in `time_zone`, from which on backups are made every `every_hours`. Of so many hours, days, weeks and months the
     last backup is kept. Each time a copy of `verify` VMs is booted. No other schedule has the same `target`.
     """
 
@@ -41,6 +42,7 @@ class BackupSchedule(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
     keep_weekly: int = 4
     keep_monthly: int = 0
     verify: int = 1
+    time_zone: str = UTC_NAME
 
 
 class Scheduled(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

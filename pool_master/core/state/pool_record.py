@@ -17,6 +17,7 @@ from pool_master.core.schema.datamodel import (
 from pool_master.core.state.backup import Scheduled
 from shared.protocol.codec import EPOCH
 from shared.protocol.ranges import HOST_FAILURES_RANGE
+from shared.protocol.time_zones import UTC_NAME
 from shared.xenapi.refs import (
     NULL,
     NULL_HOST,
@@ -120,6 +121,9 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
             " the name of each, and as needed why the pool cannot be without it"
         ),
     ] = field(default_factory=dict)
+    time_zone: Annotated[str, runtime("vmpool's own: the IANA time zone of new schedules")] = (
+        UTC_NAME
+    )
     coordinator_bias: Annotated[bool, rw("placement avoids the master's host")] = True
 
     @property

@@ -8,6 +8,7 @@ from msgspec import Struct, field
 from pool_master.core.schema.datamodel import constructor, runtime, rw
 from shared.protocol.codec import EPOCH
 from shared.protocol.ranges import RETAINED_SNAPSHOTS_RANGE
+from shared.protocol.time_zones import UTC_NAME
 from shared.xenapi.enums import VmssFrequency, VmssType
 from shared.xenapi.refs import NULL_HOST, NULL_TASK, HostRef, TaskRef, VdiRef, VmRef, VmssRef
 
@@ -26,8 +27,12 @@ class VmssConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
         int, constructor("how many of its snapshots each VM keeps", range=RETAINED_SNAPSHOTS_RANGE)
     ] = 7
     schedule: Annotated[
-        dict[str, str], constructor("when, in UTC: min; daily also hour; weekly also days")
+        dict[str, str],
+        constructor("when, in its time zone: min; daily also hour; weekly also days"),
     ] = field(default_factory=dict)
+    time_zone: Annotated[
+        str, runtime("vmpool's own: the IANA time zone of its schedule; initially the pool's")
+    ] = UTC_NAME
 
 
 class Vmss(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -21,6 +21,7 @@ from pool_master.core.state.backup import BackupSchedule, BackupWork
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.vm import Vm
+from pool_master.core.vm.time_zones import validate_zone
 from shared.protocol.codec import EPOCH
 from shared.protocol.names import is_folder, is_share
 from shared.protocol.recurrence import Recurrence
@@ -53,10 +54,11 @@ def set_backup_schedule(
 
     A pool has any number of schedules, each with a name; one may have none. target is a folder that every master has
     mounted, an NFS share as SERVER:/PATH, the uuid of a shared SR that is one of these, or s3:https://SERVER/BUCKET. There,
-    each schedule with a name has a folder that is called like it. time is HH:MM in UTC, from which on VMs are backed up
+    each schedule with a name has a folder that is called like it. time is HH:MM in time_zone, from which on VMs are backed up
     each day, or every_hours; without it only on demand. tags and VMs (uuids) are lists with commas; without both, all VMs
     are backed up. keep_hourly, keep_daily, keep_weekly and keep_monthly say of how many hours, days, weeks and months the
-    last backup is kept, and verify of how many VMs a copy is booted each time.
+    last backup is kept, and verify of how many VMs a copy is booted each time. Without time_zone, an existing schedule
+    keeps its zone, and a new one gets the pool's.
     """
     if name and not NAME.fullmatch(name):
         raise ValueNotSupported(
@@ -85,14 +87,24 @@ def _schedule_of(pool: Pool, value: dict[str, str], name: str) -> BackupSchedule
     except msgspec.ValidationError as error:
         raise ValueNotSupported("backup_schedule", value, str(error)) from error
     if schedule.time and not TIME.fullmatch(schedule.time):
-        raise ValueNotSupported("time", schedule.time, "write it as HH:MM, in UTC")
+        raise ValueNotSupported("time", schedule.time, "write it as HH:MM")
     if schedule.every_hours < 1 or HOURS_OF_DAY % schedule.every_hours:
         reason = "name hours of which a day has a whole number of times: 1, 2, 3, 4, 6, 8, 12 or 24"
         raise ValueNotSupported("every_hours", schedule.every_hours, reason)
     kept = [getattr(schedule, f"keep_{each}") for each in ("hourly", "daily", "weekly", "monthly")]
     if min(*kept, schedule.verify) < 0 or not any(kept):
         raise ValueNotSupported("keep_daily", schedule.keep_daily, "keep one backup at least")
-    return msgspec.structs.replace(schedule, target=_place(pool, schedule.target, name))
+    zone = _zone_of(pool, name, value.get("time_zone", ""))
+    target = _place(pool, schedule.target, name)
+    return msgspec.structs.replace(schedule, target=target, time_zone=zone)
+
+
+def _zone_of(pool: Pool, name: str, given: str) -> str:
+    """Return the `given` time zone; without one, the zone of the existing schedule or the pool."""
+    current = (settings_of(pool.record, name) or pool.record).time_zone
+    if given and given != current:
+        validate_zone(given)
+    return given or current
 
 
 def _place(pool: Pool, target: str, name: str) -> str:
@@ -144,7 +156,8 @@ def next_due(schedule: BackupSchedule, now: datetime) -> datetime:
 
 
 def _recurrence_of(schedule: BackupSchedule) -> Recurrence:
-    return Recurrence(time.fromisoformat(schedule.time), schedule.every_hours)
+    at = time.fromisoformat(schedule.time)
+    return Recurrence(at, schedule.every_hours, time_zone=schedule.time_zone)
 
 
 def late_backups(pool: Pool, name: str, now: datetime) -> list[str]:

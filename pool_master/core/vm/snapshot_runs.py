@@ -33,6 +33,7 @@ from pool_master.core.vm.creation import created_vm
 from pool_master.core.vm.creation import destroy as destroy_vm
 from pool_master.core.vm.snapshot_schedules import accept_run, is_ours, recurrence_of, runs_of
 from pool_master.core.vm.snapshots import snapshot
+from shared.protocol.time_zones import format_time
 from shared.xenapi.enums import MessageClass, PowerState, VdiOperation, VmOperation, VmssType
 from shared.xenapi.errors import (
     OtherOperationInProgress,
@@ -78,7 +79,7 @@ def _begun(pool: Pool, vmss: Vmss, context: Context) -> list[ev.Event]:
     events: list[ev.Event] = [accept_run(vmss, own, due)]
     if (first := times.next(vmss.due)) < due and pool.linked(SCHEDULED, vmss.ref):
         text = (
-            f"no snapshots were taken at its times since {first:%Y-%m-%d %H:%M} UTC, as no master"
+            f"no snapshots were taken at its times since {format_time(first, times.time_zone)}, as no master"
             " led, or the run before went on. They are taken once now."
         )
         events.append(_alert(vmss, own, MISSED, text))
@@ -144,7 +145,8 @@ def _taken(pool: Pool, vmss: Vmss, vm: Vm, own: Context) -> list[ev.Event]:
     if vm.current_operations:
         raise OtherOperationInProgress("VM", vm.ref, vm.current_operations)
     has_memory = vmss.config.type is VmssType.CHECKPOINT and vm.power_state is not PowerState.HALTED
-    name = f"{vmss.config.name_label[:NAME_CHARACTERS_MAX]} {own.now:%Y-%m-%d %H:%M} UTC".strip()
+    taken_at = format_time(own.now, vmss.config.time_zone)
+    name = f"{vmss.config.name_label[:NAME_CHARACTERS_MAX]} {taken_at}".strip()
     if has_memory:
         return checkpoint(pool, replace(own, label="VM.checkpoint"), vm, name)
     return snapshot(pool, replace(own, label="VM.snapshot"), vm, name)

@@ -16,6 +16,7 @@ from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.schedule import SCHEDULED, SnapshotRun, Vmss, VmssConfig
 from pool_master.core.state.vm import Vm
+from pool_master.core.vm.time_zones import validate_zone
 from shared.protocol.codec import EPOCH
 from shared.protocol.recurrence import DAYS, EVERY_DAY, Recurrence, read_days
 from shared.xenapi.enums import Role, VmssFrequency, VmssType
@@ -46,6 +47,7 @@ def recurrence_of(config: VmssConfig) -> Recurrence:
         time(int(held.get("hour", 0)), int(held["min"])),
         every_hours=1 if config.frequency is VmssFrequency.HOURLY else 24,
         days=read_days(held["days"]) if "days" in held else EVERY_DAY,
+        time_zone=config.time_zone,
     )
 
 
@@ -63,7 +65,8 @@ def create(
         return []
     _check_type(args.type)
     validate_record("VMSS", args)
-    config = changed(args, schedule=KEYS[args.frequency] | _checked(args.schedule))
+    schedule = KEYS[args.frequency] | _checked(args.schedule)
+    config = changed(args, schedule=schedule, time_zone=pool.record.time_zone)
     uuid = derive(context.command_id, "VMSS")
     return [cev.VmssCreated(vmss=created_vmss(context), uuid=uuid, config=config)]
 
@@ -119,8 +122,15 @@ def set_frequency(self: Vmss, value: VmssFrequency) -> list[ev.Event]:
 
 @call(command, role=Role.POOL_OPERATOR)
 def set_schedule(self: Vmss, value: dict[str, str]) -> list[ev.Event]:
-    """Set when snapshots are taken, in UTC: min is 0 to 59, hour 0 to 23, and days a list like Monday,Friday."""
+    """Set when snapshots are taken, in its time_zone: min is 0 to 59, hour 0 to 23, and days a list like Monday,Friday."""
     return _rescheduled(self, schedule=_checked(value))
+
+
+@call(command, role=Role.POOL_OPERATOR)
+def set_time_zone(self: Vmss, value: str) -> list[ev.Event]:
+    """vmpool's own: move the schedule to a time zone such as Europe/Berlin; its hour and minute stay."""
+    validate_zone(value)
+    return _rescheduled(self, time_zone=value)
 
 
 @call(command, role=Role.POOL_OPERATOR)

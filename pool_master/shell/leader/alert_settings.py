@@ -138,7 +138,7 @@ def _security(config: Mapping[str, str]) -> str:
 
 def _mail_in(config: Mapping[str, str], password: str) -> Mail:
     recipients, user = RECIPIENTS.of(config), MAIL_USER.of(config)
-    known = {
+    known: dict[str, object] = {
         "server": MAIL_SERVER.of(config) or "localhost",
         "sender": SENDER.of(config) or recipients[0],
         "to": recipients,
@@ -146,6 +146,7 @@ def _mail_in(config: Mapping[str, str], password: str) -> Mail:
         "password": password,
         "security": _security(config),
         "priority_max": int(LEAST_URGENT.of(config)),
-        "summary_at": SUMMARY_AT.of(config),
     }
+    if summary := SUMMARY_AT.of(config):
+        known |= {"summary_at": summary.at, "summary_time_zone": summary.time_zone}
     return msgspec.convert(known, Mail)

@@ -29,6 +29,8 @@ from pool_master.shell.http.post import JSON, post
 from shared.process.controls import in_one_line, without_controls
 from shared.process.settings import ConfigError
 from shared.protocol.names import MailAddress, Server, is_mail_address, is_server
+from shared.protocol.recurrence import Recurrence
+from shared.protocol.time_zones import UTC_NAME, load_zone
 from shared.xenapi.errors import ImportFailed
 
 ANSWER_S_MAX: Final = 20.0
@@ -51,7 +53,12 @@ class Channel(Protocol):
 
     @property
     def summary_at(self) -> time | None:
-        """When the daily summary is sent (UTC), None for never."""
+        """When the daily summary is sent, None for never."""
+        ...
+
+    @property
+    def summary_time_zone(self) -> str:
+        """The IANA time zone of `summary_at`."""
         ...
 
     def send(self, notice: Notice, now_s: int) -> None:
@@ -61,6 +68,12 @@ class Channel(Protocol):
             NotSent: it may not have it.
         """
         ...
+
+
+def summary_times(channel: Channel) -> Recurrence | None:
+    """Return the schedule of the channel's daily summary, or None if it sends none."""
+    at = channel.summary_at
+    return None if at is None else Recurrence(at, time_zone=channel.summary_time_zone)
 
 
 class Mail(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -77,6 +90,7 @@ class Mail(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     security: Literal["starttls", "tls", "offered", "none"] = "starttls"
     priority_max: int = PRIORITY_MAX
     summary_at: time | None = None
+    summary_time_zone: str = UTC_NAME
 
     def __post_init__(self) -> None:
         """Refuse what a mail's head, or a mail server, would take for something else."""
@@ -85,6 +99,7 @@ class Mail(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         for address in (self.sender, *self.to):
             if not is_mail_address(address):
                 raise ValueError(f"{address!r} is no mail address")
+        load_zone(self.summary_time_zone)
 
     def send(self, notice: Notice, now_s: int) -> None:
         """Send it as one mail, whose Message-ID is the same if it has to be sent again."""
@@ -169,6 +184,7 @@ class Webhook(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     secret: str = ""
     priority_max: int = PRIORITY_MAX
     summary_at: time | None = None
+    summary_time_zone: str = UTC_NAME
 
     def __post_init__(self) -> None:
         """Refuse what could not be sent to."""
@@ -176,6 +192,7 @@ class Webhook(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
             raise ValueError("url: must begin with https:// or http://")
         if self.secret and len(self._key) < 16:
             raise ValueError("secret: must be whsec_ and at least 16 bytes in base64")
+        load_zone(self.summary_time_zone)
 
     @property
     def _key(self) -> bytes:

@@ -26,7 +26,7 @@ from pool_master.core.api.notifications import (
 from pool_master.core.log.events import Actor, ActorKind, MapKeySet
 from pool_master.core.state.alert import AlertsDue, AlertsSent
 from pool_master.shell.leader.alert_settings import AlertSettings
-from pool_master.shell.leader.channels import Channel, NotSent
+from pool_master.shell.leader.channels import Channel, NotSent, summary_times
 from pool_master.shell.log.changes import ANY, Changes
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.messaging.bus import BusUnavailable
@@ -178,7 +178,7 @@ class Notifier:
 
     async def _begin(self, name: str, channel: Channel) -> None:
         """Note that a new channel begins with what happens from now on."""
-        day = summary_day(channel.summary_at, moment_from_us(self._wall_clock_us()))
+        day = summary_day(summary_times(channel), moment_from_us(self._wall_clock_us()))
         await self._record(AlertsSent(channel=name, sequence=self._writer.pool.sequence, day=day))
 
     def _due(self, name: str, channel: Channel) -> Notice | None:
@@ -186,7 +186,7 @@ class Notifier:
             self._writer.pool,
             name,
             priority_max=channel.priority_max,
-            summary_at=channel.summary_at,
+            summary_at=summary_times(channel),
             now=moment_from_us(self._wall_clock_us()),
         )
 

@@ -9,6 +9,7 @@ from pool_master.core.api.notifications import Notice, next_notice
 from pool_master.core.log import events as ev
 from pool_master.core.state.alert import AlertsDismissed, AlertsDue, AlertsSent
 from shared.protocol.codec import moment_from_us
+from shared.protocol.recurrence import Recurrence
 from shared.protocol.settings import MAINTENANCE
 from tests.support.facts import (
     BEGINNING_US,
@@ -29,7 +30,8 @@ LOST = ev.HostLost(host=HOST, evidence="unplugged")
 
 
 def noticed(example: Example, *, now: datetime = NOW, at: time | None = None) -> Notice | None:
-    return next_notice(example.pool, CHANNEL, priority_max=4, summary_at=at, now=now)
+    times = None if at is None else Recurrence(at)
+    return next_notice(example.pool, CHANNEL, priority_max=4, summary_at=times, now=now)
 
 
 def started() -> Example:

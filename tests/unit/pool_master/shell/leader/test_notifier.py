@@ -30,6 +30,7 @@ class Receiver:
 
     priority_max = 4
     summary_at: time | None = None
+    summary_time_zone: str = "UTC"
 
     def __init__(self) -> None:
         self.got: list[Notice] = []

@@ -1,0 +1,45 @@
+"""Time zones of the settings that hold a time of day, such as `start-at`.
+
+The zone is the last word of the value, as in a systemd calendar event, so it stays with a VM that
+is replicated or moved to another pool. A stored value without a zone is in UTC.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from shared.protocol.recurrence import split_zone
+from shared.protocol.settings import START_AT, STOP_AT, SUMMARY_AT
+from shared.protocol.time_zones import UTC_NAME
+
+# By class, the keys of `other_config` that together form the schedule of an object.
+SCHEDULE_KEYS: Final = {"VM": (START_AT.key, STOP_AT.key), "pool": (SUMMARY_AT.key,)}
+
+
+def zone_of(text: str) -> str:
+    """Return the zone of a stored value."""
+    return split_zone(text)[1] or UTC_NAME
+
+
+def naming_zone(text: str) -> str:
+    """Return a stored value for display, with its zone even if that is UTC."""
+    return f"{split_zone(text)[0]} {zone_of(text)}" if text else ""
+
+
+def with_zones(
+    class_name: str, given: Mapping[str, str], *, held: Mapping[str, str], pool_zone: str
+) -> dict[str, str]:
+    """Return the `given` settings, with a zone added to each changed time that names none.
+
+    An edit keeps the zone of the schedule that is `held`; a new schedule gets the pool's zone.
+    Nothing is added while both are UTC, so clients read back exactly what they wrote.
+    """
+    keys, result = SCHEDULE_KEYS.get(class_name, ()), dict(given)
+    named = [zone for key in keys if (zone := split_zone(given.get(key, ""))[1])]
+    stored = {key: zone_of(held[key]) for key in keys if held.get(key)}
+    for key in keys:
+        text = given.get(key, "")
+        if text and text != held.get(key) and not split_zone(text)[1]:
+            zone = stored.get(key) or next(iter([*named, *stored.values()]), pool_zone)
+            if not zone == pool_zone == UTC_NAME:
+                result[key] = f"{text} {zone}"
+    return result

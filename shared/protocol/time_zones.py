@@ -1,0 +1,78 @@
+"""Time zones by IANA name, and the formatter for every time that is shown to a user.
+
+The pool's state stores only zone names and UTC moments. The zone database is consulted to decide
+when a schedule is due and to format text, never to apply an event, so replaying the log does not
+depend on the database of the machine (I4).
+"""
+
+import re
+import struct
+from datetime import UTC, datetime, tzinfo
+from functools import lru_cache
+from typing import Final
+from zoneinfo import ZoneInfo
+
+UTC_NAME: Final = "UTC"
+# Requiring capitals excludes "localtime", "posixrules" and "right/...", which differ by machine.
+_NAME: Final = re.compile(r"[A-Z][\w+-]{0,30}(/[A-Z][\w+-]{0,30}){0,2}", re.ASCII)
+
+
+class UnknownTimeZone(ValueError):
+    """The zone database of this machine has no zone with the given name."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"{name!r} is not a known time zone; use an IANA name such as Europe/Berlin or UTC"
+            " (`timedatectl list-timezones` lists them)"
+        )
+        self.name = name
+
+
+@lru_cache(maxsize=64)
+def load_zone(name: str) -> tzinfo:
+    """Return the zone with this IANA name. UTC is available without a zone database.
+
+    Raises:
+        UnknownTimeZone: the name is invalid, or its file is missing or damaged.
+    """
+    if name == UTC_NAME:
+        return UTC
+    if not _NAME.fullmatch(name):
+        raise UnknownTimeZone(name)
+    try:
+        return ZoneInfo(name)
+    except (KeyError, ValueError, OSError, ImportError, AssertionError, struct.error) as error:
+        raise UnknownTimeZone(name) from error
+
+
+def zone_error(name: str) -> str:
+    """Return the reason why the name cannot be used as a time zone, or "" if it can."""
+    try:
+        load_zone(name)
+    except UnknownTimeZone as error:
+        return str(error)
+    return ""
+
+
+def zone_or_utc(name: str) -> tzinfo:
+    """Return the zone with this name, or UTC if this machine does not know it.
+
+    A stored name was validated by an earlier leader, whose zone database may have been newer.
+    """
+    try:
+        return load_zone(name)
+    except UnknownTimeZone:
+        return UTC
+
+
+def format_time(moment: datetime, zone: str = UTC_NAME, *, seconds: bool = False) -> str:
+    """Format a moment with its date and zone, as in "2026-03-29 03:00 CEST"."""
+    local = moment.astimezone(zone_or_utc(zone))
+    clock = f"{local:%H:%M:%S}" if seconds else f"{local:%H:%M}"
+    return f"{local:%Y-%m-%d} {clock} {zone_label(local)}"
+
+
+def zone_label(moment: datetime) -> str:
+    """Return the abbreviation of a moment's zone, or its offset ("UTC+03") if it has none."""
+    name = moment.tzname() or ""
+    return f"UTC{name}" if name.startswith(("+", "-")) else name
