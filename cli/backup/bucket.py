@@ -1,13 +1,14 @@
 """Backups on S3, or wherever else restic reaches: each is complete in itself, and any machine can go on with them.
 
 A copy of restic's holds one backup, as a folder of `store.py` with nothing else in it. Its tags say of which VM it is, and
-when it was made: so one question lists all. Whether it boots is said by a later copy, which has no images.
+when it was made: so one question lists all. Whether it boots, or is pinned, is said by later copies without images.
 
 Rules: restic sends only what its repository lacks, but reads all of a disk. No copy needs another one, so none can be lost
 with it. Its tags never change: restic does that only while nobody else has a lock, and that of a machine that has died is
 void after half an hour. Here, a backup needs space only while it is being made or read.
 """
 
+import re
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -21,8 +22,9 @@ import msgspec
 from msgspec import Struct
 
 from cli.backup.copy import NoRepository, add_copy, restic
-from cli.backup.description import Backup, Disk, Proof, unproven_of
-from cli.backup.store import Busy, FolderWriter, Store
+from cli.backup.description import SEQUENCE_MAX, Backup, Disk, Proof, is_made, is_name, unproven_of
+from cli.backup.listing import Item, Listing, Problem, listing_of
+from cli.backup.store import Busy, FolderWriter, Incomplete, Store
 from cli.disks.contents import shown
 from cli.engine.run import Mode
 from client.errors import Failed
@@ -36,16 +38,20 @@ T = TypeVar("T")
 HOST: Final = "vmpool"
 # The tag of a copy that says whether a backup of this VM has booted.
 TRIED: Final = "tried"
+# The tag of a copy that pins a backup of this VM, or unpins it. The one with the highest `number` counts.
+PIN: Final = "pin"
+# How restic names a snapshot that it has left out of its list.
+_UNREADABLE: Final = re.compile(r'(?:load snapshot |Ignoring ")([0-9a-f]{8})')
 
 
 class _Copy(Struct, frozen=True):
     id: str
-    tags: tuple[str, ...] = ()
+    tags: tuple[str, ...] | None = None
 
     @property
     def said(self) -> dict[str, str]:
         """What its tags say."""
-        pairs = (tag.partition("=") for tag in self.tags)
+        pairs = (tag.partition("=") for tag in self.tags or ())
         return {key: unquote(value) for key, _, value in pairs}
 
 
@@ -57,7 +63,7 @@ class Bucket:
         self.identity = str(uuid.uuid5(uuid.NAMESPACE_URL, repository))
         self._here = Store(folder)
         self._copies: dict[tuple[str, str], _Copy] = {}
-        self._trials: dict[tuple[str, str], list[_Copy]] = {}
+        self._notes: dict[tuple[str, str], list[_Copy]] = {}
 
     def assert_there(self) -> None:
         """Any machine reaches it; make the folder here that it needs meanwhile."""
@@ -96,27 +102,72 @@ class Bucket:
         self._here.begin()
         return self._here.reading()
 
-    def backups(self, vm: str = "*") -> list[Backup]:
-        """Return the backups of all VMs, or of one, the oldest first: what `list` shows, but no devices.
+    def listing(self, vm: str = "*", *, waits: bool = True) -> Listing:
+        """Return the backups of all VMs, or of one: what `list` shows, but no devices.
+
+        An unreadable snapshot may belong to any VM, so it is always among the problems.
 
         Raises:
             Failed: the repository cannot be read.
         """
-        listed = restic(self.name, "snapshots", "--no-lock")
-        copies = msgspec.json.decode(listed, type=list[_Copy] | None) or []
-        self._copies, self._trials = {}, {}
-        for each in copies:
-            said = each.said
-            if "vm" in said:
-                self._copies[said["vm"], said["made"]] = each
-            elif TRIED in said:
-                self._trials.setdefault((said[TRIED], said["made"]), []).append(each)
-        found = [
-            _backup_in(copy.said, [trial.said for trial in self._trials.get(key, ())])
-            for key, copy in self._copies.items()
+        warnings: list[str] = []
+        listed = restic(
+            self.name, "snapshots", "--no-lock", waits=waits, on_warning=warnings.append
+        )
+        strays = [
+            Problem(
+                text=f"the restic snapshot {short} in {self.name} cannot be read: to discard it,"
+                f" delete the object snapshots/{short}* there"
+            )
+            for short in sorted({*_UNREADABLE.findall("".join(warnings))})
         ]
-        chosen = [backup for backup in found if vm in {"*", backup.vm}]
-        return sorted(chosen, key=lambda backup: (backup.made, backup.name))
+        self._copies, self._notes = {}, {}
+        for each in msgspec.json.decode(listed, type=list[_Copy] | None) or []:
+            said = each.said
+            owner = next((said[key] for key in ("vm", TRIED, PIN) if key in said), None)
+            if owner is None:
+                continue
+            if not (is_name(owner) and is_made(said.get("made", ""))):
+                text = f"the restic snapshot {each.id[:8]} in {self.name} has invalid tags"
+                strays.append(Problem(text=f"{text}: discard it with `restic forget`"))
+            elif "vm" in said:
+                self._copies[owner, said["made"]] = each
+            else:
+                self._notes.setdefault((owner, said["made"]), []).append(each)
+        return listing_of((self._item(*key) for key in self._copies if vm in {"*", key[0]}), strays)
+
+    def _item(self, vm: str, made: str) -> Item:
+        copy = self._copies[vm, made]
+        notes = [note.said for note in self._notes.get((vm, made), ())]
+        backup, problem = None, ""
+        try:
+            backup = _backup_in(copy.said, [note for note in notes if TRIED in note])
+        except (KeyError, ValueError) as error:
+            problem = f"the restic snapshot {copy.id[:8]} in {self.name} has invalid tags: {error}"
+        return Item(
+            vm=vm,
+            made=made,
+            sequence=_number(copy.said, "sequence"),
+            backup=backup,
+            problem=problem,
+            is_pinned=self._last_pin(vm, made).get("pinned") == "true",
+        )
+
+    def _last_pin(self, vm: str, made: str) -> dict[str, str]:
+        pins = (note.said for note in self._notes.get((vm, made), ()) if PIN in note.said)
+        return max(pins, key=lambda x: (_number(x, "number"), x.get("pinned", "")), default={})
+
+    def pin(self, item: Item, *, is_pinned: bool) -> None:
+        """Make retention keep a backup, or release it. This adds a snapshot, so it needs no exclusive lock."""
+        if item.is_pinned != is_pinned:
+            number = _number(self._last_pin(item.vm, item.made), "number") + 1
+            said = {"made": item.made, "number": str(number), "pinned": str(is_pinned).lower()}
+            with self.staged() as store:
+                add_copy(self.name, store.folder, *_options(_tags({PIN: item.vm} | said)))
+
+    def backups(self, vm: str = "*") -> list[Backup]:
+        """Return the readable backups of all VMs, or of one, with each VM's oldest first."""
+        return self.listing(vm).backups
 
     def unproven(self) -> list[Backup]:
         """Return the last backup of each VM unless it has booted; first of those that were never tried, or longest ago."""
@@ -128,7 +179,7 @@ class Bucket:
 
     def bytes_used(self, backup: Backup) -> int:
         """Return how much its images hold; equal parts of several are stored once."""
-        return int(self._copies[backup.vm, backup.made].said["stored"])
+        return _number(self._copies[backup.vm, backup.made].said, "stored", 1 << 63)
 
     def writer(self, client: PoolClient, terminal: Terminal) -> "BucketWriter":
         """Return what writes the backup of one VM there."""
@@ -139,6 +190,7 @@ class Bucket:
         said = {
             "vm": backup.vm,
             "made": backup.made,
+            "sequence": str(backup.sequence),
             "name": backup.name,
             "size": str(sum(disk.size for disk in backup.disks)),
             "stored": str(store.bytes_used(backup)),
@@ -154,13 +206,16 @@ class Bucket:
         copy = self._copies[backup.vm, backup.made]
         with self.staged() as store:
             restic(self.name, "restore", copy.id, "--no-lock", "--target", str(store.folder))
-            (whole,) = store.backups(backup.vm)
+            fetched = store.listing(backup.vm).items
+            if [item.made for item in fetched] != [backup.made]:
+                raise Failed(f"the restic snapshot {copy.id[:8]} in {self.name} lacks its backup")
+            whole = fetched[0].readable()
             try:
                 return use(store, whole)
             finally:
-                (now,) = store.backups(backup.vm)
-                if now != whole:
-                    self._note(store, now)
+                for now in store.backups(backup.vm):
+                    if now != whole:
+                        self._note(store, now)
 
     def _note(self, store: Store, backup: Backup) -> None:
         """Add a copy that says whether the backup has booted."""
@@ -169,21 +224,29 @@ class Bucket:
         tags = _tags({TRIED: backup.vm, "made": backup.made} | said)
         add_copy(self.name, store.folder, "--exclude", "*.qcow2", *_options(tags))
 
-    def remove(self, backups: Sequence[Backup]) -> None:
+    def remove(self, backups: Sequence[Backup | Item]) -> None:
         """Delete backups, and the space that only they need; also what processes that were killed have left here.
 
         Raises:
             Busy: somebody reads or writes there.
+            Incomplete: some of them are pinned; the others are deleted.
         """
         self._here.begin()
         with suppress(Busy):
             self._here.remove(())
-        if backups:
-            keys = [(backup.vm, backup.made) for backup in backups]
-            trials = [trial.id for key in keys for trial in self._trials.get(key, ())]
+        if not backups:
+            return
+        names = {(backup.vm, backup.made) for backup in backups}
+        # A backup may have been pinned since the caller chose it.
+        items = [item for item in self.listing(waits=False).items if (item.vm, item.made) in names]
+        if keys := [(item.vm, item.made) for item in items if not item.is_pinned]:
+            notes = [note.id for key in keys for note in self._notes.get(key, ())]
             copies = [self._copies[key].id for key in keys]
             restic(self.name, "unlock")
-            restic(self.name, "forget", "--prune", *copies, *trials, waits=False)
+            restic(self.name, "forget", "--prune", *copies, *notes, waits=False)
+        advice = "is pinned: run `vmpool backup unpin` first"
+        if pinned := [Problem(text=f"{x.made} {advice}", vm=x.vm) for x in items if x.is_pinned]:
+            raise Incomplete(pinned)
 
     @contextmanager
     def staged(self) -> Iterator[Store]:
@@ -203,6 +266,9 @@ class BucketWriter(FolderWriter):
         super().__init__(client, bucket.identity, bucket.staged())
         self._terminal, self._bucket = terminal, bucket
 
+    def _last_sequence(self, vm: str, _earlier: Sequence[Item]) -> int:
+        return super()._last_sequence(vm, self._bucket.listing(vm).items)
+
     def complete(self) -> Backup:
         """Send that store."""
         backup = super().complete()
@@ -213,6 +279,12 @@ class BucketWriter(FolderWriter):
 def _tags(said: dict[str, str]) -> tuple[str, ...]:
     # Commas separate tags.
     return tuple(f"{key}={quote(value, safe=' ')}" for key, value in said.items())
+
+
+def _number(said: dict[str, str], key: str, number_max: int = SEQUENCE_MAX) -> int:
+    """Return the value of a numeric tag; 0 if the tag is missing or invalid."""
+    value = said.get(key, "")
+    return min(int(value), number_max) if re.fullmatch(r"[0-9]{1,19}", value) else 0
 
 
 def _options(tags: tuple[str, ...]) -> list[str]:
@@ -234,6 +306,7 @@ def _backup_in(said: dict[str, str], trials: list[dict[str, str]]) -> Backup:
         vm=said["vm"],
         name=said["name"],
         made=said["made"],
+        sequence=_number(said, "sequence"),
         record={},
         disks=(Disk(vdi="all", name="", size=int(said["size"]), snapshot=""),),
         proof=Proof(at=last["booted"], sign="") if "booted" in last else None,

@@ -8,6 +8,7 @@ import re
 import signal
 import subprocess
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -73,8 +74,11 @@ def restic(
     folder: Path | None = None,
     on_moved: OnMoved = lambda _done, _all: None,
     waits: bool = True,
+    on_warning: Callable[[str], object] = len,
 ) -> str:
     """Run restic, and return its output; it `waits` for others that have locked the repository.
+
+    `on_warning` receives the standard error of a run that has succeeded.
 
     Raises:
         Busy: another process has locked it for too long.
@@ -85,10 +89,13 @@ def restic(
     deadline = time.monotonic() + (LOCKED_S_MAX if waits else 0)
     while True:
         try:
-            return _run(repository, command, *options, folder=folder, on_moved=on_moved)
+            output, warnings = _run(repository, command, *options, folder=folder, on_moved=on_moved)
         except Busy:
             if time.monotonic() > deadline:
                 raise
+        else:
+            on_warning(warnings)
+            return output
         time.sleep(LOCKED_PAUSE_S)
         # Only those locks whose processes have died.
         _run(repository, "unlock")
@@ -100,7 +107,7 @@ def _run(
     *options: str,
     folder: Path | None = None,
     on_moved: OnMoved = lambda _done, _all: None,
-) -> str:
+) -> tuple[str, str]:
     if not any(map(os.environ.get, PASSWORDS)):
         raise Misused(
             f"{repository} is encrypted: write a password to a file, keep a copy of it elsewhere,"
@@ -132,12 +139,13 @@ def _run(
                 _stop(process)
                 raise
         errors.seek(0)
-        why = " ".join(errors.read().split()) or f"it ended with {process.returncode}"
+        warnings = " ".join(errors.read().split())
     if process.returncode:
+        why = warnings or f"it ended with {process.returncode}"
         is_missing = process.returncode == NO_REPOSITORY_CODE or NO_REPOSITORY in why
         kind = Busy if LOCKED in why else NoRepository if is_missing else Failed
         raise kind(f"{RESTIC} {command}, {repository}: {why}")
-    return "".join(said)
+    return "".join(said), warnings
 
 
 def _stop(process: subprocess.Popen[str]) -> None:

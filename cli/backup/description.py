@@ -3,9 +3,9 @@
 import re
 from collections.abc import Iterable
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from cli.engine.snapshots import Snapshot, plain
 from client.lookup import pool_uuid
@@ -13,6 +13,8 @@ from client.pool_client import NULL, PoolClient
 from shared.xenapi.vm_keys import MADE
 
 FORMAT: Final = 1
+# The pool gets sequence numbers as XML-RPC integers.
+SEQUENCE_MAX: Final = 2**31 - 1
 _NAME: Final = re.compile(r"\w[\w-]{0,99}", re.ASCII)
 
 
@@ -41,7 +43,8 @@ class Backup(Struct, frozen=True, kw_only=True):
     """What backup.json holds. The records are XenAPI's; devices name disks and networks by uuid.
 
     `pool` is the uuid of the pool that had the VM. `vtpm` is what its TPM held, base64-encoded; None if it had none.
-    `failed` is when a copy was to boot, and has not.
+    `failed` is when a copy was to boot, and has not. `sequence` is higher for each later backup of the VM, regardless of
+    the clock; it is 0 in the backups of older versions.
     """
 
     format: int = FORMAT
@@ -49,6 +52,7 @@ class Backup(Struct, frozen=True, kw_only=True):
     name: str
     made: str
     record: dict[str, Any]
+    sequence: Annotated[int, Meta(ge=0, le=SEQUENCE_MAX)] = 0
     pool: str = ""
     disks: tuple[Disk, ...] = ()
     vbds: tuple[dict[str, Any], ...] = ()
@@ -61,7 +65,7 @@ class Backup(Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         """Refuse names that lead elsewhere: others may be able to write to the folder."""
         for name in (self.vm, self.made, *(disk.vdi for disk in self.disks)):
-            if not _NAME.fullmatch(name):
+            if not is_name(name):
                 raise ValueError(f"{name[:100]!r} is no name of a VM, backup or disk")
         _moment_of(self.made)
 
@@ -71,11 +75,24 @@ class Backup(Struct, frozen=True, kw_only=True):
         return _moment_of(self.made)
 
 
+def is_name(text: str) -> bool:
+    """Return whether a text can name the directory of a VM or a backup, or an image."""
+    return _NAME.fullmatch(text) is not None
+
+
+def is_made(text: str) -> bool:
+    """Return whether a text is a timestamp in the form that names a backup."""
+    try:
+        return f"{_moment_of(text):{MADE}}" == text
+    except ValueError:
+        return False
+
+
 def _moment_of(made: str) -> datetime:
     return datetime.strptime(made, MADE).replace(tzinfo=UTC)
 
 
-def backup_of(client: PoolClient, snapshot: Snapshot, made: str) -> Backup:
+def backup_of(client: PoolClient, snapshot: Snapshot, made: str, sequence: int) -> Backup:
     """Return the description of a snapshot's backup."""
     disks, vbds = [], []
     for disk in snapshot.disks:
@@ -87,6 +104,7 @@ def backup_of(client: PoolClient, snapshot: Snapshot, made: str) -> Backup:
         vm=snapshot.vm["uuid"],
         name=snapshot.vm["name_label"],
         made=made,
+        sequence=sequence,
         record=plain(snapshot.vm),
         pool=pool_uuid(client),
         disks=tuple(disks),

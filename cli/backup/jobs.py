@@ -4,14 +4,15 @@ import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from cli.backup.description import Backup, Proof
+from cli.backup.listing import Item, Listing
 from cli.backup.store import SNAPSHOT, Store
 from cli.backup.targets import BackupTarget
 from cli.backup.verify import Signs, prove
 from cli.engine.run import copy_vm
-from client.errors import Interrupted, NotFound
+from client.errors import Failed, Interrupted, NotFound
 from client.lookup import find
 from client.output.render import Terminal
 from client.output.sizes import format_size
@@ -20,6 +21,8 @@ from client.pool_client import PoolClient
 from client.reports import PROVEN, Attempts, report
 from shared.protocol.retention import Retention
 from shared.xenapi.vm_keys import BACKED_UP, BACKUP_CHECK
+
+NAMED_MAX: Final = 10
 
 
 def back_up(client: PoolClient, terminal: Terminal, vm: str, target: BackupTarget) -> Backup:
@@ -120,18 +123,37 @@ def all_vms(client: PoolClient, tags: list[str]) -> dict[str, Any]:
 
 
 def chosen_backup(target: BackupTarget, vm: str, made: str = "") -> Backup:
-    """Return the last backup of a VM, or of those whose time begins with `made`.
+    """Return the last backup of a VM, or the last one whose time begins with `made`.
+
+    Raises:
+        NotFound: there is none, or there are several VMs of this name.
+        Failed: that backup is unreadable. An older backup is never chosen in its place.
+    """
+    listing = target.listing()
+    item = chosen_item(listing, vm, made, target.name)
+    for stray in listing.strays:
+        if stray.vm == item.vm and item.made != made:
+            raise Failed(f"{stray.text}. It may be a newer backup; --made {item.made} ignores it")
+        if not stray.vm:
+            Terminal().remark(f"skipped: {stray.text}", "yellow")
+    return item.readable()
+
+
+def chosen_item(listing: Listing, vm: str, made: str, place: str) -> Item:
+    """Return the last item of a VM whose time begins with `made`, readable or not.
 
     Raises:
         NotFound: there is none, or there are several VMs of this name.
     """
-    found = [backup for backup in target.backups() if vm in {backup.name, backup.vm}]
-    if not found:
-        raise NotFound(f"there is no backup of {vm} in {target.name}: see `vmpool backup list`")
-    vms = sorted({backup.vm for backup in found})
+    groups = listing.by_vm()
+    vms = [vm] if vm in groups else sorted({x.vm for x in listing.backups if x.name == vm})
+    if not vms:
+        skipped = "".join(f"; {problem.text}" for problem in listing.problems[:NAMED_MAX])
+        raise NotFound(f"there is no backup of {vm} in {place}: see `vmpool backup list`{skipped}")
     if len(vms) > 1:
         raise NotFound(f"{len(vms)} VMs are called {vm}, say which by uuid: {', '.join(vms)}")
-    fitting = [backup for backup in found if backup.made.startswith(made)]
+    found = groups[vms[0]]
+    fitting = [item for item in found if item.made.startswith(made)]
     if not fitting:
         raise NotFound(f"{vm} has no backup of {made}: the last is of {found[-1].made}")
     return fitting[-1]

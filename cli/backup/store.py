@@ -1,13 +1,14 @@
 """A folder with backups of VMs, which is complete in itself: it can be copied, moved, and read without vmpool.
 
     README.txt                        how to restore without vmpool
-    store.json                        what identifies the folder to pools
+    store.json, store.json.bak        what identifies the folder to pools
     VM's uuid/2026-12-20T02-00-00Z/   one backup
         backup.json                   the VM's settings and devices
         DISK's uuid.qcow2             an image of each disk, built on that of the backup before
+        sequence-N, pinned            marker files: see layout.py
 
-Rules: a backup exists from the moment when its folder gets its name until its description is deleted. So neither a backup
-nor a deletion that breaks off harms another backup; what it leaves, the next one deletes.
+Rules: a backup exists from the moment when its folder gets its name until its description is renamed to `deleted.json`.
+So neither a backup nor a deletion that breaks off harms another backup; what it leaves, the next one deletes.
 """
 
 import fcntl
@@ -27,15 +28,26 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec import Struct
 
-from cli.backup.description import Backup, Disk, backup_of, unproven_of
+from cli.backup.description import SEQUENCE_MAX, Backup, Disk, backup_of, is_made, unproven_of
 from cli.backup.images import build_on, chain_of, image_below, merge_down
+from cli.backup.layout import (
+    DELETED,
+    DESCRIPTION,
+    DRAFT,
+    PINNED,
+    SEQUENCE,
+    is_deleted,
+    read_file,
+    read_listing,
+)
+from cli.backup.listing import Item, Listing, Problem
 from cli.disks.contents import EXPORT_PATH
 from cli.engine.parallel import Watch
 from cli.engine.rate_limit import RateLimit
 from cli.engine.resume_point import NOTHING, ResumePoint
 from cli.engine.run import Mode
 from cli.engine.snapshots import Snapshot, SnapshotDisk
-from client.errors import Failed, NotFound
+from client.errors import Failed, NotFound, failing_as
 from client.output.render import Terminal
 from client.pool_client import PoolClient
 from client.transfers import download
@@ -46,8 +58,8 @@ from shared.xenapi.vm_keys import MADE
 T = TypeVar("T")
 
 IDENTITY: Final = "store.json"
-DESCRIPTION: Final = "backup.json"
-DRAFT: Final = ".part"
+IDENTITY_COPY: Final = "store.json.bak"
+IDENTITY_BYTES_MAX: Final = 4_096
 SCRATCH: Final = ".scratch-"
 INTRODUCTION: Final = "README.txt"
 # What a new folder may hold: a file system's own folder, and what a process that was killed here has begun with.
@@ -74,6 +86,14 @@ class Busy(Failed):
     """Another process is at work in the folder."""
 
 
+class Incomplete(Failed):
+    """Some items were skipped or have failed; all others are done."""
+
+    def __init__(self, problems: Sequence[Problem]) -> None:
+        super().__init__("; ".join(problem.text for problem in problems))
+        self.problems = problems
+
+
 class _Identity(Struct, frozen=True, kw_only=True):
     id: str
 
@@ -94,20 +114,19 @@ class Store:
         Raises:
             NotFound: there are no backups in it.
         """
-        try:
-            return msgspec.json.decode((self.folder / IDENTITY).read_bytes(), type=_Identity).id
-        except FileNotFoundError:
+        if not self.exists:
             raise NotFound(
                 f"there are no backups in {self.folder}: is it mounted?"
                 f" `vmpool backup run --to {self.folder} --new` begins them"
-            ) from None
-        except (OSError, msgspec.DecodeError) as error:
-            raise Failed(f"{self.folder / IDENTITY} cannot be read: {error}") from error
+            )
+        stored = (_identity_in(self.folder / name) for name in (IDENTITY, IDENTITY_COPY))
+        return next(filter(None, stored), "") or str(uuid.uuid5(uuid.NAMESPACE_URL, self.name))
 
     @property
     def exists(self) -> bool:
-        """Whether the folder is one for backups."""
-        return (self.folder / IDENTITY).exists()
+        """Whether the folder is one for backups, even if it has lost its identity."""
+        files = (self.folder / IDENTITY, self.folder / IDENTITY_COPY)
+        return any(map(os.path.lexists, files)) or any(self.folder.glob(f"*/*Z/{DESCRIPTION}"))
 
     def assert_there(self) -> None:
         """Check that the folder is mounted, as far as that can be seen.
@@ -147,8 +166,18 @@ class Store:
         """
         with self._locked(".adding", fcntl.LOCK_EX), self.reading():
             for draft in self.folder.glob(f"*/*{DRAFT}"):
-                shutil.rmtree(draft)
+                shutil.rmtree(draft, ignore_errors=True)
+            self._repair_identity()
             yield
+
+    def _repair_identity(self) -> None:
+        """Rewrite the copies of the identity that are missing or damaged. `listing` reports a failure."""
+        identity = self.identity
+        for path in (self.folder / IDENTITY, self.folder / IDENTITY_COPY):
+            if _identity_in(path) != identity:
+                with suppress(OSError):
+                    _remove_unless_regular(path)
+                    _write(path, msgspec.json.encode(_Identity(id=identity)))
 
     @contextmanager
     def checking(self) -> Iterator[None]:
@@ -173,31 +202,39 @@ class Store:
     @contextmanager
     def _locked(self, name: str, kind: int) -> Iterator[None]:
         assert self.identity
-        # NFS gives exclusive locks only on what is open for writing.
-        with (self.folder / name).open("ab+") as file:
+        path = self.folder / name
+        with ExitStack() as stack:
             try:
-                fcntl.flock(file, kind | fcntl.LOCK_NB)
+                _remove_unless_regular(path)
+                # NFS gives exclusive locks only on what is open for writing.
+                mode = os.O_RDWR if kind == fcntl.LOCK_EX else os.O_RDONLY
+                lock = os.open(path, mode | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
+                stack.callback(os.close, lock)
+                fcntl.flock(lock, kind | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise Busy(f"another vmpool is at work in {self.folder}: try later") from None
+            except OSError as error:
+                # Backups on read-only media can be restored: they cannot be deleted meanwhile either.
+                if kind == fcntl.LOCK_EX:
+                    raise Failed(f"{path} cannot be locked: {error.strerror}") from error
             yield
 
-    def backups(self, vm: str = "*") -> list[Backup]:
-        """Return the backups of all VMs, or of one, the oldest first.
+    def listing(self, vm: str = "*") -> Listing:
+        """Return the backups of all VMs, or of one, including those that cannot be read.
 
         Raises:
-            Failed: one of them cannot be read.
+            CliError: the folder is not a store, or is unreadable as a whole.
         """
         assert self.identity
-        found = []
-        for path in sorted(self.folder.glob(f"{vm}/*Z/{DESCRIPTION}")):
-            try:
-                backup = msgspec.json.decode(path.read_bytes(), type=Backup)
-            except (OSError, msgspec.DecodeError) as error:
-                raise Failed(f"{path} cannot be read: {error}") from error
-            if self.path(backup) != path.parent:
-                raise Failed(f"{path} describes another backup")
-            found.append(backup)
-        return sorted(found, key=lambda backup: (backup.made, backup.name))
+        found, path = read_listing(self.folder, vm), self.folder / IDENTITY
+        if vm != "*" or _identity_in(path):
+            return found
+        problem = Problem(text=f"{path} is missing or damaged: the next backup rewrites it")
+        return Listing(found.items, (*found.strays, problem))
+
+    def backups(self, vm: str = "*") -> list[Backup]:
+        """Return the readable backups of all VMs, or of one, with each VM's oldest first."""
+        return self.listing(vm).backups
 
     def unproven(self) -> list[Backup]:
         """Return the last backup of each VM unless it has booted; first of those that were never tried, or longest ago."""
@@ -215,7 +252,7 @@ class Store:
         """Return what `use` makes of a backup."""
         return use(self, backup)
 
-    def path(self, backup: Backup) -> Path:
+    def path(self, backup: Backup | Item) -> Path:
         """Return a backup's folder."""
         return self.folder / backup.vm / backup.made
 
@@ -225,7 +262,11 @@ class Store:
 
     def bytes_used(self, backup: Backup) -> int:
         """Return how much space its images need."""
-        return sum(image.stat().st_blocks * 512 for image in self.path(backup).glob("*.qcow2"))
+        used = 0
+        for disk in backup.disks:
+            with suppress(OSError):
+                used += self.image(backup, disk).stat().st_blocks * 512
+        return used
 
     @contextmanager
     def scratch(self) -> Iterator[Path]:
@@ -252,6 +293,8 @@ class Store:
     def publish(self, draft: Path, backup: Backup) -> None:
         """Add the backup whose images are in `draft`, once all of it is on the disk."""
         _write(draft / DESCRIPTION, _encoded(backup))
+        if backup.sequence:
+            (draft / SEQUENCE.format(backup.sequence)).touch()
         for image in draft.glob("*.qcow2"):
             _sync(image)
         _sync(draft)
@@ -262,23 +305,69 @@ class Store:
         """Replace the description of a backup."""
         _write(self.path(backup) / DESCRIPTION, _encoded(backup))
 
-    def remove(self, backups: Sequence[Backup]) -> None:
+    def pin(self, item: Item, *, is_pinned: bool) -> None:
+        """Make retention keep a backup, or release it.
+
+        Raises:
+            Failed: a prune is running, or the backup's directory is not writable.
+        """
+        marker = self.path(item) / PINNED
+        with self.reading(), failing_as(f"{marker} cannot be changed"):
+            if is_deleted(marker.parent) or marker.parent.is_symlink():
+                raise Failed(f"{marker.parent} is not a backup: see `vmpool backup list`")
+            if not is_pinned:
+                marker.unlink(missing_ok=True)
+            elif not os.path.lexists(marker):
+                marker.touch(exist_ok=False)
+            _sync(marker.parent)
+
+    def remove(self, backups: Sequence[Backup | Item]) -> None:
         """Delete backups; what later ones need of them goes into those. Then delete what processes that died have left.
 
         Raises:
-            Failed: another process reads or writes.
+            Busy: another process reads or writes.
+            Incomplete: the backups of some VMs could not be deleted; those of the other VMs are deleted.
         """
+        problems = []
         with self._locked(".reading", fcntl.LOCK_EX):
-            for backup in backups:
-                (self.path(backup) / DESCRIPTION).unlink()
-            for folder in sorted(self.folder.glob("*/*Z")):
-                if not (folder / DESCRIPTION).exists():
-                    for image in folder.glob("*.qcow2"):
-                        self._drop(image)
-                    shutil.rmtree(folder)
-                    _sync(folder.parent)
+            begun = {path.parent.parent.name for path in self.folder.glob(f"*/*Z/{DELETED}")}
+            for vm in sorted(begun | {backup.vm for backup in backups}):
+                try:
+                    self._remove_of(vm, {backup.made for backup in backups if backup.vm == vm})
+                except (OSError, Failed) as error:
+                    text = f"backups in {self.folder / vm} cannot be deleted: {error}"
+                    problems.append(Problem(text=text, vm=vm))
             for folder in self.folder.glob(f"{SCRATCH}*"):
-                shutil.rmtree(folder)
+                shutil.rmtree(folder, ignore_errors=True)
+        if problems:
+            raise Incomplete(problems)
+
+    def _remove_of(self, vm: str, names: set[str]) -> None:
+        """Delete these backups of one VM, and finish its interrupted deletions.
+
+        Raises:
+            Failed: one of them is pinned, a skipped item may depend on one of them, or a merge has failed.
+        """
+        listing = self.listing(vm)
+        if listing.strays:
+            raise Failed(listing.strays[0].text)
+        doomed: list[Item] = []
+        for item in listing.items:
+            if item.made in names and item.is_pinned:
+                raise Failed(f"{item.made} is pinned: run `vmpool backup unpin` first")
+            if item.made in names:
+                doomed.append(item)
+            elif doomed and item.backup is None:
+                raise Failed(f"an unreadable backup may depend on them: {item.problem}")
+        for item in doomed:
+            _mark_deleted(self.path(item))
+        for folder in sorted((self.folder / vm).glob("*Z")):
+            if is_made(folder.name) and is_deleted(folder):
+                for image in folder.glob("*.qcow2"):
+                    self._drop(image)
+                # Without its marker, the rest of the directory would look like a damaged backup.
+                shutil.rmtree(folder.rename(folder.with_name(f"{uuid.uuid4()}{DRAFT}")))
+                _sync(folder.parent)
 
     @staticmethod
     def _drop(image: Path) -> None:
@@ -314,17 +403,24 @@ class FolderWriter:
         """Make a draft, and find the images to build on."""
         store = self._store = cleanup.enter_context(self._opened)
         vm = snapshot.vm["uuid"]
-        self._backup = backup_of(self._client, snapshot, store.next_name(vm))
+        earlier = store.listing(vm).items
+        sequence = min(self._last_sequence(vm, earlier) + 1, SEQUENCE_MAX)
+        self._backup = backup_of(self._client, snapshot, store.next_name(vm), sequence)
         self._draft = cleanup.enter_context(store.draft(vm, self._backup.made))
         old = {
-            disk.vdi: (store.image(last, disk), disk.snapshot)
-            for last in store.backups(vm)[-1:]
-            for disk in last.disks
+            disk.vdi: (store.image(last.backup, disk), disk.snapshot)
+            for last in earlier[-1:]
+            if last.backup
+            for disk in last.backup.disks
         }
         for disk in self._backup.disks:
             self._images[disk.snapshot] = self._draft / disk.file
             if disk.vdi in old and _can_be_built_on(old[disk.vdi][0]):
                 self._bases[disk.snapshot] = old[disk.vdi]
+
+    def _last_sequence(self, vm: str, earlier: Sequence[Item]) -> int:
+        """Return the highest sequence number among the VM's backups."""
+        return max((item.sequence for item in earlier), default=0)
 
     def held(self, disk: SnapshotDisk) -> ResumePoint:
         """Return the snapshot that the last image of a disk equals."""
@@ -348,6 +444,35 @@ def _can_be_built_on(image: Path) -> bool:
     with suppress(FileNotFoundError):
         return len([*islice(chain_of(image), LAYERS_MAX)]) < LAYERS_MAX
     return False
+
+
+def _identity_in(path: Path) -> str:
+    """Return the identity in a file; "" if the file is missing or damaged."""
+    try:
+        return msgspec.json.decode(read_file(path, IDENTITY_BYTES_MAX), type=_Identity).id
+    except (OSError, ValueError, RecursionError, msgspec.DecodeError):
+        return ""
+
+
+def _remove_unless_regular(path: Path) -> None:
+    """Remove a link, or an empty directory, that has taken the place of one of the store's own files."""
+    if path.is_symlink():
+        path.unlink(missing_ok=True)
+    elif path.is_dir():
+        path.rmdir()
+
+
+def _mark_deleted(directory: Path) -> None:
+    """Begin the deletion of a backup, in a way that cannot be mistaken for the loss of its description."""
+    if directory.is_symlink() or not directory.is_dir():
+        directory.unlink()
+        return
+    description, marker = directory / DESCRIPTION, directory / DELETED
+    if os.path.lexists(description):
+        description.replace(marker)
+    else:
+        marker.touch(exist_ok=False)
+    _sync(directory)
 
 
 def _encoded(backup: Backup) -> bytes:

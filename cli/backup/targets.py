@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 from cli.backup.bucket import Bucket
 from cli.backup.description import Backup
+from cli.backup.listing import Item, Listing
 from cli.backup.store import Store
 from cli.engine.run import Writer
 from client.errors import Misused
@@ -49,8 +50,16 @@ class BackupTarget(Protocol):
         """Let no process delete backups during the block."""
         ...
 
+    def listing(self, vm: str = "*") -> Listing:
+        """Return the backups of all VMs, or of one, including those that cannot be read."""
+        ...
+
+    def pin(self, item: Item, *, is_pinned: bool) -> None:
+        """Make retention keep a backup, or release it."""
+        ...
+
     def backups(self, vm: str = "*") -> list[Backup]:
-        """Return the backups of all VMs, or of one, the oldest first."""
+        """Return the readable backups of all VMs, or of one, with each VM's oldest first."""
         ...
 
     def unproven(self) -> list[Backup]:
@@ -73,7 +82,7 @@ class BackupTarget(Protocol):
         """Return what `use` makes of a backup with all that it holds."""
         ...
 
-    def remove(self, backups: Sequence[Backup]) -> None:
+    def remove(self, backups: Sequence[Backup | Item]) -> None:
         """Delete backups, and what processes that died have left."""
         ...
 

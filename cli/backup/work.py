@@ -15,13 +15,13 @@ from typing import Any, Final
 
 from cli.backup.copy import REPOSITORY, copy
 from cli.backup.description import Backup
-from cli.backup.jobs import back_up_each, outdated, prove_each
+from cli.backup.jobs import back_up_each, chosen_backup, outdated, prove_each
 from cli.backup.processes import NOT_DONE, in_processes
 from cli.backup.restore import restore
 from cli.backup.store import Busy, Store
 from cli.backup.targets import BackupTarget, target_named
 from cli.backup.verify import Signs, remove_marked
-from client.errors import EXIT_UNREACHABLE, Failed, NotFound, Unreachable
+from client.errors import EXIT_UNREACHABLE, Failed, Unreachable
 from client.output.render import Terminal
 from client.pool_client import NULL, PoolClient, logged_in
 from client.reports import COPIED, NOT_PROVEN, Attempts, report
@@ -265,10 +265,7 @@ class Worker:
 
     def _last(self, work: TargetWork) -> Backup:
         """Return the backup that is meant: the VM's last one, if none is named."""
-        for backup in reversed(self.target.backups(work.vms)):
-            if backup.made.startswith(work.made):
-                return backup
-        raise NotFound(f"there is no backup {work.made} of {work.vms} in {self.target.name}")
+        return chosen_backup(self.target, work.vms, work.made)
 
     def _tell(self, vm: str) -> None:
         self._introduce(vm, self.target.backups(vm))

@@ -11,7 +11,8 @@ from typing import Any, Final
 
 import msgspec
 
-from cli.backup.store import DESCRIPTION, Store
+from cli.backup.layout import DESCRIPTION
+from cli.backup.store import Store
 from cli.disks.input_file import InputFile
 from cli.disks.ovf_package import package_in
 from client.errors import CliError

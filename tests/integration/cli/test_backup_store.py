@@ -15,7 +15,8 @@ from cli.backup.description import Backup, Disk, Proof
 from cli.backup.files import serve
 from cli.backup.image_content import chunks_of
 from cli.backup.images import assert_own, assert_whole, build_on, merge_down, place_of
-from cli.backup.store import DESCRIPTION, Store
+from cli.backup.layout import DESCRIPTION
+from cli.backup.store import Store
 from client.errors import CliError, Failed, NotFound
 from host_agent.shell.images import nbd
 
@@ -158,8 +159,9 @@ def test_people_are_told_the_share_and_not_where_a_master_has_mounted_it(tmp_pat
 def test_a_damaged_description_is_named(store: Store) -> None:
     path = store.path(add(store, 0)) / DESCRIPTION
     path.write_text("{")
+    (item,) = store.listing().items
     with pytest.raises(CliError, match=str(path)):
-        store.backups()
+        item.readable()
 
 
 def test_what_a_guest_has_trimmed_takes_no_space_once_older_backups_are_deleted(
