@@ -56,6 +56,7 @@ def _host_names(ctx: typer.Context, incomplete: str) -> list[str]:
 
 
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]
+YesFlag = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 NoWaitFlag = Annotated[
     bool, typer.Option("--no-wait", help="Do not wait for the end: print the task.")
 ]

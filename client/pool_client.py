@@ -92,14 +92,22 @@ class PoolClient:
             return self._request(method, parameters)
 
     def configure(self, class_name: str, ref: str, key: str, value: str) -> None:
-        """Set a key of an object's other_config; "" removes it.
+        """Set a key of an object's other_config; "" removes it. If the pool refuses the value, the old one is restored.
 
         Raises:
             CliError: as from `call`.
         """
+        old = self.call(f"{class_name}.get_other_config", ref).get(key) if value else None
+        if old == value:
+            return
         self.call(f"{class_name}.remove_from_other_config", ref, key)
-        if value:
-            self.call(f"{class_name}.add_to_other_config", ref, key, value)
+        try:
+            if value:
+                self.call(f"{class_name}.add_to_other_config", ref, key, value)
+        except Refused:
+            if old is not None:
+                self.call(f"{class_name}.add_to_other_config", ref, key, old)
+            raise
 
     def next_events(self, classes: list[str], token: str, seconds: float) -> Any:
         """Return what `event.from` does, which waits so long for news: soon after that, the server is away.

@@ -25,7 +25,6 @@ from cli.backup.in_pool import (
     list_in_pool,
     restore_in_pool,
     run_in_pool,
-    schedule,
     verify_in_pool,
 )
 from cli.backup.jobs import (
@@ -39,6 +38,7 @@ from cli.backup.jobs import (
     prove_each,
 )
 from cli.backup.restore import restore
+from cli.backup.schedule import schedule
 from cli.backup.store import Store
 from cli.backup.targets import BackupTarget, target_named
 from cli.backup.verify import EXPECTED, PORTS, Signs

@@ -1,7 +1,6 @@
-"""Backups as the pool makes them by itself: its schedule, and the same commands where no folder is named."""
+"""Backups as the pool makes them by itself: the commands where no folder is named."""
 
 import io
-import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -10,18 +9,14 @@ import typer
 from rich.text import Text
 
 from cli.backup.jobs import all_vms
-from cli.backup.targets import target_named
 from cli.disks.contents import show_new_vm
 from client.errors import NotFound
 from client.lookup import find
-from client.options import JsonFlag, pool_of
 from client.output.progress import carry_out
 from client.output.render import Terminal, table
 from client.pool_client import NULL, PoolClient
 from client.transfers import read
-from shared.protocol.names import is_share
 from shared.xenapi.paths import BACKUP_FILES_PATH
-from shared.xenapi.vm_keys import BACKUP_SECRETS
 
 if TYPE_CHECKING:
     from cli.backup.files import Entry
@@ -34,100 +29,10 @@ HoursKept = Annotated[int, typer.Option(min=0, help="Keep the last of so many ho
 DaysKept = Annotated[int, typer.Option(min=0, help="Keep the last of so many days.")]
 WeeksKept = Annotated[int, typer.Option(min=0, help="And the last of so many weeks.")]
 MonthsKept = Annotated[int, typer.Option(min=0, help="And the last of so many months.")]
-ScheduleArgument = Annotated[
-    str, typer.Argument(metavar="NAME", help="Of several schedules, each has a name.")
-]
-TargetOption = Annotated[
-    str,
-    typer.Option(
-        "--to",
-        metavar="DIR|SERVER:/PATH|SR|s3://BUCKET/PATH",
-        help="A folder that every master has mounted, an NFS share that they mount themselves, a shared SR, or S3.",
-    ),
-]
-TimeOption = Annotated[
-    str, typer.Option(metavar="HH:MM", help="When, each day, in UTC; else only on demand.")
-]
-HoursOption = Annotated[
-    int, typer.Option("--every", metavar="HOURS", min=1, max=24, help="Every so many hours.")
-]
-VerifyOption = Annotated[int, typer.Option(min=0, help="Of how many VMs a copy is booted then.")]
-OffFlag = Annotated[
-    bool, typer.Option("--off", help="The pool makes no backups by it; what there is stays.")
-]
 ScheduleOption = Annotated[
     str, typer.Option("--schedule", help="Of the pool's own backups only those by this schedule.")
 ]
-HOURS_OF_DAY: Final = 24
 STYLES: Final = {"booted": "green", "failed": "red", "unproven": "dim"}
-
-
-def schedule(
-    context: typer.Context,
-    schedule_name: ScheduleArgument = "",
-    *,
-    to: TargetOption = "",
-    time: TimeOption = "",
-    every: HoursOption = 24,
-    vm: OnlyVms = None,
-    tag: OnlyTags = None,
-    keep_hourly: HoursKept = 0,
-    keep_daily: DaysKept = 7,
-    keep_weekly: WeeksKept = 4,
-    keep_monthly: MonthsKept = 0,
-    verify: VerifyOption = 1,
-    off: OffFlag = False,
-    as_json: JsonFlag = False,
-) -> None:
-    """Have the pool itself back up VMs, under whichever master; without options, show how it does.
-
-    Keys for S3 and the password of backups there are those of AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and RESTIC_PASSWORD.
-    """
-    terminal = Terminal(is_json=as_json)
-    wanted: dict[str, str | int] = {
-        "time": time or ("00:00" if every < HOURS_OF_DAY else ""),
-        "every_hours": every,
-        "tags": ",".join(tag or []),
-        "verify": verify,
-        # Else of several backups a day only the last would stay.
-        "keep_hourly": keep_hourly or (HOURS_OF_DAY if every < HOURS_OF_DAY else 0),
-        "keep_daily": keep_daily,
-        "keep_weekly": keep_weekly,
-        "keep_monthly": keep_monthly,
-    }
-    with pool_of(context) as client:
-        (pool,) = client.call("pool.get_all")
-        if to:
-            wanted["target"] = _target(client, schedule_name, to)
-            uuids = (client.call("VM.get_uuid", find(client, "VM", name)) for name in vm or [])
-            wanted["VMs"] = ",".join(uuids)
-        if to or off:
-            client.call("pool.set_backup_schedule", pool, {} if off else wanted, schedule_name)
-        held = client.call("pool.get_backup_schedules", pool)
-    _show(terminal, held)
-
-
-def _target(client: PoolClient, schedule_name: str, to: str) -> str:
-    """Return the target as the pool calls it; of one on S3 it gets the keys, before the first backup is due."""
-    bucket = target_named(to) if to.startswith("s3:") else None
-    if bucket is not None:
-        given = {name: os.environ[name] for name in BACKUP_SECRETS if os.environ.get(name)}
-        if given:
-            client.call("pool.set_backup_secrets", schedule_name, given)
-        return bucket.name
-    if to.startswith("/") or is_share(to):
-        return to
-    return str(client.call("SR.get_uuid", find(client, "SR", to)))
-
-
-def _show(terminal: Terminal, held: dict[str, dict[str, str]]) -> None:
-    terminal.show(held)
-    for name, settings in held.items():
-        terminal.say(f"{name or 'without a name'}:")
-        for key, value in settings.items():
-            terminal.say(f"  {key}: {value}")
-    if not held:
-        terminal.remark("the pool makes no backups by itself: --to says where")
 
 
 def run_in_pool(

@@ -53,7 +53,7 @@ from client.pool_client import PoolClient
 from client.transfers import download
 from shared.protocol.disk_images import QCOW2
 from shared.protocol.settings import BACKUP_RATE
-from shared.xenapi.vm_keys import MADE
+from shared.xenapi.vm_keys import BACKUP_SNAPSHOT, MADE
 
 T = TypeVar("T")
 
@@ -65,7 +65,7 @@ INTRODUCTION: Final = "README.txt"
 # What a new folder may hold: a file system's own folder, and what a process that was killed here has begun with.
 NEW: Final = ("lost+found", INTRODUCTION, f".{IDENTITY}")
 NAME_S: Final = 0.1
-SNAPSHOT: Final = "backup for store {}"
+SNAPSHOT: Final = BACKUP_SNAPSHOT
 # Every image that is opened needs a file descriptor; so many are only without `vmpool backup prune`.
 LAYERS_MAX: Final = 100
 README: Final = """\

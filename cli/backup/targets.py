@@ -30,6 +30,11 @@ class BackupTarget(Protocol):
 
     name: str
 
+    @property
+    def identity(self) -> str:
+        """The identifier in the names of this target's working snapshots."""
+        ...
+
     def assert_there(self) -> None:
         """Check that this machine reaches it."""
         ...

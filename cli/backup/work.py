@@ -132,6 +132,7 @@ class Worker:
     def _scan(self, _work: TargetWork) -> str:
         with self._attempts(self.client, Terminal(is_json=True)).each():
             self.look()
+            self.client.call("VM_backup.set_store", self.schedule, self.target.identity)
         return ""
 
     def _attempts(self, client: PoolClient, terminal: Terminal) -> Attempts:

@@ -238,8 +238,11 @@ def protect(
     vms: VmNames,
     *,
     priority: Annotated[
-        str, typer.Option(help="restart, best-effort, or off: not restarted.")
-    ] = "restart",
+        str | None,
+        typer.Option(
+            help="restart, best-effort, or off. Default: restart, but --order and --start-delay keep best-effort."
+        ),
+    ] = None,
     order: Annotated[
         int | None, typer.Option(help="Lower ones start first, negative ones last.")
     ] = None,
@@ -250,7 +253,7 @@ def protect(
     as_json: JsonFlag = False,
 ) -> None:
     """Restart VMs on another host when theirs fails (see `vmpool pool enable-ha`)."""
-    if priority not in PRIORITIES:
+    if priority is not None and priority not in PRIORITIES:
         raise typer.BadParameter(f"one of {', '.join(PRIORITIES)}", param_hint="--priority")
     terminal = Terminal(is_json=as_json)
     with pool_of(context) as client:
@@ -261,11 +264,14 @@ def protect(
                 client.call("VM.set_order", ref, order)
             if start_delay is not None:
                 client.call("VM.set_start_delay", ref, start_delay)
-            client.call("VM.set_ha_restart_priority", ref, PRIORITIES[priority])
+            is_edit = order is not None or start_delay is not None
+            kept = client.call("VM.get_ha_restart_priority", ref) if is_edit else ""
+            wanted = priority or kept or "restart"
+            client.call("VM.set_ha_restart_priority", ref, PRIORITIES[wanted])
             record = client.call("VM.get_record", ref)
             names = ("ha_restart_priority", "ha_always_run", "order", "start_delay")
             terminal.show({"ref": ref, **{name: record[name] for name in names}})
-            news = "is not restarted" if priority == "off" else f"has priority {priority}"
+            news = "is not restarted" if wanted == "off" else f"has priority {wanted}"
             later = "" if is_on else "; high availability is off: `vmpool pool enable-ha`"
             terminal.say(f"{record['name_label']} {news}{later}.")
 

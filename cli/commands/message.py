@@ -73,7 +73,7 @@ def silence(
     context: typer.Context,
     name: Annotated[str, typer.Argument(help="A host or VM; else the whole pool.")] = "",
     *,
-    length: Annotated[str, typer.Option("--for", help="How long: 30m, 2h, 1d.")] = "2h",
+    length: Annotated[str, typer.Option("--for", help="How long: 30m, 1d. Default: 2h.")] = "",
     begin: Annotated[
         str, typer.Option("--from", help="When it begins, as 2026-12-24T22:00; else now.")
     ] = "",
@@ -83,9 +83,11 @@ def silence(
     """Set a maintenance window: alerts about a host or VM are recorded then, but not sent to anybody."""
     from shared.protocol.settings import MAINTENANCE
 
+    if end and (length or begin):
+        raise Misused("--end cannot be combined with --for or --from")
     now = datetime.now(UTC)
     begins = parse_moment(begin, now) if begin else now
-    ends = begins + (now - parse_moment(length, now))
+    ends = begins + (now - parse_moment(length or "2h", now))
     if ends <= begins:
         raise Misused(f"--for {length}: write it like 30m, 2h or 1d")
     with pool_of(context) as client:

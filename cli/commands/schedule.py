@@ -4,9 +4,10 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from client.confirmation import confirm_edit
 from client.errors import Misused
 from client.lookup import find
-from client.options import JsonFlag, pool_of
+from client.options import JsonFlag, YesFlag, pool_of
 from client.output.progress import carry_out
 from client.output.render import Terminal, table
 from client.pool_client import PoolClient
@@ -118,13 +119,15 @@ def set_schedule(
     enabled: Annotated[
         bool | None, typer.Option("--enable/--disable", help="Whether it runs at its times.")
     ] = None,
+    yes: YesFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Change a schedule of snapshots."""
+    """Change a schedule of snapshots; settings that are not given stay."""
     terminal, times = Terminal(is_json=as_json), None if time is None else _times(time)
     with pool_of(context) as client:
         ref = find(client, "VMSS", schedule)
         if keep is not None:
+            confirm_edit(client, "VMSS.set_retained_snapshots", ref, keep, is_confirmed=yes)
             client.call("VMSS.set_retained_snapshots", ref, keep)
         if times is not None:
             client.call("VMSS.set_frequency", ref, times[0])
@@ -156,7 +159,7 @@ def remove(context: typer.Context, vms: Vms, *, as_json: JsonFlag = False) -> No
     terminal = Terminal(is_json=as_json)
     with pool_of(context) as client:
         terminal.show({"VMs": _assign(client, vms, NULL)})
-    terminal.say(f"No schedule takes snapshots of {', '.join(vms)}.")
+    terminal.say(f"No schedule takes snapshots of {', '.join(vms)}. Existing snapshots remain.")
 
 
 def _assign(client: PoolClient, vms: list[str], schedule: str) -> list[str]:

@@ -26,11 +26,10 @@ from cli.engine.snapshots import (
 from client.errors import CliError, Refused
 from client.output.render import Terminal
 from client.pool_client import PoolClient
+from shared.xenapi.vm_keys import MAKING
 
 T_co = TypeVar("T_co", covariant=True)
 
-# What the name of a snapshot ends with until its copy is complete, if that can be resumed.
-MAKING: Final = ", which is being made"
 OTHER_CONTENT: Final = "VDI_CONTENT_ID_MISMATCH"
 # The base is gone, or is not what the target has.
 NOT_COMPARABLE: Final = (

@@ -5,11 +5,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from client.errors import Refused
+from client.errors import Failed, Refused
 from client.output.dates import iso_of
 from client.output.progress import carry_out
 from client.output.render import Terminal
 from client.pool_client import NULL, PoolClient
+from shared.xenapi.vm_keys import DELETING
 
 SNAPSHOT_S_MAX: Final = 60.0
 BUSY: Final = "OTHER_OPERATION_IN_PROGRESS"
@@ -85,7 +86,11 @@ def await_snapshot(client: PoolClient, vm: str) -> None:
 
 
 def described(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
-    """Return what a copy of a VM's snapshot consists of."""
+    """Return what a copy of a VM's snapshot consists of.
+
+    Raises:
+        Failed: the pool is deleting the snapshot, so some of its disks may be missing.
+    """
     record, taken = client.call("VM.get_record", vm), client.call("VM.get_record", snapshot)
     vbds = [client.call("VBD.get_record", ref) for ref in taken["VBDs"]]
     disks = []
@@ -94,6 +99,9 @@ def described(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
         disks.append(
             SnapshotDisk(uuid=vdi["uuid"], size=int(vdi["virtual_size"]), vdi=vdi, vbd=vbd)
         )
+    # Read after the disks: the pool renames a working snapshot before it deletes the first one.
+    if client.call("VM.get_name_label", snapshot).endswith(DELETING):
+        raise Failed(f"{record['name_label']} was not copied, because its copies were turned off")
     vifs = tuple(client.call("VIF.get_record", ref) for ref in record["VIFs"])
     return Snapshot(
         uuid=taken["uuid"],

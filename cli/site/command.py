@@ -2,6 +2,7 @@
 
 import time
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -121,27 +122,44 @@ def add(
     context: typer.Context,
     name: Annotated[str, typer.Argument(help="What the other pool is called here.")],
     *,
-    server: Annotated[str, typer.Option(help="Its masters, as https://ADDRESS,https://ADDRESS.")],
-    known_as: Annotated[str, typer.Option("--as", help="What it calls this pool.")],
+    server: Annotated[
+        str | None, typer.Option(help="Its masters, as https://ADDRESS,https://ADDRESS.")
+    ] = None,
+    known_as: Annotated[str | None, typer.Option("--as", help="What it calls this pool.")] = None,
     password_file: Annotated[
-        str, typer.Option(help="A token that `vmpool token create` has printed there.")
-    ],
-    user: Annotated[str, typer.Option(help="The user, if that is no token.")] = "token",
-    ca_file: Annotated[str, typer.Option(help="The certificate of its authority.")] = "",
+        str | None, typer.Option(help="A token that `vmpool token create` has printed there.")
+    ] = None,
+    user: Annotated[str | None, typer.Option(help="The user; initially token.")] = None,
+    ca_file: Annotated[
+        str | None, typer.Option(help="The certificate of its authority. Empty: none.")
+    ] = None,
 ) -> None:
-    """Let this pool log in to another one, to copy VMs there."""
-    given = GlobalOptions(server=server, user=user, password_file=password_file, ca_file=ca_file)
-    there = target_of(given)
-    with logged_in(there, answer_s_max=ANSWER_S_MAX):
-        pass
-    account = {
-        "server": ",".join(there.servers),
-        "user": there.user,
-        "password": there.password,
-        "known_as": known_as,
-        "authority": Path(ca_file).read_text() if ca_file else "",
-    }
+    """Let this pool log in to another one, to copy VMs there. For a known pool, settings that are not given stay."""
     with pool_of(context) as client:
+        old = client.call("pool.get_site_account", name)
+        if not old and not (server and known_as and password_file):
+            raise Misused(f"{name} is a new pool: give --server, --as and --password-file")
+        if "" in {server, known_as, password_file, user}:
+            raise Misused("--server, --as, --password-file and --user cannot be empty")
+        given = GlobalOptions(
+            server=server or old["server"],
+            user=user or old.get("user", "token"),
+            password="" if password_file else old["password"],
+            password_file=password_file or "",
+            ca_file=ca_file or "",
+        )
+        authority = Path(ca_file).read_text() if ca_file else ""
+        authority = old.get("authority", "") if ca_file is None else authority
+        there = replace(target_of(given), authority=authority)
+        with logged_in(there, answer_s_max=ANSWER_S_MAX):
+            pass
+        account = {
+            "server": ",".join(there.servers),
+            "user": there.user,
+            "password": there.password,
+            "known_as": known_as or old["known_as"],
+            "authority": authority,
+        }
         client.call("pool.set_site_account", name, account)
     Terminal().say(f"VMs can be copied to {name}.")
 

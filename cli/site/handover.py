@@ -9,13 +9,13 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from cli.disks.contents import destroy_with_disks
-from cli.engine.run import MAKING
 from cli.engine.snapshots import snapshots_of
 from cli.site.clocks import iso, time_of
 from cli.site.copying import SiteReplica, hold, replicas_of
 from cli.vm.site_orders import MOVES
 from client.errors import CliError, Failed
 from client.output.progress import carry_out
+from shared.xenapi.vm_keys import MAKING
 
 STARTS: Final = ("start", "start_on")
 

@@ -6,7 +6,17 @@ from typing import Final
 from cli.xe.values import fold
 from client.errors import Misused
 
-FLAGS: Final = ("minimal", "force", "json", "live", "paused", "multiple", "online", "progress")
+FLAGS: Final = (
+    "minimal",
+    "force",
+    "json",
+    "live",
+    "paused",
+    "multiple",
+    "online",
+    "progress",
+    "yes",
+)
 # Progress is shown wherever there is a terminal for it.
 IGNORED: Final = ("progress",)
 
@@ -20,6 +30,7 @@ class Arguments:
     is_minimal: bool = False
     is_json: bool = False
     is_multiple: bool = False
+    is_yes: bool = False
     typed: tuple[tuple[str, str], ...] = ()
 
     def as_typed(self, *but: str) -> list[tuple[str, str]]:
@@ -88,6 +99,7 @@ def parse_arguments(words: list[str]) -> Arguments:
         is_minimal=values.pop("minimal", "") == "true",
         is_json=values.pop("json", "") == "true",
         is_multiple=values.pop("multiple", "") == "true",
+        is_yes=values.pop("yes", "") == "true",
         typed=tuple(typed),
         values=values,
     ).without(*IGNORED)

@@ -14,6 +14,7 @@ from cli.xe.selection import for_each, select
 from cli.xe.spellings import DEFAULTS, IGNORED, KEYS, NEW_NAMES
 from cli.xe.values import ValueFormatter, fold, minimal, parse, plain
 from cli.xe.xe_classes import XeClass
+from client.confirmation import confirm_edit
 from client.errors import Misused
 from client.output.progress import carry_out
 from client.output.render import Terminal, put
@@ -38,6 +39,7 @@ class Call:
     message: Message
     names: dict[str, str]
     is_minimal: bool
+    is_confirmed: bool = False
 
     @property
     def method(self) -> str:
@@ -65,7 +67,7 @@ def run_message(
         given = arguments.values
         names = {member: given[key] for key, member in NEW_NAMES.items() if key in given}
         arguments = arguments.without(*NEW_NAMES)
-    call = Call(xe_class, message, names, arguments.is_minimal)
+    call = Call(xe_class, message, names, arguments.is_minimal, arguments.is_yes)
     own, others = _own_and_others(xe_class.model, message)
     if own is None:
         _send(client, terminal, call, parameters(client, call, others, arguments))
@@ -168,6 +170,7 @@ def _send(client: PoolClient, terminal: Terminal, call: Call, values: list[Any])
     message = call.message
     is_new = makes_object(message)
     task = ""
+    confirm_edit(client, call.method, *values, is_confirmed=call.is_confirmed)
     if message.kind is MessageKind.OPERATION and message.has_async:
         value, task = perform(client, terminal, call.method, *values)
     else:

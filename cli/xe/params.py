@@ -11,6 +11,7 @@ from cli.xe.arguments import Arguments
 from cli.xe.object_params import Param, params_of
 from cli.xe.values import ValueFormatter, minimal, parse, plain
 from cli.xe.xe_classes import XeClass
+from client.confirmation import confirm_edit
 from client.errors import Failed, Misused
 from client.lookup import find
 from client.output.records import plain_record
@@ -175,6 +176,9 @@ def _param_set(
         calls.append((f"set_{one.name}", {**held, **members}))
     if not calls:
         raise Misused("param-set needs at least one name=value")
+    for setter, value in calls:
+        method = f"{xe_class.model.name}.{setter}"
+        confirm_edit(client, method, ref, value, is_confirmed=arguments.is_yes)
     for setter, value in calls:
         client.call(f"{xe_class.model.name}.{setter}", ref, value)
 

@@ -32,6 +32,9 @@ class Range:
         return max(self.minimum, min(self.maximum, value))
 
 
+# The default of a parameter whose current value is kept if the caller omits it.
+UNCHANGED: Final = -(2**31)
+
 # VM.start_delay and VM.shutdown_delay.
 DELAY_RANGE: Final = Range(0, 600, "seconds")
 ORDER_RANGE: Final = Range(-(2**31), 2**31 - 1)

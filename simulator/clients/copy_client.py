@@ -131,7 +131,7 @@ class CopyClient(Client):
         for vm in self._mine:
             await self._insist("VM.replicate", vm, NULL, NULL, *ORDER)
             await self._until(vm, lambda order: order.moment >= order.ordered_at)
-            await self._insist("VM.stop_replication", vm)
+            await self._insist("VM.stop_replication", vm, True)
             await self._until(vm, lambda _: False)
 
     async def _until(self, vm: str, is_so: Callable[[Replication], bool]) -> None:

@@ -47,7 +47,7 @@ def test_a_vm_fails_over_to_its_copy_on_another_host(
     (lost,) = [ref for name, ref in snapshots.items() if name.startswith("replicated until ")]
     kept = [xenapi.VBD.get_VDI(vbd) for vbd in xenapi.VM.get_VBDs(lost)]
     assert [get(pool, vdi=vdi)[1][: len(CONTENT)] for vdi in kept] == [CONTENT, CONTENT]
-    vmpool(pool, "vm", "replicate", "replicated", "--stop")
+    vmpool(pool, "vm", "replicate", "replicated", "--stop", "--delete-replica", "--yes")
     until(lambda: xenapi.VM.get_snapshots(vm) == [lost], what="only what nobody else has is kept")
     vmpool(pool, "vm", "destroy", vm, "--disks", "--yes")
 
@@ -70,7 +70,14 @@ def test_a_running_vm_migrates_to_its_copy_on_a_host_that_does_not_reach_its_dis
     assert len(told(pool, *orders)) == 1, "it has not waited for another copy"
     xenapi.VM.hard_shutdown(vm)
     assert get(pool, vdi=xenapi.VBD.get_VDI(vbd))[1][: len(CONTENT)] == CONTENT
-    vmpool(pool, "vm", "replicate", "commuter", "--stop")
+    old = told(pool, "vm", "replicate", "commuter", "--every", "1h", "--max-loss", "2h")
+    new = told(pool, "vm", "replicate", "commuter", "--every", "30m")
+    kept = ("sr", "is_anywhere", "max_loss")
+    assert [new[key] for key in (*kept, "every")] == [*(old[key] for key in kept), "1800"]
+    vmpool(pool, "vm", "replicate", "commuter", "--keep", "5", code=2)
+    assert "remains" in vmpool(pool, "vm", "replicate", "commuter", "--stop").stdout
+    vmpool(pool, "vm", "replicate", "commuter", "--stop", "--delete-replica", code=1)
+    vmpool(pool, "vm", "replicate", "commuter", "--stop", "--delete-replica", "--yes")
     until(lambda: not xenapi.VM.get_replication(vm), what="its copies are deleted")
     vmpool(pool, "vm", "destroy", vm, "--disks", "--yes")
 
@@ -83,7 +90,7 @@ def test_who_orders_copies_of_a_raw_disk_is_told_what_each_costs(
     attach(xenapi, vm, a_disk(xenapi, old, name_label="journal", sm_config={"type": "raw"}))
     said = vmpool(pool, "vm", "replicate", "unshared", "--to", there).stderr
     assert "as journal is raw" in " ".join(said.split())
-    vmpool(pool, "vm", "replicate", "unshared", "--stop")
+    vmpool(pool, "vm", "replicate", "unshared", "--stop", "--delete-replica", "--yes")
     until(lambda: not xenapi.VM.get_replication(vm), what="its copies are deleted")
     vmpool(pool, "vm", "destroy", vm, "--disks", "--yes")
 

@@ -153,7 +153,7 @@ def source(pool: RunningPool, xenapi: Any, homes: dict[str, str], make_vm: Any) 
     with logged_in(target_of(options_in(pool.data))) as client:
         yield Source(pool, client, vm)
         if client.call("VM.get_replication", vm):
-            vmpool(pool, "vm", "replicate", vm, "--stop")
+            vmpool(pool, "vm", "replicate", vm, "--stop", "--delete-replica", "--yes")
             until(lambda: not client.call("VM.get_replication", vm), what="its replicas are gone")
         destroy_with_disks(client, [*client.call("VM.get_snapshots", vm), vm])
 

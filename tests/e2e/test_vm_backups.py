@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import tarfile
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -421,3 +422,41 @@ def test_files_of_a_backup_come_through_the_pool(
             assert "./app.conf" in taken.getnames()
         refused = files("sda/etc/app", "--to", str(tmp_path), code=1).stderr
         assert "app.tar exists already" in " ".join(refused.split())
+
+
+def test_an_edit_of_the_schedule_changes_only_what_it_names(
+    pool: RunningPool, xenapi: Any, vm: str, tmp_path: Path
+) -> None:
+    def edited(*options: str) -> dict[str, str]:
+        return dict(json.loads(vmpool(pool, "backup", "schedule", *options, "--json").stdout)[""])
+
+    assert "--to" in vmpool(pool, "backup", "schedule", "--time", "03:00", code=1).stderr
+    # The time is hours away, so that the schedule does not run during the test.
+    time = f"{datetime.now(UTC) + timedelta(hours=12):%H:%M}"
+    settings = edited("--to", str(tmp_path), "--vm", vm, "--keep-monthly", "24")
+    for options, change in (
+        (("--time", time), {"time": time}),
+        (("--to", str(tmp_path), "--keep-daily", "30"), {"keep_daily": "30"}),
+        (("--tag", "books"), {"tags": "books"}),
+        (("--tag", ""), {"tags": ""}),
+    ):
+        settings |= change
+        assert edited(*options) == settings
+    vmpool(pool, "backup", "run")
+    until(lambda: not xenapi.task.get_work(), what="the backup is made")
+    assert len(xenapi.VM.get_snapshots(vm)) == 1
+
+    days = {f"2020-01-{day}T02-00-00Z": "unproven" for day in range(10, 20)}
+    xenapi.VM_backup.introduce(xenapi.VM.get_uuid(vm), "kept", days)
+    shorter = ("--keep-daily", "3", "--keep-weekly", "0")
+    assert "delete 7 of 10 backups" in vmpool(pool, "backup", "schedule", *shorter, code=1).stderr
+    (own,) = xenapi.pool.get_all_records().values()
+    by_xe = ("pool-set-backup-schedule", f"uuid={own['uuid']}", "value:keep_daily=1")
+    assert "--yes" in vmpool(pool, *by_xe, code=1).stderr
+    assert edited() == settings
+    assert edited(*shorter, "--yes") == settings | {"keep_daily": "3", "keep_weekly": "0"}
+
+    vmpool(pool, "backup", "schedule", "--off", "--verify", "0", code=2)
+    assert f"backups in {tmp_path} remain" in vmpool(pool, "backup", "schedule", "--off").stderr
+    until(lambda: not xenapi.VM.get_snapshots(vm), what="the working snapshot is deleted")
+    assert len(Store(tmp_path).backups()) == 1

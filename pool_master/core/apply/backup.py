@@ -31,6 +31,7 @@ def _(pool: Pool, event: bev.BackupsScheduled, recorded: Recorded) -> Touched:
                 since=since,
                 due=since,
                 scanned_in=known.scanned_in if known else -1,
+                store=known.store if known else "",
             )
         if is_moved:
             for ref in [x.ref for x in pool.vm_backups.values() if x.schedule == event.name]:
@@ -45,6 +46,15 @@ def _(pool: Pool, event: bev.BackupsScanned, _recorded: Recorded) -> Touched:
         if known := record.schedules.get(event.name):
             scanned = {event.name: changed(known, scanned_in=pool.term)}
             return pool.put(changed(record, schedules={**record.schedules, **scanned}))
+    return []
+
+
+@applies
+def _(pool: Pool, event: bev.BackupStoreIdentified, _recorded: Recorded) -> Touched:
+    for record in list(pool.pools.values()):
+        if known := record.schedules.get(event.name):
+            identified = {event.name: changed(known, store=event.store)}
+            return pool.put(changed(record, schedules={**record.schedules, **identified}))
     return []
 
 

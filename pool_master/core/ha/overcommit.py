@@ -22,7 +22,7 @@ from pool_master.core.ha.planner import (
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.placement import lasting_hosts
-from pool_master.core.rules.replicas import hosts_for_replica, replicas_of
+from pool_master.core.rules.replicas import hosts_for_replica, is_stopped_replica, replicas_of
 from pool_master.core.rules.vm_operations import restart_error
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
@@ -91,7 +91,8 @@ def _is_tied(pool: Pool, vm: Vm, home: HostRef) -> bool:
     """Whether no other host could run the VM, even if its start were unblocked or `max_loss` ignored."""
     hosts = lasting_hosts(pool, vm, srs=srs_without_host(pool, vm))
     if vm.replication is None or not vm.replication.is_late:
-        hosts += [x for each in replicas_of(pool, vm) for x in hosts_for_replica(pool, vm, each)]
+        replicas = (x for x in replicas_of(pool, vm) if not is_stopped_replica(vm, x))
+        hosts += [x for each in replicas for x in hosts_for_replica(pool, vm, each)]
     return not any(host != home and pool.hosts[host].enabled for host in hosts)
 
 

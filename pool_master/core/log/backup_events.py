@@ -48,3 +48,10 @@ class BackupsScanned(Event, frozen=True, kw_only=True):
     """This leader's machine has looked which backups the target of the schedule with this name has, or has tried to."""
 
     name: str = ""
+
+
+class BackupStoreIdentified(Event, frozen=True, kw_only=True):
+    """The target of the schedule with this name is the backup store with this identity."""
+
+    name: str = ""
+    store: str

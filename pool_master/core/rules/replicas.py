@@ -66,7 +66,13 @@ def protecting_replicas(pool: Pool, vm: Vm) -> list[Vm]:
     order = vm.replication
     if order is not None and (order.is_late or _may_exceed_max_loss(pool, order)):
         return []
-    return replicas_of(pool, vm)
+    return [each for each in replicas_of(pool, vm) if not is_stopped_replica(vm, each)]
+
+
+def is_stopped_replica(vm: Vm, replica: Vm) -> bool:
+    """Return whether a replica remains from a stopped replication. Only an operator fails over to it."""
+    order = vm.replication
+    return order is not None and order.is_ending and order.replica == replica.ref
 
 
 def _may_exceed_max_loss(pool: Pool, order: Replication) -> bool:

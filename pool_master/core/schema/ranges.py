@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from msgspec import Struct, structs
 
 from pool_master.core.schema.datamodel import Field, Message, fields_of
-from shared.protocol.ranges import Range
+from shared.protocol.ranges import UNCHANGED, Range
 from shared.protocol.setting_values import Setting
 from shared.protocol.settings import settings_of
 from shared.xenapi.errors import InvalidValue
@@ -34,13 +34,15 @@ def with_ranges(message: Message, fields: tuple[Field, ...]) -> Message:
     ranges = {x.name: x.range for x in parameters if x.range}
     if not ranges:
         return message
+    omittable = [x.name for x in parameters if x.default == UNCHANGED]
     decide = message.decide
     assert decide is not None, f"{message.name} is no command, so its ranges would not be enforced"
 
     @functools.wraps(decide)
     def validate_and_decide(pool: Any, request: Any, context: Any) -> list[Any]:
         for name, valid in ranges.items():
-            _validate(field.name if field else name, getattr(request, name), valid)
+            if (value := getattr(request, name)) != UNCHANGED or name not in omittable:
+                _validate(field.name if field else name, value, valid)
         return decide(pool, request, context)
 
     return replace(message, parameters=parameters, decide=validate_and_decide)

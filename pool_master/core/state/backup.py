@@ -48,13 +48,15 @@ class BackupSchedule(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
 class Scheduled(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A schedule that the pool has `since` then; `due` is when its backups were due last, or when it was set.
 
-    `scanned_in` is the term of the last leader whose machine has looked which backups its target has.
+    `scanned_in` is the term of the last leader whose machine has looked which backups its target has. `store` is the
+    identity of that target, which names the working snapshots; empty until the first scan.
     """
 
     settings: BackupSchedule
     since: datetime
     due: datetime
     scanned_in: int = -1
+    store: str = ""
 
 
 class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -22,6 +22,13 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.time_zones import validate_zone
+from pool_master.core.vm.working_snapshots import (
+    delete_working_snapshot,
+    is_backed_up,
+    is_backing_up,
+    is_in_use,
+    released_by_edit,
+)
 from shared.protocol.codec import EPOCH
 from shared.protocol.names import is_folder, is_share
 from shared.protocol.recurrence import Recurrence
@@ -31,7 +38,6 @@ from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 from shared.xenapi.refs import PbdRef, SrRef
 from shared.xenapi.vm_keys import (
     BACKED_UP,
-    BACKUP_CHECK,
     BACKUP_FAILED,
     BACKUP_LATE,
     MADE,
@@ -59,23 +65,48 @@ def set_backup_schedule(
     are backed up. keep_hourly, keep_daily, keep_weekly and keep_monthly say of how many hours, days, weeks and months the
     last backup is kept, and verify of how many VMs a copy is booted each time. Without time_zone, an existing schedule
     keeps its zone, and a new one gets the pool's.
+
+    Settings that the map omits keep their values; an empty value clears time, tags or VMs. The pool deletes the working
+    snapshots that the schedule no longer needs. preview_set_backup_schedule counts the backups that a change would delete.
+    """
+    schedule = edited_schedule(pool, value, name)
+    if schedule == settings_of(self, name):
+        return []
+    released = (x for x in released_by_edit(pool, name, schedule) if not is_in_use(pool, x))
+    deletions = [event for each in released for event in delete_working_snapshot(pool, each)]
+    return [bev.BackupsScheduled(name=name, schedule=schedule), *deletions]
+
+
+def edited_schedule(pool: Pool, value: dict[str, str], name: str) -> BackupSchedule | None:
+    """Return a schedule with the settings in `value` applied; None if `value` is empty.
+
+    Raises:
+        XenApiError: a setting is invalid, or a running task prevents the change.
     """
     if name and not NAME.fullmatch(name):
         raise ValueNotSupported(
             "name", name, "up to 30 letters, digits and hyphens name a schedule"
         )
-    schedule = _schedule_of(pool, value, name) if value else None
-    known = settings_of(self, name)
-    if schedule == known:
-        return []
+    known = settings_of(pool.record, name)
+    current = {} if known is None else _as_map(known)
+    schedule = _schedule_of(pool, current | value, name) if value else None
     if target_of(schedule) != target_of(known):
         if any(work.schedule == name for work in pool.in_flight(BackupWork).values()):
             raise OperationNotAllowed("backups are under way: wait for them, or cancel their tasks")
-        taken = {each.settings.target for key, each in self.schedules.items() if key != name}
-        if target_of(schedule) in taken:
+        others = (each for key, each in pool.record.schedules.items() if key != name)
+        if any(each.settings.target == target_of(schedule) for each in others):
             reason = "another schedule has its backups there: name this one, and it gets a folder"
             raise ValueNotSupported("target", target_of(schedule), reason)
-    return [bev.BackupsScheduled(name=name, schedule=schedule)]
+    elif known and schedule and is_backing_up(pool, name) and _drops_vms(pool, known, schedule):
+        # The run would leave a new working snapshot of such a VM behind.
+        raise OperationNotAllowed(
+            "VMs cannot leave a schedule while it runs: wait for the backup, or cancel its task"
+        )
+    return schedule
+
+
+def _drops_vms(pool: Pool, old: BackupSchedule, new: BackupSchedule) -> bool:
+    return any(is_backed_up(old, vm) and not is_backed_up(new, vm) for vm in pool.vms.values())
 
 
 def _schedule_of(pool: Pool, value: dict[str, str], name: str) -> BackupSchedule:
@@ -190,15 +221,3 @@ def made_again(pool: Pool, name: str, now: datetime) -> str:
     known = (each.backups for each in pool.vm_backups.values() if each.schedule == name)
     made = max((max(backups) for backups in known if backups), default="")
     return made if made > f"{last.timestamp:{MADE}}" else ""
-
-
-def is_backed_up(schedule: BackupSchedule, vm: Vm) -> bool:
-    """Return whether the schedule is for this VM."""
-    if vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain:
-        return False
-    if BACKUP_CHECK in vm.config.other_config:
-        return False
-    if schedule.VMs and vm.uuid in schedule.VMs.split(","):
-        return True
-    is_for_all = not (schedule.VMs or schedule.tags)
-    return is_for_all or not {*schedule.tags.split(",")}.isdisjoint(vm.config.tags)

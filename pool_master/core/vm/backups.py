@@ -15,10 +15,11 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import network_of, sr_of, vm_of
 from pool_master.core.schema.datamodel import command, operation, query
-from pool_master.core.state.backup import BackupAction, BackupWork, VmBackup
+from pool_master.core.state.backup import BackupAction, VmBackup
 from pool_master.core.state.pool import Pool
-from pool_master.core.vm.backup_schedules import is_backed_up, last_due
+from pool_master.core.vm.backup_schedules import last_due
 from pool_master.core.vm.creation import vm_of_task
+from pool_master.core.vm.working_snapshots import is_backed_up, is_backing_up
 from shared.protocol.names import checked, is_uuid
 from shared.xenapi.enums import BackupState, Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
@@ -137,6 +138,19 @@ def introduce(
     return [bev.VmBackupsSeen(uuid=uuid, schedule=schedule, name_label=name_label, backups=backups)]
 
 
+@call(command, role=Role.POOL_OPERATOR)
+def set_store(pool: Pool, schedule: str, store: str) -> list[ev.Event]:
+    """Record the identity (a UUID) of the store at a schedule's target.
+
+    The pool deletes the snapshots that are named after this store when the schedule no longer needs them.
+    """
+    checked(store, is_uuid, "store")
+    known = pool.record.schedules.get(schedule)
+    if known is None or known.store == store:
+        return []
+    return [bev.BackupStoreIdentified(name=schedule, store=store)]
+
+
 @call(query)
 def get_scheduled_VMs(pool: Pool, schedule: str = "") -> tuple[VmRef, ...]:
     """Return the VMs that this schedule is for."""
@@ -152,10 +166,7 @@ def decide_scheduled(pool: Pool, context: Context, name: str) -> list[ev.Event]:
     Later, if others of the same schedule are still being made.
     """
     known = pool.record.schedules.get(name)
-    is_busy = any(
-        (work.schedule, work.action) == (name, BackupAction.RUN)
-        for work in pool.in_flight(BackupWork).values()
-    )
+    is_busy = is_backing_up(pool, name)
     if known is None or is_busy or (due := last_due(known.settings, context.now)) <= known.due:
         return []
     return _work(pool, context, BackupAction.RUN, name, (), due=due)

@@ -25,7 +25,6 @@ from pool_master.core.schema.datamodel import command, operation, record_of
 from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.replication import Replication
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.storage import StorageTask, Vbd
 from pool_master.core.state.vm import Vm, VmConfig
@@ -41,11 +40,12 @@ from pool_master.core.vm.creation import (
 )
 from pool_master.core.vm.replication import shown_time
 from pool_master.core.vm.snapshots import snapshot as snapshot_vm
+from pool_master.core.vm.working_snapshots import delete_with_disks
 from shared.protocol.retention import Retention
 from shared.protocol.settings import SITE_KEEP
 from shared.xenapi.enums import MessageClass, PowerState, Role, VdiOperation, VmOperation
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed, VmBadPowerState
-from shared.xenapi.refs import NULL_SR, SrRef, VmRef
+from shared.xenapi.refs import SrRef, VmRef
 from shared.xenapi.vm_keys import (
     COPIED,
     HOLDS,
@@ -255,27 +255,26 @@ def decide_old_replicas(pool: Pool, context: Context) -> list[ev.Event]:
 
 
 def _outdated(pool: Pool, vm: Vm, now: datetime) -> list[Vm]:
-    replicas, order = complete_replicas(pool, vm), vm.site_replication
-    last, daily, weekly, monthly = (*(order.keep if order else (1,)), 0, 0, 0)[:4]
+    order = vm.site_replication
+    surplus = surplus_replicas(complete_replicas(pool, vm), order.keep if order else (1,))
+    return [x for x in surplus if x.config.other_config.get(KEPT_UNTIL, "") <= shown_time(now)]
+
+
+def surplus_replicas(replicas: list[Vm], keep: tuple[int, ...]) -> list[Vm]:
+    """Return the complete replicas, given newest first, that the retention `keep` does not keep."""
+    last, daily, weekly, monthly = (*keep, 0, 0, 0)[:4]
     if len(replicas) <= last:
         return []
     retention = Retention(last=last, daily=daily, weekly=weekly, monthly=monthly)
     kept = retention.among([replica.snapshot_time for replica in replicas])
-    return [
-        replica
-        for number, replica in enumerate(replicas)
-        if number not in kept and replica.config.other_config.get(KEPT_UNTIL, "") <= shown_time(now)
-    ]
+    return [replica for number, replica in enumerate(replicas) if number not in kept]
 
 
 def _ended(pool: Pool, replica: Vm) -> list[ev.Event]:
     """Return the events by which the pool deletes a replica and its disks, which is none from now on."""
-    disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, replica)]
-    sr = disks[0].config.SR if disks else NULL_SR
-    ending = Replication(sr=sr, unused=(replica.ref,), is_ending=True)
     return [
         ev.MapKeyRemoved(object_class="VM", ref=replica.ref, field="other_config", key=COPIED),
-        ev.VmReplicationAdvanced(vm=replica.ref, replication=ending),
+        delete_with_disks(pool, replica),
     ]
 
 

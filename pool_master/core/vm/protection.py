@@ -19,8 +19,9 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.replication import Order, Replication
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
-from pool_master.core.vm.backup_schedules import is_backed_up, is_late, next_due
+from pool_master.core.vm.backup_schedules import is_late, next_due
 from pool_master.core.vm.replication import hosts_of_copy, next_at, shown_time
+from pool_master.core.vm.working_snapshots import is_backed_up
 from shared.protocol.codec import EPOCH, moment_from_us
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.vm_keys import MADE, REPLICA_OF, backups_of, late_after_s

@@ -31,6 +31,7 @@ from pool_master.core.rules.remaking import time_gone_back
 from pool_master.core.rules.replicas import (
     hosts_for_replica,
     is_replica,
+    is_stopped_replica,
     is_unchanged,
     replicas_of,
     vtpm_left,
@@ -47,7 +48,7 @@ from pool_master.core.vm.cloning import copies_of_vbds, vbd_of_new_vm
 from pool_master.core.vm.creation import created_vm, new_vm
 from pool_master.core.vm.snapshots import snapshot as snapshot_vm
 from pool_master.core.vm.snapshots import vifs_as_they_are
-from shared.protocol.codec import moment_to_us
+from shared.protocol.codec import EPOCH, moment_to_us
 from shared.protocol.ranges import MAX_LOSS_RANGE
 from shared.protocol.settings import REPLICATION_KEEP_LOST
 from shared.xenapi.enums import MessageClass, PowerState, Role, VdiOperation
@@ -61,6 +62,7 @@ from shared.xenapi.errors import (
 )
 from shared.xenapi.refs import (
     NULL_VDI,
+    NULL_VM,
     PbdRef,
     SrRef,
     VdiRef,
@@ -199,6 +201,10 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
         draft.add(ev.VmReplicationAdvanced(vm=self.ref, replication=kept))
     if vm.replication is not None and not vm.replication.is_ending:
         draft.add(*_turned_round(draft.pool, vm, self, context))
+    elif vm.replication is not None and is_stopped_replica(vm, self):
+        # The snapshot now holds the VM's former disks, which no later replica may replace (I27).
+        used = changed(vm.replication, replica=NULL_VM, moment=EPOCH)
+        draft.add(ev.VmReplicationAdvanced(vm=vm.ref, replication=used))
     return draft.events
 
 
@@ -253,7 +259,7 @@ def failover_due(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
     for replica in replicas_of(pool, vm):
         if not hosts_for_replica(pool, vm, replica):
             continue
-        if _loss(pool, vm, replica, context) > _loss_max(vm):
+        if is_stopped_replica(vm, replica) or _loss(pool, vm, replica, context) > _loss_max(vm):
             return _left_to_people(pool, vm, replica, own)
         with suppress(XenApiError):
             return fail_over(pool, own, replica)
@@ -308,8 +314,14 @@ def _left_to_people(pool: Pool, vm: Vm, replica: Vm, context: Context) -> list[e
     if last_alert(pool, WAITS, vm.uuid, replica.uuid):
         return []
     name, loss = vm.config.name_label, _loss(pool, vm, replica, context)
+    is_stopped = is_stopped_replica(vm, replica)
+    why = (
+        "because its replication is stopped"
+        if is_stopped
+        else f"more than its max_loss of {_span(_loss_max(vm))}"
+    )
     body = (
-        f"The newest replica of {name} may lack its last {_span(loss)}, more than its max_loss of {_span(_loss_max(vm))}."
+        f"The newest replica of {name} may lack its last {_span(loss)}, {why}."
         f" `vmpool vm failover {name}` starts it all the same; if its host returns, it starts there with all it had"
     )
     return [_alert(vm, WAITS, body, context, about=replica.uuid)]

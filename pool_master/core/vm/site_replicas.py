@@ -23,6 +23,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.vm.protection import orders_of
 from pool_master.core.vm.replication import check_every, failed, next_at
 from shared.protocol.codec import EPOCH
+from shared.protocol.ranges import UNCHANGED
 from shared.protocol.settings import SITE_HANDOVER
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
@@ -39,17 +40,26 @@ HANDED_OVER: Final = "VM_HANDED_OVER"
 
 @call(command, role=Role.VM_ADMIN)
 def replicate_to_pool(
-    context: Context, self: Vm, site: str, *, every: int = 0, keep: tuple[int, ...] = (1,)
+    context: Context, self: Vm, site: str, *, every: int = UNCHANGED, keep: tuple[int, ...] = ()
 ) -> list[ev.Event]:
     """vmpool's own: Keep replicas of the VM in another pool, begun every so many seconds; 0: only one. "" ends that.
 
     keep says how many last replicas stay, and the last ones of how many days, weeks and months. A VM that the other pool has
     run itself becomes a replica. Of a replica, it is what is done once this pool runs the VM, and how many are
-    kept here: the pool that brings them can only add to that. XenAPI reference 6.9.
+    kept here: the pool that brings them can only add to that. If every or keep is omitted, it keeps its value; at first
+    these are 0 and 1. Ending the replication deletes its working snapshot, and no replica. XenAPI reference 6.9.
     """
     old = self.site_replication
+    if not site and old and (source := source_of(self)):
+        # Without its settings, this pool would keep only the last replica.
+        raise OperationNotAllowed(
+            f"{self.config.name_label} is a replica: stop its replication in pool {source}"
+        )
     if not site:
         return [ev.VmSiteReplicationOrdered(vm=self.ref)] if old else []
+    if every == UNCHANGED:
+        every = old.every_s if old else 0
+    keep = keep or (old.keep if old else (1,))
     check_every(every)
     if not 1 <= len(keep) <= KEPT_BY or min(keep) < 0:
         raise InvalidValue("keep", keep)

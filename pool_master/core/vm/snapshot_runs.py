@@ -33,6 +33,7 @@ from pool_master.core.vm.creation import created_vm
 from pool_master.core.vm.creation import destroy as destroy_vm
 from pool_master.core.vm.snapshot_schedules import accept_run, is_ours, recurrence_of, runs_of
 from pool_master.core.vm.snapshots import snapshot
+from pool_master.core.vm.working_snapshots import is_in_use
 from shared.protocol.time_zones import format_time
 from shared.xenapi.enums import MessageClass, PowerState, VdiOperation, VmOperation, VmssType
 from shared.xenapi.errors import (
@@ -188,20 +189,20 @@ def _too_old(pool: Pool, run: SnapshotRun, new: Vm) -> Vm | None:
     """Return the oldest snapshot that is one too many; one that is in use, as by an export, is left to the next run."""
     if (vmss := pool.snapshot_schedules.get(run.vmss)) is None:
         return None
-    snapshots = (pool.vms[VmRef(ref)] for ref in pool.linked("VM.snapshots", new.snapshot_of))
-    older = [
+    older = [each for each in retained_by(pool, vmss, new.snapshot_of) if each.ref != new.ref]
+    surplus = older[: max(0, len(older) + 1 - vmss.config.retained_snapshots)]
+    return next((each for each in surplus if not is_in_use(pool, each)), None)
+
+
+def retained_by(pool: Pool, vmss: Vmss, vm: VmRef) -> list[Vm]:
+    """Return the snapshots of a VM that count against a schedule's limit, the oldest first."""
+    snapshots = (pool.vms[VmRef(ref)] for ref in pool.linked("VM.snapshots", vm))
+    return [
         each
         for each in sorted(snapshots, key=lambda each: each.snapshot_time)
-        if each.taken_by == vmss.ref and each.ref != new.ref
+        if each.taken_by == vmss.ref
         if VmOperation.DESTROY not in each.config.blocked_operations
     ]
-    surplus = older[: max(0, len(older) + 1 - vmss.config.retained_snapshots)]
-    return next((each for each in surplus if not _is_in_use(pool, each)), None)
-
-
-def _is_in_use(pool: Pool, old: Vm) -> bool:
-    disks = (vdi_in(pool, vbd) for vbd in disks_of(pool, old))
-    return bool(old.current_operations) or any(disk.current_operations for disk in disks)
 
 
 def _advanced(run: SnapshotRun, turn: SnapshotTurn) -> ev.Event:

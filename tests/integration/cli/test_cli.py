@@ -15,7 +15,10 @@ from pathlib import Path
 
 import pytest
 
+from client.errors import Refused
 from client.log_place import connected_to, place_of
+from client.pool_client import logged_in
+from client.settings import options_in, target_of
 from machine.config.machine_files import MASTER, MASTER_DATA
 from machine.config.machines import kept_plan
 from shared.messaging.topics import Topics
@@ -548,3 +551,19 @@ def test_the_lab_says_that_it_needs_root(pool: RunningPool, tmp_path: Path) -> N
     )
     assert done.returncode == 1
     assert done.stderr == "vmpool: A lab of libvirt hosts needs root: run this with sudo.\n"
+
+
+def test_an_edit_of_a_vm_keeps_its_other_values(pool: RunningPool) -> None:
+    made(pool, "edited")
+    vmpool(pool, "vm", "protect", "edited", "--priority", "best-effort")
+    assert (
+        told(pool, "vm", "protect", "edited", "--order", "2")["ha_restart_priority"]
+        == "best-effort"
+    )
+    vmpool(pool, "vm", "set", "edited", "ready-port=22")
+    with logged_in(target_of(options_in(pool.data))) as client:
+        (vm,) = client.call("VM.get_by_name_label", "edited")
+        with pytest.raises(Refused):
+            client.configure("VM", vm, "ready-port", "70000")
+        assert client.call("VM.get_other_config", vm)["ready-port"] == "22"
+    vmpool(pool, "vm", "destroy", "edited", "--yes")

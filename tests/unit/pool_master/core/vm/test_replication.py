@@ -396,7 +396,7 @@ def test_copies_leave_room_for_the_vms_that_run_beside_them() -> None:
 def test_who_stops_the_copies_gets_the_room_back() -> None:
     example = ordered()
     go_on(example)
-    example = example.when_called("VM.stop_replication", VM).then_so()
+    example = example.when_called("VM.stop_replication", VM, True).then_so()
     go_on(example)
     assert example.vm().replication is None
     assert example.pool.linked("VM.snapshots", VM) == ()
@@ -409,7 +409,7 @@ def test_copies_that_are_stopped_while_something_is_made_leave_nothing(steps: in
     for _ in range(steps):
         work(example)
         step(example)
-    example = example.when_called("VM.stop_replication", VM).then_so()
+    example = example.when_called("VM.stop_replication", VM, True).then_so()
     step(example)
     go_on(example)
     assert example.vm().replication is None
@@ -422,7 +422,7 @@ def test_a_copy_that_is_to_be_deleted_is_none_any_more() -> None:
     example = ordered()
     go_on(example)
     (replica,) = replicas_of(example.pool, example.vm())
-    example = example.when_called("VM.stop_replication", VM).then_so()
+    example = example.when_called("VM.stop_replication", VM, True).then_so()
     lost = ev.HostLost(host=HOST, evidence="no lease")
     example = example.and_given(ev.VmHalted(vm=VM, reason="lost"), lost)
     assert replicas_of(example.pool, example.vm()) == []
@@ -463,7 +463,7 @@ def test_what_is_out_of_reach_is_deleted_when_its_host_is_back() -> None:
     example = ordered()
     go_on(example)
     example = example.and_given(ev.HostLost(host=HOST_2, evidence="no lease"))
-    example = example.when_called("VM.stop_replication", VM).then_so()
+    example = example.when_called("VM.stop_replication", VM, True).then_so()
     go_on(example)
     assert record(example, "VM", VM)["replication"]["state"] == "ending"
     go_on(example.and_given(ev.HostCameAlive(host=HOST_2)))
@@ -496,7 +496,7 @@ def test_a_setting_of_the_pool_has_all_vms_copied_but_those_of_which_somebody_st
     example = example.and_given(ev.MapKeySet(object_class="pool", ref=POOL, **key))
     go_on(example)
     assert record(example, "VM", VM)["replication"]["state"] == "ok"
-    example = example.when_called("VM.stop_replication", VM).then_so()
+    example = example.when_called("VM.stop_replication", VM, True).then_so()
     go_on(example.after(EVERY))
     assert record(example, "VM", VM)["replication"]["state"] == "off"
 

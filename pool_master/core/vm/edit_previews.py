@@ -1,0 +1,93 @@
+"""Queries that report how many restore points an edit would delete, so that clients can ask first.
+
+Each query has the parameters of the message that it previews, and changes nothing. Its result has
+`restore_points`, the number that exist, and `deleted`, the number that retention would delete with
+the new settings but not with the current ones.
+"""
+
+from datetime import datetime
+
+from pool_master.core.apply.backup import settings_of, target_of
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.replicator import source_of
+from pool_master.core.schema.datamodel import query
+from pool_master.core.state.backup import BackupSchedule, VmBackup
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.pool_record import PoolRecord
+from pool_master.core.state.schedule import SCHEDULED, Vmss
+from pool_master.core.state.vm import Vm
+from pool_master.core.vm.backup_schedules import edited_schedule
+from pool_master.core.vm.held_replicas import complete_replicas, surplus_replicas
+from pool_master.core.vm.snapshot_runs import retained_by
+from pool_master.core.vm.working_snapshots import released_by_edit
+from shared.protocol.ranges import RETAINED_SNAPSHOTS_RANGE, UNCHANGED
+from shared.protocol.retention import Retention
+from shared.xenapi.refs import VmRef
+from shared.xenapi.vm_keys import MADE
+
+
+@call(query, of="pool")
+def preview_set_backup_schedule(
+    pool: Pool, self: PoolRecord, value: dict[str, str], name: str = ""
+) -> dict[str, int]:
+    """vmpool's own: Return the effect that set_backup_schedule would have with these parameters.
+
+    restore_points is the number of backups that the schedule has. deleted is the number that its next run would delete
+    because of the change. working_snapshots is the number of working snapshots that would be deleted immediately.
+    """
+    old, new = settings_of(self, name), edited_schedule(pool, value, name)
+    records = [each for each in pool.vm_backups.values() if each.schedule == name]
+    deleted = 0
+    if old is not None and new is not None and target_of(old) == target_of(new):
+        deleted = sum(len(_kept(old, each) - _kept(new, each)) for each in records)
+    return {
+        "restore_points": sum(len(each.backups) for each in records),
+        "deleted": deleted,
+        "working_snapshots": len(released_by_edit(pool, name, new)),
+    }
+
+
+def _kept(schedule: BackupSchedule, record: VmBackup) -> set[str]:
+    """Return the backups of a VM that survive the schedule's next run. Only timed runs delete any."""
+    if not schedule.time:
+        return {*record.backups}
+    retention = Retention(
+        hourly=schedule.keep_hourly,
+        daily=schedule.keep_daily,
+        weekly=schedule.keep_weekly,
+        monthly=schedule.keep_monthly,
+    )
+    names = sorted(record.backups, reverse=True)
+    moments = [datetime.strptime(f"{made}+0000", f"{MADE}%z") for made in names]
+    return {names[number] for number in retention.among(moments)}
+
+
+@call(query, of="VMSS")
+def preview_set_retained_snapshots(pool: Pool, self: Vmss, value: int) -> dict[str, int]:
+    """vmpool's own: Return the effect that set_retained_snapshots would have with this value.
+
+    restore_points is the number of snapshots that count against the limit. deleted is the number that the next run would
+    delete because of the change.
+    """
+    old, new = self.config.retained_snapshots, RETAINED_SNAPSHOTS_RANGE.clamp(value)
+    counts = [len(retained_by(pool, self, VmRef(vm))) for vm in pool.linked(SCHEDULED, self.ref)]
+    # The snapshot of the next run takes one of the places.
+    deleted = sum(max(0, min(count + 1, old) - new) for count in counts)
+    return {"restore_points": sum(counts), "deleted": deleted}
+
+
+@call(query, of="VM")
+def preview_replicate_to_pool(
+    pool: Pool, self: Vm, site: str, *, every: int = UNCHANGED, keep: tuple[int, ...] = ()
+) -> dict[str, int]:
+    """vmpool's own: Return the effect that replicate_to_pool would have with these parameters.
+
+    restore_points is the number of complete replicas that this pool holds of another pool's VM. deleted is the number that
+    it would delete because of the change, each after its minimum retention time.
+    """
+    replicas, order = complete_replicas(pool, self), self.site_replication
+    deleted = 0
+    if site and keep and source_of(self):
+        before = {each.ref for each in surplus_replicas(replicas, order.keep if order else (1,))}
+        deleted = sum(each.ref not in before for each in surplus_replicas(replicas, keep))
+    return {"restore_points": len(replicas), "deleted": deleted}

@@ -1,0 +1,149 @@
+"""Deletes working snapshots that no backup schedule or replication to another pool needs any more.
+
+An incremental backup or replica is computed against a snapshot that stays in the pool: its working
+snapshot. The next run replaces it. Without a next run, it would hold storage for ever.
+
+A working snapshot is recognised by its name. Deletion first renames it, so that no later run uses a
+snapshot that has lost some of its disks, and then hands it to the clean-up in copies.py, which any
+leader continues. Backups and replicas are never deleted here. Neither are the working snapshots of
+`vmpool backup run --to`, whose stores no schedule has reported.
+"""
+
+from collections.abc import Iterator
+
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.rules.disks import disks_of, vdi_in
+from pool_master.core.state.backup import BackupAction, BackupSchedule, BackupWork
+from pool_master.core.state.changed import changed
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.replication import Replication
+from pool_master.core.state.selection import vms_where
+from pool_master.core.state.vm import Vm
+from shared.xenapi.enums import VmOperation
+from shared.xenapi.refs import NULL_SR
+from shared.xenapi.vm_keys import (
+    BACKUP_CHECK,
+    BACKUP_SNAPSHOT,
+    COPIED,
+    DELETING,
+    MAKING,
+    SITE_SNAPSHOT,
+)
+
+
+def decide_working_snapshots(pool: Pool, _context: Context) -> list[ev.Event]:
+    """Return the events that delete the working snapshots of VMs that have left a schedule or a site."""
+    unneeded = [*_unneeded_for_sites(pool), *_unneeded_for_backups(pool)]
+    idle = (each for each in unneeded if not is_in_use(pool, each))
+    return [event for each in idle for event in delete_working_snapshot(pool, each)]
+
+
+def _unneeded_for_sites(pool: Pool) -> Iterator[Vm]:
+    for snapshot in vms_where(pool, _is_for_site):
+        if (vm := pool.vms.get(snapshot.snapshot_of)) is None:
+            continue
+        order, label = vm.site_replication, snapshot.config.name_label.removesuffix(MAKING)
+        if order is None or label != SITE_SNAPSHOT.format(order.pool):
+            yield snapshot
+
+
+def _unneeded_for_backups(pool: Pool) -> Iterator[Vm]:
+    """Yield the working snapshots of VMs that a schedule selected when they were taken, and no longer does.
+
+    A VM outside the schedule that is backed up on demand keeps its working snapshot.
+    """
+    for name, scheduled in pool.record.schedules.items() if pool.pools else ():
+        if is_backing_up(pool, name):
+            continue
+        for snapshot, vm in _snapshots_with_vms(pool, name):
+            if is_backed_up(scheduled.settings, vm):
+                continue
+            if _selects(scheduled.settings, changed(snapshot, uuid=vm.uuid)):
+                yield snapshot
+
+
+def released_by_edit(pool: Pool, name: str, new: BackupSchedule | None) -> list[Vm]:
+    """Return the working snapshots that a backup schedule no longer needs once its settings are `new`."""
+    if (old := pool.record.schedules.get(name)) is None:
+        return []
+    if new is None or new.target != old.settings.target:
+        return _snapshots_of_schedule(pool, name)
+    return [
+        snapshot
+        for snapshot, vm in _snapshots_with_vms(pool, name)
+        if not is_backed_up(new, vm)
+        if _selects(old.settings, vm) or _selects(old.settings, changed(snapshot, uuid=vm.uuid))
+    ]
+
+
+def delete_working_snapshot(pool: Pool, snapshot: Vm) -> list[ev.Event]:
+    """Return the events that begin the deletion of a working snapshot and its disks."""
+    name = snapshot.config.name_label + DELETING
+    renamed = ev.FieldSet(object_class="VM", ref=snapshot.ref, field="name_label", value=name)
+    return [renamed, delete_with_disks(pool, snapshot)]
+
+
+def delete_with_disks(pool: Pool, snapshot: Vm) -> ev.Event:
+    """Return the event after which copies.py deletes a snapshot and its disks."""
+    disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, snapshot)]
+    sr = disks[0].config.SR if disks else NULL_SR
+    ending = Replication(sr=sr, unused=(snapshot.ref,), is_ending=True)
+    return ev.VmReplicationAdvanced(vm=snapshot.ref, replication=ending)
+
+
+def is_in_use(pool: Pool, snapshot: Vm) -> bool:
+    """Return whether an operation, such as an export, uses a snapshot or one of its disks."""
+    disks = (vdi_in(pool, vbd) for vbd in disks_of(pool, snapshot))
+    return bool(snapshot.current_operations) or any(disk.current_operations for disk in disks)
+
+
+def is_backing_up(pool: Pool, name: str) -> bool:
+    """Return whether a run of the backup schedule is in progress."""
+    runs = pool.in_flight(BackupWork).values()
+    return any((work.schedule, work.action) == (name, BackupAction.RUN) for work in runs)
+
+
+def is_backed_up(schedule: BackupSchedule, vm: Vm) -> bool:
+    """Return whether the schedule is for this VM."""
+    if vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain:
+        return False
+    return BACKUP_CHECK not in vm.config.other_config and _selects(schedule, vm)
+
+
+def _selects(schedule: BackupSchedule, vm: Vm) -> bool:
+    if schedule.VMs and vm.uuid in schedule.VMs.split(","):
+        return True
+    is_for_all = not (schedule.VMs or schedule.tags)
+    return is_for_all or not {*schedule.tags.split(",")}.isdisjoint(vm.config.tags)
+
+
+def _snapshots_with_vms(pool: Pool, name: str) -> Iterator[tuple[Vm, Vm]]:
+    for snapshot in _snapshots_of_schedule(pool, name):
+        if (vm := pool.vms.get(snapshot.snapshot_of)) is not None:
+            yield snapshot, vm
+
+
+def _snapshots_of_schedule(pool: Pool, name: str) -> list[Vm]:
+    """Return the working snapshots of a schedule's store, unless another schedule uses the same store."""
+    stores = {key: each.store for key, each in pool.record.schedules.items()}
+    store = stores.pop(name)
+    if not store or store in stores.values():
+        return []
+    label = BACKUP_SNAPSHOT.format(store)
+    return [each for each in vms_where(pool, _is_for_backup) if each.config.name_label == label]
+
+
+def _is_for_backup(vm: Vm) -> bool:
+    return _is_deletable(vm) and vm.config.name_label.startswith(BACKUP_SNAPSHOT.format(""))
+
+
+def _is_for_site(vm: Vm) -> bool:
+    return _is_deletable(vm) and vm.config.name_label.startswith(SITE_SNAPSHOT.format(""))
+
+
+def _is_deletable(vm: Vm) -> bool:
+    """Return whether a VM is a snapshot that is not protected, not a replica, and not being deleted."""
+    if not vm.is_a_snapshot or vm.replication is not None or COPIED in vm.config.other_config:
+        return False
+    return VmOperation.DESTROY not in vm.config.blocked_operations

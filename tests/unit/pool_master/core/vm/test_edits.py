@@ -1,0 +1,193 @@
+"""An edit keeps the settings that it omits, counts the restore points that it deletes, and removes working snapshots."""
+
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+import pytest
+
+from pool_master.core.log import events as ev
+from pool_master.core.rules.replicas import protecting_replicas, replicas_of
+from pool_master.core.vm import edit_previews
+from pool_master.core.vm.replicas import failover_due
+from pool_master.core.vm.working_snapshots import decide_working_snapshots
+from shared.xenapi.errors import OperationNotAllowed
+from shared.xenapi.refs import NULL, VmRef
+from shared.xenapi.vm_keys import BACKUP_SNAPSHOT, COPIED, MADE, MAKING, SITE_SNAPSHOT
+from tests.support.controllers import settle
+from tests.support.facts import HOST, HOST_2, POOL, VM, VM_UUID, vm_started
+from tests.support.spec import Example
+from tests.support.storage import a_disk, record
+from tests.unit.pool_master.core.vm import test_held_replicas as held
+from tests.unit.pool_master.core.vm import test_snapshot_schedules as vmss
+from tests.unit.pool_master.core.vm.test_replication import EVERY, go_on, ordered
+
+STORE: Final = "0f6b1c52-7d0e-4a39-9c41-52e8a7b3d6f0"
+OURS: Final = BACKUP_SNAPSHOT.format(STORE)
+FOREIGN: Final = BACKUP_SNAPSHOT.format("aaaaaaaa-7d0e-4a39-9c41-52e8a7b3d6f0")
+SCHEDULE: Final = {"target": "/srv/backups", "time": "02:00", "tags": "books", "keep_daily": "30"}
+
+
+def call(example: Example, *request: Any) -> Example:
+    return example.when_called(*request).then_so()
+
+
+def take_snapshots(example: Example, *names: str) -> None:
+    for name in names:
+        call(example, "VM.snapshot", VM, name)
+        go_on(example)
+
+
+def remaining(example: Example) -> list[str]:
+    """Return the names of the VM's snapshots once the pool has cleaned up."""
+    settle(example, decide_working_snapshots)
+    go_on(example)
+    refs = example.pool.linked("VM.snapshots", VM)
+    assert sum(vdi.is_a_snapshot for vdi in example.pool.vdis.values()) == len(refs)
+    return [example.vm(VmRef(ref)).config.name_label for ref in refs]
+
+
+def backed_up(tag: str = "books") -> Example:
+    """Return a pool whose VM has working snapshots for the schedule's store and for another store."""
+    example = call(a_disk(hosts=1), "VM.add_tags", VM, tag)
+    call(example, "pool.set_backup_schedule", POOL, SCHEDULE)
+    call(example, "VM_backup.set_store", "", STORE)
+    take_snapshots(example, OURS, FOREIGN)
+    return example
+
+
+def test_an_edit_of_a_backup_schedule_keeps_the_other_settings() -> None:
+    example = backed_up()
+    old = record(example, "pool", POOL)["backup_schedule"]
+    call(example, "pool.set_backup_schedule", POOL, {"time": "03:00"})
+    assert record(example, "pool", POOL)["backup_schedule"] == old | {"time": "03:00"}
+    call(example, "pool.set_backup_schedule", POOL, {"tags": ""})
+    assert record(example, "pool", POOL)["backup_schedule"] == old | {"time": "03:00", "tags": ""}
+    assert remaining(example) == [OURS, FOREIGN]
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        ("pool.set_backup_schedule", POOL, {}),
+        ("pool.set_backup_schedule", POOL, {"target": "/srv/other"}),
+        ("pool.set_backup_schedule", POOL, {"tags": "other"}),
+        ("VM.remove_tags", VM, "books"),
+    ],
+)
+def test_a_vm_that_leaves_a_schedule_loses_only_its_working_snapshot(edit: tuple[Any, ...]) -> None:
+    assert remaining(call(backed_up(), *edit)) == [FOREIGN]
+
+
+def test_a_vm_that_is_backed_up_on_demand_keeps_its_working_snapshot() -> None:
+    example = call(backed_up("other"), "pool.set_backup_schedule", POOL, {"verify": "0"})
+    assert remaining(example) == [OURS, FOREIGN]
+    assert remaining(call(example, "pool.set_backup_schedule", POOL, {})) == [FOREIGN]
+
+
+def test_a_running_backup_keeps_its_working_snapshots() -> None:
+    example = call(backed_up(), "VM_backup.run", [])
+    refusal = example.when_called("pool.set_backup_schedule", POOL, {"tags": "other"}).refusal
+    assert isinstance(refusal, OperationNotAllowed)
+    call(example, "VM.remove_tags", VM, "books")
+    assert decide_working_snapshots(example.pool, example.next_context("clean up")) == []
+
+
+@pytest.mark.parametrize(
+    ("edit", "deleted"),
+    [
+        ({"time": "03:00"}, 0),
+        ({"keep_daily": "60"}, 0),
+        ({"keep_daily": "10", "keep_weekly": "0"}, 20),
+        ({"keep_daily": "0", "keep_weekly": "1"}, 29),
+        ({"keep_daily": "1", "target": "/srv/other"}, 0),
+        ({}, 0),
+    ],
+)
+def test_the_preview_counts_the_backups_that_an_edit_deletes(
+    edit: dict[str, str], deleted: int
+) -> None:
+    example, last = backed_up(), datetime(2024, 4, 20, 2, tzinfo=UTC)
+    backups = {f"{last - timedelta(days=day):{MADE}}": "unproven" for day in range(29, -1, -1)}
+    call(example, "VM_backup.introduce", VM_UUID, "web", backups)
+    found = edit_previews.preview_set_backup_schedule(example.pool, example.pool.record, edit)
+    assert (found["deleted"], found["restore_points"]) == (deleted, 30)
+
+
+@pytest.mark.parametrize(("keep", "deleted"), [(10, 0), (5, 0), (4, 0), (3, 1), (1, 3)])
+def test_the_preview_counts_the_scheduled_snapshots_that_an_edit_deletes(
+    keep: int, deleted: int
+) -> None:
+    example = vmss.scheduled(retained_snapshots="5")
+    vmss.hours(example, 3)
+    schedule = example.pool.snapshot_schedules[vmss.VMSS]
+    found = edit_previews.preview_set_retained_snapshots(example.pool, schedule, keep)
+    assert found == {"restore_points": 3, "deleted": deleted}
+    call(example, "VMSS.set_retained_snapshots", vmss.VMSS, keep)
+    vmss.hours(example, 1)
+    assert len(vmss.snapshots(example)) == 4 - deleted
+
+
+def test_the_replicas_of_another_pool_are_not_lost_by_an_edit() -> None:
+    example = held.a_replica(keep=(9,))
+    for number in range(4):
+        held.completed(example, number)
+    vm = held.replica_of(example)
+    found = edit_previews.preview_replicate_to_pool(example.pool, example.vm(vm), "home", keep=(1,))
+    assert found == {"restore_points": 4, "deleted": 3}
+    call(example, "VM.replicate_to_pool", vm, "home", 60)
+    refusal = example.when_called("VM.replicate_to_pool", vm, "").refusal
+    assert isinstance(refusal, OperationNotAllowed)
+    assert len(held.kept(held.pruned(example.after(99 * held.HOURS)))) == 4
+
+
+@pytest.mark.parametrize("site", ["", "cellar"])
+def test_the_working_snapshots_for_a_former_site_are_deleted(site: str) -> None:
+    example = call(a_disk(hosts=1), "VM.replicate_to_pool", VM, "attic", 900, [24, 7])
+    label = SITE_SNAPSHOT.format("attic")
+    take_snapshots(example, label, label + MAKING)
+    call(example, "VM.add_to_other_config", VM, COPIED, VM_UUID)
+    take_snapshots(example, label)
+    assert len(remaining(example)) == 3
+    call(example, "VM.replicate_to_pool", VM, site)
+    assert remaining(example) == [label], "the snapshot that is a replica"
+    if site:
+        order = record(example, "VM", VM)["site_replication"]
+        assert (order["every"], order["keep"]) == ("900", "24,7")
+
+
+def test_an_edit_of_a_replication_keeps_the_other_settings() -> None:
+    example = call(ordered(max_loss=600), "VM.replicate", VM, NULL)
+    order = record(example, "VM", VM)["replication"]
+    assert (order["every"], order["max_loss"]) == (str(EVERY), "600")
+
+
+def stopped() -> Example:
+    example = ordered()
+    go_on(example)
+    go_on(call(example, "VM.stop_replication", VM))
+    return example
+
+
+def test_a_stopped_replication_keeps_its_replica_until_that_is_deleted() -> None:
+    example = stopped()
+    (replica,) = replicas_of(example.pool, example.vm())
+    assert example.pool.linked("VM.snapshots", VM) == (replica.ref,)
+    order = record(example, "VM", VM)["replication"]
+    assert (order["state"], order["kept_replica"]) == ("off", order["moment"])
+    go_on(call(example, "VM.stop_replication", VM, True))
+    assert (example.vm().replication, example.pool.linked("VM.snapshots", VM)) == (None, ())
+
+
+def test_only_an_operator_fails_over_to_the_replica_of_a_stopped_replication() -> None:
+    example = stopped()
+    (replica,) = replicas_of(example.pool, example.vm())
+    assert protecting_replicas(example.pool, example.vm()) == []
+    example.and_given(ev.VmHalted(vm=VM, reason="lost"), ev.HostLost(host=HOST, evidence="none"))
+    (alert,) = failover_due(example.pool, example.vm(), example.next_context("failover"))
+    assert "its replication is stopped" in str(alert)
+
+    call(example, "VM.fail_over", replica.ref)
+    example.and_given(vm_started(host=HOST_2, incarnation=2), ev.HostCameAlive(host=HOST))
+    go_on(call(example.after(1), "VM.replicate", VM, NULL))
+    assert record(example, "VM", VM)["replication"]["state"] == "ok"
+    assert replica.ref in example.pool.vms, "it has what the VM wrote on the lost host"
