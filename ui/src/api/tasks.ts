@@ -70,10 +70,16 @@ export async function runNow(title: string, message: string, ...parameters: unkn
   await attempt(title, call(message, ...parameters));
 }
 
-/** Set a key of an object's other_config; "" removes it. */
+/** Set a key of an object's other_config; "" removes it. If the pool refuses the value, the old one is restored. */
 export async function configure(kind: string, ref: Ref, key: string, value: string): Promise<void> {
+  const old = value ? (await call<Record<string, string>>(`${kind}.get_other_config`, ref))[key] : undefined;
+  const add = (text: string) => call(`${kind}.add_to_other_config`, ref, key, text);
   await call(`${kind}.remove_from_other_config`, ref, key);
-  if (value) await call(`${kind}.add_to_other_config`, ref, key, value);
+  if (!value) return;
+  await add(value).catch(async (error) => {
+    if (old !== undefined) await add(old);
+    throw error;
+  });
 }
 
 /**

@@ -26,6 +26,7 @@ export function Alerts() {
   const isBusy = useSignal(false);
   const config = pool.value?.other_config ?? {};
   const kept = (config["alert-secrets"] ?? "").split(" ");
+  const priority = config["mail-min-priority"] ?? "4";
   const hasWebhook = kept.includes("webhook-url");
 
   function act(title: string, work: () => Promise<void>) {
@@ -66,7 +67,7 @@ export function Alerts() {
             <div class="fields">
               <Field label="User" name="mail-user" defaultValue={config["mail-user"]} />
               <Secret name="mail-password" label="Password" isKept={kept.includes("mail-password")} />
-              <Select isWide label="Send" name="mail-min-priority" value={config["mail-min-priority"] ?? "4"} options={Object.entries(URGENCIES)} />
+              <Select isWide label="Send" name="mail-min-priority" value={priority} options={Object.entries({ [priority]: `priority ${priority} and more urgent`, ...URGENCIES })} />
             </div>
             <div class="fields">
               <Secret name="webhook-url" label="Webhook" isKept={hasWebhook} placeholder="https://" />

@@ -9,6 +9,8 @@ import { attempt, isUnderWay, messageOf, run } from "../api/tasks";
 import { call, NULL_REF } from "../api/xenapi";
 import { Allowed } from "../allowed";
 import { ask } from "../ask";
+import { confirmEdit, previewEdit } from "../confirm-edit";
+import { Choice } from "../form";
 import { AskWhy } from "../history/why";
 import { NumberField } from "../number-field";
 import { BackupFiles } from "./backup-files";
@@ -122,7 +124,7 @@ function toUtc(time: string): string {
 const NEW = "\0";
 /** What a place on S3 is reached with, and its backups are encrypted by. */
 const SECRETS = { AWS_ACCESS_KEY_ID: "Access key", AWS_SECRET_ACCESS_KEY: "Secret key", RESTIC_PASSWORD: "Password of the backups" };
-const OFTEN = { 1: "hour", 2: "2 hours", 4: "4 hours", 6: "6 hours", 12: "12 hours", 24: "day" };
+const OFTEN = { 1: "hour", 2: "2 hours", 3: "3 hours", 4: "4 hours", 6: "6 hours", 8: "8 hours", 12: "12 hours", 24: "day" };
 
 function Form({ name, held, isFirst }: { name: string; held: Schedule; isFirst?: boolean }) {
   const tags = [...new Set(guests.value.flatMap((vm) => vm.tags))].sort();
@@ -131,20 +133,39 @@ function Form({ name, held, isFirst }: { name: string; held: Schedule; isFirst?:
   const places = [...records.sr.value.values()].filter((sr) => sr.shared && ["nfs", "file"].includes(sr.type));
   const isKnown = (pool.value?.other_config["backup-secrets"] ?? "").split(" ").includes(name || "-");
   const close = () => (edited.value = null);
+  // The settings when the form was opened: only fields that differ from them are saved.
+  const { value: opened } = useSignal(held);
 
   async function save(form: HTMLFormElement) {
     const { called = isFirst ? "" : name, ...given } = Object.fromEntries(new FormData(form)) as Schedule;
     const secrets = Object.fromEntries(Object.keys(SECRETS).filter((key) => given[key]).map((key) => [key, given[key]]));
     for (const key of Object.keys(SECRETS)) delete given[key];
     const place = places.find((sr) => sr.name_label === given.target)?.uuid ?? given.target!;
+    if (name === NEW && called in pool.value!.backup_schedules) {
+      await ask({ title: `The schedule ${called} exists`, detail: "Choose another name, or change that schedule.", verb: "Close", isNotice: true });
+      return;
+    }
+    const shown: Schedule = { VMs: "", ...given, target: place, time: given.time ? toUtc(given.time) : "" };
+    // An empty map would remove the schedule, so the target is always sent.
+    const changes = Object.fromEntries(Object.entries(shown).filter(([key, value]) => value !== opened[key]));
+    const wanted = { target: held.target, ...changes };
+    if (!(await confirmEdit("pool.set_backup_schedule", pool.value!.ref, wanted, called))) return;
+    if (held.target && changes.target) {
+      const detail = `${await remaining()} The retention also applies to backups that the new target has already.`;
+      if (!(await ask({ title: "Change the target?", detail, verb: "Change" }))) return;
+    }
     if (Object.keys(secrets).length > 0) await call("pool.set_backup_secrets", called, secrets);
-    const wanted = { ...held, ...given, target: place, time: given.time ? toUtc(given.time) : "" };
     await call("pool.set_backup_schedule", pool.value!.ref, wanted, called);
     close();
   }
 
+  async function remaining(): Promise<string> {
+    const { restore_points } = await previewEdit("pool.set_backup_schedule", pool.value!.ref, {}, name);
+    return `The backups in ${held.target} remain (${restore_points} known), but the pool no longer lists or prunes them. The working snapshots are deleted.`;
+  }
+
   async function turnOff() {
-    const detail = "No more backups are made by it. Those that there are stay where they are.";
+    const detail = `The schedule makes no more backups. ${await remaining()}`;
     if (!(await ask({ title: "Turn off backups?", detail, verb: "Turn off", isHarsh: true }))) return;
     await call("pool.set_backup_schedule", pool.value!.ref, {}, name);
     close();
@@ -204,6 +225,7 @@ function Form({ name, held, isFirst }: { name: string; held: Schedule; isFirst?:
           <input name="tags" list="tags" placeholder="all VMs" defaultValue={held.tags} />
           <datalist id="tags">{tags.map((tag) => <option key={tag} value={tag} />)}</datalist>
         </label>
+        {opened.VMs && <Choice name="VMs" value={opened.VMs} defaultChecked>Selected VMs ({opened.VMs.split(",").length})</Choice>}
       </div>
       <div class="fields">
         <NumberField name="keep_hourly" label="Hours kept" value={Number(held.keep_hourly ?? (often.value === "24" ? "0" : "24"))} least={0} step="1" />

@@ -20,7 +20,7 @@ export async function saveSettings(wanted: Values, settings: Setting[]): Promise
   const { ref, other_config } = pool.value!;
   for (const { key } of settings) {
     const value = wanted.text(key).trim();
-    if (value !== (other_config[key] ?? "")) await configure("pool", ref, key, value);
+    if (wanted.has(key) && value !== (other_config[key] ?? "")) await configure("pool", ref, key, value);
   }
 }
 

@@ -10,6 +10,7 @@ import { call, NULL_REF } from "../api/xenapi";
 import { Allowed } from "../allowed";
 import { ask } from "../ask";
 import { Changeable } from "../changeable";
+import { confirmEdit } from "../confirm-edit";
 import { Choice, Field, Form, type Values } from "../form";
 import { NumberField } from "../number-field";
 import { guests, namesIn } from "./view";
@@ -82,12 +83,21 @@ function recordOf(form: FormData) {
   };
 }
 
+/** Whether a form and a schedule have the same value for a key; the form pads hours and minutes with a zero. */
+const isSame = (shown: string | undefined, held = "0"): boolean => shown === held.padStart(2, "0");
+
 function ScheduleForm({ held, end, children }: { held?: Vmss; end: () => void; children: ComponentChildren }) {
   const isHourly = useSignal(held?.frequency === "hourly");
+  // The schedule when the form was opened: only fields that differ from it are saved.
+  const { value: opened } = useSignal(held);
 
   async function save(record: ReturnType<typeof recordOf>) {
-    if (!held) await runTask("VMSS.create", record);
-    else for (const [field, value] of Object.entries(record)) await call(`VMSS.set_${field}`, held.ref, value);
+    if (!opened) return void (await runTask("VMSS.create", record).then(end));
+    const isTimeKept = record.frequency === opened.frequency && Object.entries(record.schedule!).every(([key, value]) => isSame(value, opened.schedule[key as keyof Vmss["schedule"]]));
+    const changes = Object.entries(record).filter(([field, value]) => (field === "schedule" ? !isTimeKept : String(value) !== String(opened[field as keyof Vmss])));
+    const isKeepChanged = changes.some(([field]) => field === "retained_snapshots");
+    if (isKeepChanged && !(await confirmEdit("VMSS.set_retained_snapshots", opened.ref, record.retained_snapshots))) return;
+    for (const [field, value] of changes) await call(`VMSS.set_${field}`, opened.ref, value);
     end();
   }
 

@@ -97,9 +97,8 @@ export const settingsOf = (vm: Vm): ChangedSettings => ({
   groups: [...vm.groups].sort(),
 });
 
-/** Change what differs from the VM's settings. */
-export async function changeVm(vm: Vm, wanted: ChangedSettings): Promise<void> {
-  const held = settingsOf(vm);
+/** Change what differs from the settings in `held`. */
+export async function changeVm(vm: Vm, held: ChangedSettings, wanted: ChangedSettings): Promise<void> {
   if (wanted.name !== held.name) await call("VM.set_name_label", vm.ref, wanted.name);
   if (wanted.description !== held.description) await call("VM.set_name_description", vm.ref, wanted.description);
   if (wanted.tags.join() !== held.tags.join()) await call("VM.set_tags", vm.ref, wanted.tags);
@@ -109,7 +108,7 @@ export async function changeVm(vm: Vm, wanted: ChangedSettings): Promise<void> {
   if (wanted.groups.join() !== held.groups.join()) await call("VM.set_groups", vm.ref, wanted.groups);
   if (wanted.memoryGib !== held.memoryGib) await call("VM.set_memory", vm.ref, Math.round(wanted.memoryGib * GIB));
   if (wanted.cpus === held.cpus) return;
-  if (vm.power_state === "Halted") await setCpus(vm.ref, wanted.cpus, held.cpus);
+  if (vm.power_state === "Halted") await setCpus(vm.ref, wanted.cpus, vm.VCPUs_at_startup);
   else await runTask("VM.set_VCPUs_number_live", vm.ref, wanted.cpus);
 }
 

@@ -31,9 +31,11 @@ export function CopyOrder({ vm, onEnd }: { vm: Vm; onEnd: () => void }) {
   }
 
   async function end() {
-    const detail = "The last one is deleted. The VM cannot go on elsewhere any more if its host is lost.";
-    if (!(await ask({ title: `End the replicas of ${vm.name_label}?`, detail, verb: "End", isHarsh: true }))) return;
-    await runTask("VM.stop_replication", vm.ref);
+    const detail = "The working snapshots are deleted. The last replica remains as a snapshot, but the VM no longer fails over automatically.";
+    const choice = { label: "Also delete the last replica", value: false };
+    const answer = await ask({ title: `End the replicas of ${vm.name_label}?`, detail, verb: "End", isHarsh: true, choice });
+    if (!answer) return;
+    await runTask("VM.stop_replication", vm.ref, answer.choice);
     onEnd();
   }
 

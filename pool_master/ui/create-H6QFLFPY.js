@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-VSZ73LWY.js";import"./chunk-4JUOUHTN.js";import"./chunk-WNIHUPU3.js";import"./chunk-ANMYR2HB.js";import"./chunk-VEGDSVYE.js";import"./chunk-ZBYM3WEZ.js";import"./chunk-ESV5QRLS.js";import"./chunk-M6V2Z7XH.js";import"./chunk-ITJODTFQ.js";export{a as CreateVm,c as images,b as isos};
