@@ -62,6 +62,7 @@ class Bucket:
         self.name = repository
         self.identity = str(uuid.uuid5(uuid.NAMESPACE_URL, repository))
         self._here = Store(folder)
+        self.folder = self._here.folder
         self._copies: dict[tuple[str, str], _Copy] = {}
         self._notes: dict[tuple[str, str], list[_Copy]] = {}
 
@@ -89,6 +90,8 @@ class Bucket:
     def adding(self) -> Iterator[None]:
         """Let this process alone add backups from here during the block."""
         self._here.begin()
+        # A helper VM keeps a local copy of its backup, and the new backup may need that space.
+        self._here.stop_helper_vms()
         with self._here.adding():
             yield
 
@@ -101,6 +104,11 @@ class Bucket:
         """What is read is a copy."""
         self._here.begin()
         return self._here.reading()
+
+    def browsing(self) -> AbstractContextManager[Callable[[], bool]]:
+        """Protect the local copy that a helper VM reads."""
+        self._here.begin()
+        return self._here.browsing()
 
     def listing(self, vm: str = "*", *, waits: bool = True) -> Listing:
         """Return the backups of all VMs, or of one: what `list` shows, but no devices.

@@ -221,9 +221,16 @@ def _show_files(terminal: Terminal, found: "list[Entry] | Path") -> None:
         return
     if terminal.is_json:
         terminal.show([msgspec.to_builtins(entry) for entry in found])
-        return
+    else:
+        _print_entries(terminal, [entry for entry in found if not entry.is_truncation])
+    if found and found[-1].is_truncation:
+        advice = "To list the others, end the path with a pattern, as in 'sda1/var/mail/a*'."
+        terminal.remark(f"{found[-1].about} {advice} --to restores all of them.", "yellow")
+
+
+def _print_entries(terminal: Terminal, entries: "list[Entry]") -> None:
     listed = table("NAME", "SIZE", "MODIFIED", "", right=("SIZE",))
-    for entry in found:
+    for entry in entries:
         name = f"{entry.name}/" if entry.kind == "folder" else entry.name
         size = "" if entry.kind == "folder" else format_size(entry.size)
         listed.add_row(Text(name), size, entry.changed, Text(entry.about))
@@ -307,7 +314,10 @@ def read_files(
     context: typer.Context,
     vm: BackedUpVm,
     path: Annotated[
-        str, typer.Argument(help="A file or folder, as `sda1/etc`; without, the VM's file systems.")
+        str,
+        typer.Argument(
+            help="A file, directory or pattern, as `sda1/etc/*.conf`. Default: list the file systems."
+        ),
     ] = "",
     *,
     source: FromOption = None,
@@ -321,10 +331,14 @@ def read_files(
             help="Take it into this folder: a file as it is, a folder as a tar archive.",
         ),
     ] = None,
+    close: Annotated[
+        bool, typer.Option("--close", help="With --from: stop the helper VM now, not in 5 minutes.")
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """List the files in a backup, or take some."""
-    from cli.backup.files import list_files, take
+    from cli.backup.files import backup_id, list_files, take
+    from cli.backup.helper_vms import close_helper_vms
 
     if source is None:
         with pool_of(context) as client:
@@ -336,7 +350,11 @@ def read_files(
             list_files if to is None else partial(take, folder=to)
         )
         with source.reading(), interruptible("nothing was taken"):
-            found = source.using(backup, partial(read, path=path))
+            try:
+                found = read(source, backup, path=path)
+            finally:
+                if close:
+                    close_helper_vms(backup_id(source, backup))
     _show_files(Terminal(is_json=as_json), found)
 
 

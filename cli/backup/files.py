@@ -5,21 +5,22 @@ Rules: QEMU's tools open the images, and can open nothing else; the file systems
 
 import asyncio
 import os
-import subprocess
 import tempfile
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO, Final, TypeVar
+from typing import IO, TypeVar
 
 import msgspec
 from msgspec import Struct
 
-from cli.backup import file_reader
 from cli.backup.description import Backup, Disk
+from cli.backup.file_reader import TRUNCATED
+from cli.backup.helper_vms import BackupId, read_path
 from cli.backup.images import place_of
 from cli.backup.store import Store
+from cli.backup.targets import BackupTarget
 from client.errors import Failed
 from client.pool_client import PoolClient
 from client.transfers import upload
@@ -29,12 +30,6 @@ from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.work import TargetWork
 
 T = TypeVar("T")
-
-# Of the distribution, as the module of libguestfs is.
-_PYTHON: Final = Path("/usr/bin/python3")
-# Without KVM the guest alone takes minutes to boot.
-READ_S_MAX: Final = 86_400.0
-REASON_CHARACTERS_MAX: Final = 1_000
 
 
 class Entry(Struct, frozen=True, kw_only=True):
@@ -47,6 +42,11 @@ class Entry(Struct, frozen=True, kw_only=True):
     about: str
 
     @property
+    def is_truncation(self) -> bool:
+        """Whether this entry marks the end of an incomplete listing; `about` gives the numbers."""
+        return self.kind == TRUNCATED
+
+    @property
     def changed(self) -> str:
         """When it was modified, for people."""
         return (
@@ -54,19 +54,19 @@ class Entry(Struct, frozen=True, kw_only=True):
         )
 
 
-def list_files(store: Store, backup: Backup, *, path: str) -> list[Entry]:
+def list_files(target: BackupTarget, backup: Backup, *, path: str) -> list[Entry]:
     """Return what is in a folder of the VM; without a path, its file systems.
 
     Raises:
         Failed: it is not there, or cannot be read.
     """
     with tempfile.TemporaryFile() as listed:
-        _read(store, backup, path, listed, takes=False)
+        read_path(backup_id(target, backup), path, output=listed, takes=False)
         listed.seek(0)
         return msgspec.json.decode(listed.read(), type=list[Entry])
 
 
-def take(store: Store, backup: Backup, *, path: str, folder: Path) -> Path:
+def take(target: BackupTarget, backup: Backup, *, path: str, folder: Path) -> Path:
     """Write a file of the VM, or a folder as a tar archive, into `folder`; return its new place.
 
     Raises:
@@ -74,7 +74,7 @@ def take(store: Store, backup: Backup, *, path: str, folder: Path) -> Path:
     """
 
     def write(draft: IO[bytes]) -> str:
-        return _name_of(path, _read(store, backup, path, draft, takes=True))
+        return _name_of(path, read_path(backup_id(target, backup), path, output=draft, takes=True))
 
     return written_into(folder, write)
 
@@ -103,15 +103,15 @@ def _name_of(path: str, kind: str) -> str:
     return path.rstrip("/").rpartition("/")[2] + (".tar" if kind == "folder" else "")
 
 
-def send(client: PoolClient, work: TargetWork, store: Store, backup: Backup) -> None:
+def send(client: PoolClient, work: TargetWork, target: BackupTarget, backup: Backup) -> None:
     """Send what the pool wants to know of the files in a backup to whoever waits for it there.
 
     Raises:
         CliError: they cannot be read, or nobody waits any more.
     """
     path, takes = work.path, work.action == "take"
-    with tempfile.TemporaryFile(dir=store.folder) as found:
-        name = _name_of(path, _read(store, backup, path, found, takes=takes))
+    with tempfile.TemporaryFile(dir=target.folder) as found:
+        name = _name_of(path, read_path(backup_id(target, backup), path, output=found, takes=takes))
         size = found.seek(0, os.SEEK_END)
         found.seek(0)
         whose = {"work": work.task, "name": name}
@@ -133,24 +133,15 @@ def serve(
         await asyncio.sleep(seconds)
 
     with suppress(TimeoutError):  # Who is still connected then is waited for a little, and cut off.
-        _with_disks(store, backup, wait)
+        with_disks(store, backup, wait)
 
 
-def _read(store: Store, backup: Backup, path: str, target: IO[bytes], *, takes: bool) -> str:
-    """Have the reader write its answer into `target`; return what it says beside that.
-
-    Raises:
-        Failed: it has no answer.
-    """
-
-    async def ask(sockets: list[str]) -> str:
-        asked = {"disks": [f"unix:{socket}" for socket in sockets], "path": path, "takes": takes}
-        return await _answer(msgspec.json.encode(asked), target)
-
-    return _with_disks(store, backup, ask)
+def backup_id(target: BackupTarget, backup: Backup) -> BackupId:
+    """Return the key under which the helper VM of a backup is kept."""
+    return BackupId(target=target.name, vm=backup.vm, made=backup.made)
 
 
-def _with_disks(store: Store, backup: Backup, use: Callable[[list[str]], Awaitable[T]]) -> T:
+def with_disks(store: Store, backup: Backup, use: Callable[[list[str]], Awaitable[T]]) -> T:
     """Return what `use` makes of the sockets at which the disks can be read meanwhile."""
     places = [place_of(store.image(backup, disk)) for disk in disks_of(backup)]
 
@@ -174,24 +165,3 @@ def disks_of(backup: Backup) -> list[Disk]:
         vbd["VDI"]: int(vbd["userdevice"]) for vbd in backup.vbds if vbd["userdevice"].isdigit()
     }
     return sorted(backup.disks, key=lambda disk: order.get(disk.vdi, len(order)))
-
-
-async def _answer(question: bytes, target: IO[bytes]) -> str:
-    reader = await asyncio.create_subprocess_exec(
-        *(_PYTHON, "-I", file_reader.__file__),
-        env={"LIBGUESTFS_BACKEND": "direct", **os.environ},
-        stdin=subprocess.PIPE,
-        stdout=target,
-        stderr=subprocess.PIPE,
-    )
-    try:
-        async with asyncio.timeout(READ_S_MAX):
-            _, said = await reader.communicate(question)
-    finally:
-        if reader.returncode is None:
-            reader.kill()
-            await reader.wait()
-    text = said.decode(errors="replace").strip()
-    if reader.returncode:
-        raise Failed(text[-REASON_CHARACTERS_MAX:] or f"ended with {reader.returncode}")
-    return text

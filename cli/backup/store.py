@@ -66,6 +66,8 @@ INTRODUCTION: Final = "README.txt"
 NEW: Final = ("lost+found", INTRODUCTION, f".{IDENTITY}")
 NAME_S: Final = 0.1
 SNAPSHOT: Final = BACKUP_SNAPSHOT
+HELPER_VM_STOP_TIMEOUT_S: Final = 30.0
+LOCK_POLL_INTERVAL_S: Final = 0.1
 # Every image that is opened needs a file descriptor; so many are only without `vmpool backup prune`.
 LAYERS_MAX: Final = 100
 README: Final = """\
@@ -200,6 +202,38 @@ class Store:
             yield
 
     @contextmanager
+    def browsing(self) -> Iterator[Callable[[], bool]]:
+        """Like `reading`, for a helper VM; yield a function that reports a waiting prune.
+
+        The caller must poll that function while it is idle, and leave the block if it returns True.
+        """
+
+        def is_prune_waiting() -> bool:
+            with suppress(Busy), self._locked(".pruning", fcntl.LOCK_SH):
+                return False
+            return True
+
+        with self._locked(".browsing", fcntl.LOCK_SH), self.reading():
+            yield is_prune_waiting
+
+    def stop_helper_vms(self) -> None:
+        """Ask the helper VMs of all machines to exit, and wait for a limited time until they have.
+
+        The request is a lock rather than a file, so it ends with this process and is not delayed by
+        the attribute cache of NFS.
+        """
+        if not (self.folder / ".browsing").exists():
+            return
+        deadline, wanted = time.monotonic() + HELPER_VM_STOP_TIMEOUT_S, [".pruning", ".browsing"]
+        with ExitStack() as locks:
+            while wanted and time.monotonic() < deadline:
+                try:
+                    locks.enter_context(self._locked(wanted[0], fcntl.LOCK_EX))
+                    del wanted[0]
+                except Busy:
+                    time.sleep(LOCK_POLL_INTERVAL_S)
+
+    @contextmanager
     def _locked(self, name: str, kind: int) -> Iterator[None]:
         assert self.identity
         path = self.folder / name
@@ -328,6 +362,7 @@ class Store:
             Busy: another process reads or writes.
             Incomplete: the backups of some VMs could not be deleted; those of the other VMs are deleted.
         """
+        self.stop_helper_vms()
         problems = []
         with self._locked(".reading", fcntl.LOCK_EX):
             begun = {path.parent.parent.name for path in self.folder.glob(f"*/*Z/{DELETED}")}

@@ -26,9 +26,10 @@ REPOSITORY: Final = re.compile(r"s3:(https?://)?[^/]+/(?P<path>.+)")
 
 
 class BackupTarget(Protocol):
-    """Has backups; `name` says where."""
+    """Has backups; `name` says where. `folder` is a local directory for temporary files."""
 
     name: str
+    folder: Path
 
     @property
     def identity(self) -> str:
@@ -53,6 +54,10 @@ class BackupTarget(Protocol):
 
     def reading(self) -> AbstractContextManager[None]:
         """Let no process delete backups during the block."""
+        ...
+
+    def browsing(self) -> AbstractContextManager[Callable[[], bool]]:
+        """Like `reading`, for a helper VM; yield a function that reports a waiting prune."""
         ...
 
     def listing(self, vm: str = "*") -> Listing:

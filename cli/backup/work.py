@@ -247,7 +247,7 @@ class Worker:
         from cli.backup.files import send
 
         with patiently(self.target.reading):
-            self.target.using(self._last(work), partial(send, self.client, work))
+            send(self.client, work, self.target, self._last(work))
         return ""
 
     def _verify(self, work: TargetWork) -> str:

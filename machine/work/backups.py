@@ -1,9 +1,19 @@
 """Where a schedule's backups are on the machine whose master leads, and with which secrets they are copied elsewhere."""
 
 from pathlib import Path
+from typing import Final
 
 from shared.protocol.names import Share, checked, is_share
 from shared.protocol.sr_places import mounted_at
+
+# Names the directory with the sockets of the helper VMs for file restore.
+HELPER_VMS_VARIABLE: Final = "_VMPOOL_HELPER_VMS"
+
+
+def stop_helper_vms(directory: Path) -> None:
+    """Make the helper VMs of a directory exit, by removing their sockets."""
+    for socket in directory.glob("*.socket"):
+        socket.unlink(missing_ok=True)
 
 
 def share_and_folder(target: str, schedule: str) -> tuple[Share | None, str]:

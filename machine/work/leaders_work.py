@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
 import structlog
@@ -23,7 +24,12 @@ from client.reports import report_failure
 from client.settings import Target
 from client.work import queue_of
 from host_agent.shell.storage.shares import DISK_OPTIONS, mount
-from machine.work.backups import share_and_folder, variables_in
+from machine.work.backups import (
+    HELPER_VMS_VARIABLE,
+    share_and_folder,
+    stop_helper_vms,
+    variables_in,
+)
 from shared.process.jobs import Jobs, periodic
 from shared.process.programs import die_with_parent
 from shared.protocol.sr_places import mounted_at
@@ -59,12 +65,16 @@ class LeadersWork:
     _wanted: dict[str, Work] = field(default_factory=dict)
     _running: dict[str, str] = field(default_factory=dict)
     _tries: dict[str, int] = field(default_factory=dict)
+    # Helper VMs outlive the process that starts them, but not their sockets in this directory.
+    _helper_vms: Path | None = None
 
     async def run(self, jobs: Jobs) -> None:
         """Do so until cancelled."""
         client = PoolClient(self._own, answer_s_max=ANSWER_S_MAX)
-        async with asyncio.TaskGroup() as group:
-            await jobs.of(self.look, client, group)()
+        with TemporaryDirectory(prefix="vmpool-helper-vms-", ignore_cleanup_errors=True) as sockets:
+            self._helper_vms = Path(sockets)
+            async with asyncio.TaskGroup() as group:
+                await jobs.of(self.look, client, group)()
 
     @property
     def _own(self) -> Target:
@@ -78,6 +88,8 @@ class LeadersWork:
             queue = await asyncio.to_thread(queue_of, client)
         except CliError:
             self._wanted, self._tries = {}, {}
+            if self._helper_vms:
+                stop_helper_vms(self._helper_vms)
             return None if self._running else IDLE_LOOK_S
         self._wanted = {work.id: work for work in queue if isinstance(work, self.kind)}
         self._tries = {key: tries for key, tries in self._tries.items() if key in self._wanted}
@@ -118,6 +130,7 @@ class LeadersWork:
         environment = dict(os.environ)
         if isinstance(work, TargetWork):
             environment |= variables_in(self.secrets) if self.secrets else {}
+            environment[HELPER_VMS_VARIABLE] = str(self._helper_vms or "")
             if share := share_and_folder(work.target, work.schedule)[0]:
                 try:
                     await asyncio.to_thread(mount, share, Path(mounted_at(share)), DISK_OPTIONS)

@@ -12,8 +12,9 @@ import pytest
 from cli.backup.description import Backup, Disk
 from cli.backup.images import build_on
 from cli.backup.store import Store
+from machine.work.backups import HELPER_VMS_VARIABLE
 from tests.support.cli import run_vmpool
-from tests.support.linux.small_guest import allow_small_guest, make_disk
+from tests.support.linux.small_guest import SPARSE_BYTES, allow_small_guest, make_disk
 
 VM: Final = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
 DISK: Final = Disk(vdi="disk", name="disk", size=0, snapshot="")
@@ -30,6 +31,7 @@ def test_files_of_a_disk_are_listed_and_taken(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     allow_small_guest(tmp_path, monkeypatch)
+    monkeypatch.setenv(HELPER_VMS_VARIABLE, str(tmp_path / "vms"))
     raw, whole, changes = make_disk(tmp_path), tmp_path / "whole", tmp_path / "changes"
     subprocess.run(["qemu-img", "convert", "-O", "qcow2", raw, whole], check=True)
     subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", changes, "16M"], check=True)
@@ -46,8 +48,17 @@ def test_files_of_a_disk_are_listed_and_taken(
 
     listed = [(entry["name"], entry["kind"]) for entry in files("sda/etc")]
     assert listed == [("app", "folder"), ("caf\ufffd", "other")]
-    taken = files("sda/etc/app", "--to", str(tmp_path))
+    assert [entry["name"] for entry in files("sda/etc/app/*.db")] == ["sparse.db"]
+    taken = files("sda/etc/app", "--to", str(tmp_path), "--close")
+    assert not [*(tmp_path / "vms").glob("*.socket")]
+    assert Path(taken["file"]).stat().st_size < SPARSE_BYTES / 100
     with tarfile.open(taken["file"]) as archive:
         content = archive.extractfile("./app.conf")
         assert content is not None
         assert content.read() == b"port = 80\n"
+        headers = archive.getmember("./app.conf").pax_headers
+        assert "user:1234:rw-" in headers["SCHILY.acl.access"]
+        assert headers["SCHILY.xattr.user.origin"] == "test"
+        sparse = archive.extractfile("./sparse.db")
+        assert sparse is not None
+        assert sparse.read() == b"head".ljust(SPARSE_BYTES, b"\0")

@@ -1,11 +1,21 @@
 """Lets libguestfs boot its small guest, and makes a disk for it to read."""
 
+import os
+import struct
 import subprocess
 from pathlib import Path
+from typing import Final
 
 import pytest
 
 from tests.support.linux.image import LinuxUnavailable, kernel_packages, unpack
+
+SPARSE_BYTES: Final = 12 << 20
+_NO_ID: Final = 2**32 - 1
+# user::rw-, user:1234:rw-, group::---, mask::rw-, other::---
+_ACL: Final = struct.pack(
+    "<I" + "HHI" * 5, 2, 1, 6, _NO_ID, 2, 6, 1234, 4, 0, _NO_ID, 16, 6, _NO_ID, 32, 0, _NO_ID
+)
 
 
 def allow_small_guest(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -31,10 +41,18 @@ def allow_small_guest(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def make_disk(folder: Path) -> Path:
-    """Return a raw disk with /etc/app/app.conf, and a file whose name is in Latin-1."""
+    """Return a raw disk with /etc/app/app.conf, and a file whose name is in Latin-1.
+
+    app.conf has an ACL and an extended attribute, and /etc/app/sparse.db is mostly a hole.
+    """
     root, raw = folder / "root", folder / "raw"
     (root / "etc/app").mkdir(parents=True)
     (root / "etc/app/app.conf").write_text("port = 80\n")
+    os.setxattr(root / "etc/app/app.conf", "system.posix_acl_access", _ACL)
+    os.setxattr(root / "etc/app/app.conf", "user.origin", b"test")
+    with (root / "etc/app/sparse.db").open("wb") as sparse:
+        sparse.write(b"head")
+        sparse.truncate(SPARSE_BYTES)
     (root / "etc" / b"caf\xe9".decode(errors="surrogateescape")).write_text("in Latin-1")
     subprocess.run(["mke2fs", "-q", "-t", "ext4", "-d", root, raw, "16M"], check=True)
     return raw

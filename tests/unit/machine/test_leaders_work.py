@@ -108,6 +108,17 @@ async def test_a_process_that_was_stopped_fails_no_task_if_its_master_leads_agai
     assert pool.ended == {}
 
 
+async def test_helper_vms_are_stopped_when_the_master_stops_leading(pool: Pool) -> None:
+    pool.leaders._helper_vms = pool.folder
+    (pool.folder / "0.socket").touch()
+    async with pool.served():
+        await pool.until()
+        assert pool.has("0.socket")
+        pool.is_away = True
+        await pool.until()
+    assert not pool.has("0.socket")
+
+
 async def test_work_that_is_broken_off_again_and_again_fails_with_an_alert(pool: Pool) -> None:
     async with pool.served(a_work("first")):
         pool.let_end("first")

@@ -10,7 +10,7 @@ import { formatBytes, formatMoment } from "./view";
 
 interface Entry {
   name: string;
-  kind: "volume" | "folder" | "file" | "link" | "other";
+  kind: "volume" | "folder" | "file" | "link" | "other" | "truncated";
   size: number;
   /** In seconds since 1970; 0 if that is unknown. */
   modified: number;
@@ -29,19 +29,25 @@ export function BackupFiles({ backup, made, title, leave }: Properties) {
   const path = useSignal<string[]>([]);
   const entries = useSignal<Entry[] | null>(null);
   const problem = useSignal("");
+  const filter = useSignal("");
+  const request = useSignal(0);
 
   const addressOf = async (parts: string[], takes: boolean) => {
     const asked = { backup: backup.ref, made, path: parts.join("/"), takes: String(takes), session_id: await currentSession() };
     return `${server.peek()}/backup_files?${new URLSearchParams(asked)}`;
   };
 
-  async function open(parts: string[]) {
+  /** Lists a directory; with `text`, only the entries whose names contain it. The server applies the filter. */
+  async function open(parts: string[], text = "") {
+    const number = ++request.value;
+    filter.value = text;
     path.value = parts;
     entries.value = null;
     problem.value = "";
-    const answer = await fetch(await addressOf(parts, false)).catch(() => null);
-    if (path.peek() !== parts) return; // somebody has gone on
-    if (answer?.ok) return void (entries.value = await answer.json());
+    const answer = await fetch(await addressOf(text ? [...parts, `*${text}*`] : parts, false)).catch(() => null);
+    const listed = answer?.ok ? await answer.json() : null;
+    if (request.peek() !== number) return; // a newer request has replaced this one
+    if (listed) return void (entries.value = listed);
     const [code = "", ...rest] = (await answer?.text() ?? "").trim().split(" ");
     problem.value = answer ? explainCode(code, [rest.join(" ")]) : "The pool does not answer.";
   }
@@ -55,6 +61,7 @@ export function BackupFiles({ backup, made, title, leave }: Properties) {
   }
 
   useEffect(() => void open([]), []);
+  const truncation = entries.value?.find((entry) => entry.kind === "truncated");
 
   return (
     <dialog ref={dialog} class="files" aria-labelledby="files-title" onClose={leave}>
@@ -64,11 +71,21 @@ export function BackupFiles({ backup, made, title, leave }: Properties) {
           <button key={depth} type="button" aria-current={depth === path.value.length ? "true" : undefined} onClick={() => void open(path.value.slice(0, depth))}>{name}</button>
         ))}
       </nav>
+      {truncation && <p role="status" class="problem">{truncation.about} Filter by name to find the others. An archive of the directory contains all of them.</p>}
+      {(truncation || filter.value) && (
+        <form onSubmit={(event) => {
+          event.preventDefault();
+          void open(path.value, String(new FormData(event.currentTarget).get("filter")).replaceAll("/", ""));
+        }}>
+          <input type="search" name="filter" aria-label="Filter by name" placeholder="Filter by name" defaultValue={filter.value} />{" "}
+          <button type="submit">Filter</button>
+        </form>
+      )}
       {problem.value && <p role="alert" class="problem">{problem}</p>}
-      {!entries.value && !problem.value && <p role="status" class="detail">Reading… A small guest opens the disks for that, which takes some seconds.</p>}
+      {!entries.value && !problem.value && <p role="status" class="detail">Reading… The first request starts a helper VM, which takes some seconds.</p>}
       {entries.value?.length === 0 && <p class="detail">Nothing is in here.</p>}
       <ul class="devices">
-        {entries.value?.map((entry) => <Row key={entry.name} entry={entry} open={() => void open([...path.value, entry.name])} take={() => void take([...path.value, entry.name])} />)}
+        {entries.value?.filter((entry) => entry !== truncation).map((entry) => <Row key={entry.name} entry={entry} open={() => void open([...path.value, entry.name])} take={() => void take([...path.value, entry.name])} />)}
       </ul>
       <div class="buttons">
         <button type="button" onClick={leave}>Close</button>

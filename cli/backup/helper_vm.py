@@ -1,0 +1,210 @@
+"""The background process that keeps one backup open in a helper VM; helper_vms.py is its client.
+
+The process holds the store's read lock while it runs, so no prune merges the images that it reads.
+It exits when any of the following happens:
+
+- No request has arrived for IDLE_TIMEOUT_S.
+- A prune is waiting for the lock. A request that is in progress finishes first.
+- Its socket file is removed: another backup needs the slot, or the local master has stopped leading.
+- An image has changed since it was opened. The client then starts a new process.
+- The client disconnects during a request, or the helper VM fails.
+"""
+
+import asyncio
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from cli.backup import file_reader
+from cli.backup.description import Backup
+from cli.backup.files import with_disks
+from cli.backup.helper_vms import MESSAGE_BYTES_MAX, BackupId, Reply
+from cli.backup.images import chain_of
+from cli.backup.store import Store
+from cli.backup.targets import target_named
+from client.errors import CliError, Failed, NotFound
+
+IDLE_TIMEOUT_S: Final = 300.0
+POLL_INTERVAL_S: Final = 0.5
+REQUEST_TIMEOUT_S: Final = 30.0
+SHUTDOWN_TIMEOUT_S: Final = 5.0
+# Only the distribution's Python has the libguestfs module.
+READER_COMMAND: Final = ("/usr/bin/python3", "-I", file_reader.__file__)
+
+
+def main(reader: Sequence[str] = READER_COMMAND, idle_timeout_s: float = IDLE_TIMEOUT_S) -> None:
+    """Detach, and serve requests. The arguments are a listening socket's descriptor and a BackupId."""
+    if os.fork():
+        os._exit(0)
+    os.chdir("/")
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
+    with socket.socket(fileno=int(sys.argv[1])) as listener, suppress(KeyboardInterrupt):
+        server = _Server(listener, reader, idle_timeout_s)
+        server.run(msgspec.json.decode(sys.argv[2], type=BackupId))
+
+
+class _Server:
+    """Serves the requests for one backup, one at a time."""
+
+    def __init__(
+        self, listener: socket.socket, reader: Sequence[str], idle_timeout_s: float
+    ) -> None:
+        self._listener, self._reader, self._idle_timeout_s = listener, reader, idle_timeout_s
+        self._socket_file = Path(listener.getsockname())
+        listener.settimeout(REQUEST_TIMEOUT_S)
+        # The client whose request is in progress. The first client receives any error at startup.
+        self._client: socket.socket | None = None
+
+    def run(self, wanted: BackupId) -> None:
+        """Open the backup, and serve requests until the process has to exit."""
+        reply = None
+        try:
+            self._client = self._listener.accept()[0]
+            request = _receive(self._client)
+            threading.Thread(target=self._watch_client, daemon=True).start()
+            target = target_named(wanted.target)
+            with target.browsing() as is_prune_waiting:
+                found = [each for each in target.backups(wanted.vm) if each.made == wanted.made]
+                if not found:
+                    raise NotFound(f"backup {wanted.made} no longer exists. Choose another backup.")
+                target.using(found[0], partial(self._open, request, is_prune_waiting))
+        except (CliError, OSError) as error:
+            reply = Reply(error=str(error)[-file_reader.ERROR_CHARACTERS_MAX :])
+        finally:
+            # No successor can have bound the path, because this process still holds the slot.
+            self._socket_file.unlink(missing_ok=True)
+        if reply:
+            self._reply(reply)
+
+    def _open(
+        self,
+        request: tuple[bytes, list[int]],
+        is_prune_waiting: Callable[[], bool],
+        store: Store,
+        backup: Backup,
+    ) -> None:
+        versions = _image_versions(store, backup)
+
+        async def serve(disks: list[str]) -> None:
+            pending = request
+            async with _running_reader((*self._reader, *disks)) as channel:
+                while True:
+                    self._reply(await _forward(channel, *pending))
+                    client = await self._next_client(is_prune_waiting)
+                    if client is None or _image_versions(store, backup) != versions:
+                        return
+                    pending, self._client = _receive(client), client
+
+        with_disks(store, backup, serve)
+
+    async def _next_client(self, is_prune_waiting: Callable[[], bool]) -> socket.socket | None:
+        """Return the next connection, or None if the process has to exit."""
+        deadline = time.monotonic() + self._idle_timeout_s
+        while time.monotonic() < deadline and self._socket_file.exists() and not is_prune_waiting():
+            if await _is_readable(self._listener):
+                return self._listener.accept()[0]
+        return None
+
+    def _reply(self, reply: Reply) -> None:
+        client, self._client = self._client, None
+        if client is not None:
+            with client, suppress(OSError):
+                client.send(msgspec.json.encode(reply))
+
+    def _watch_client(self) -> None:
+        """Interrupt the main thread if the client disconnects before it has received its reply."""
+        while True:
+            time.sleep(POLL_INTERVAL_S)
+            client = self._client
+            # A client sends only one message, so a readable connection has been closed.
+            with suppress(OSError, ValueError):
+                if client and select.select([client], [], [], 0)[0] and client is self._client:
+                    os.kill(os.getpid(), signal.SIGINT)
+                    return
+
+
+def _receive(client: socket.socket) -> tuple[bytes, list[int]]:
+    """Return a request and the descriptor of its output file."""
+    client.settimeout(REQUEST_TIMEOUT_S)
+    request, descriptors, _, _ = socket.recv_fds(client, MESSAGE_BYTES_MAX, 1)
+    if not descriptors:
+        raise ConnectionError("the client disconnected")
+    return request, descriptors
+
+
+async def _forward(channel: socket.socket, request: bytes, descriptors: list[int]) -> Reply:
+    """Pass a request to file_reader.py, and return its reply.
+
+    Raises:
+        Failed: the helper VM cannot be used any more.
+    """
+    message = b""
+    with suppress(ConnectionError):
+        socket.send_fds(channel, [request], descriptors)
+        os.close(descriptors[0])
+        # The client limits this wait: it disconnects, which interrupts this process.
+        while not await _is_readable(channel):
+            pass
+        message = channel.recv(MESSAGE_BYTES_MAX)
+    if not message:
+        raise Failed("the helper VM crashed. Run libguestfs-test-tool to check the installation.")
+    reply = msgspec.json.decode(message, type=Reply)
+    if reply.is_fatal:
+        raise Failed(reply.error)
+    return reply
+
+
+@asynccontextmanager
+async def _running_reader(command: Sequence[str]) -> AsyncIterator[socket.socket]:
+    """Run file_reader.py during the block, and yield the connection to it."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours, tempfile.TemporaryDirectory(prefix="vmpool-helper-vm-") as scratch:
+        with theirs:
+            reader = await asyncio.create_subprocess_exec(
+                *command,
+                env={"LIBGUESTFS_BACKEND": "direct", "LIBGUESTFS_TMPDIR": scratch, **os.environ},
+                stdin=theirs,
+                stdout=subprocess.DEVNULL,
+                process_group=0,
+            )
+        try:
+            yield ours
+        finally:
+            ours.close()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(reader.wait(), SHUTDOWN_TIMEOUT_S)
+            with suppress(ProcessLookupError):
+                os.killpg(reader.pid, signal.SIGKILL)
+            await reader.wait()
+
+
+async def _is_readable(connection: socket.socket) -> bool:
+    """Wait for at most POLL_INTERVAL_S, and return whether the socket has become readable."""
+    return bool((await asyncio.to_thread(select.select, [connection], [], [], POLL_INTERVAL_S))[0])
+
+
+def _image_versions(store: Store, backup: Backup) -> list[tuple[int, int, int]]:
+    """Return values that change when an image of the backup is modified or replaced."""
+    images = (each for disk in backup.disks for each in chain_of(store.image(backup, disk)))
+    try:
+        return [(each.st_ino, each.st_size, each.st_ctime_ns) for each in map(os.stat, images)]
+    except (OSError, CliError):
+        return []
+
+
+if __name__ == "__main__":
+    main()
