@@ -7,8 +7,9 @@ import http.client
 import socket
 import ssl
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from itertools import count
+from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -16,7 +17,8 @@ import orjson
 
 from client.errors import Failed, Refused, Silent, Unreachable
 from client.settings import Target
-from shared.process.trust import OUT_OF_DATE, STRICT, why_refused
+from shared.process.trust import OUT_OF_DATE, RENEWABLE, STRICT, why_refused
+from shared.xenapi.paths import AUTHORITY_PATH
 
 CONNECT_S_MAX: Final = 5.0
 # Above what a master lets a host take.
@@ -26,6 +28,10 @@ HANDSHAKE_S_MAX: Final = 30.0
 # A host may convert a disk before it answers.
 TRANSFER_S_MAX: Final = 4 * 3_600.0
 REFUSAL_BYTES_MAX: Final = 4_096
+AUTHORITY_BYTES_MAX: Final = 64 * 1024
+# Renewed CA certificates, by a target's `ca_file` and `authority`. They are cached because the
+# transfer ports of hosts do not offer them.
+_RENEWALS: Final[dict[tuple[str, str], str]] = {}
 # A site that is gone says nothing, and an answer may take hours: the kernels ask each other, and end what is silent so long.
 LOST_MS: Final = 180_000
 KEPT_ALIVE: Final = (
@@ -153,7 +159,7 @@ def _connection_to(target: Target, server: str, answer_s_max: float) -> "Connect
     if not parts.hostname:
         raise Failed(f"{server} names no host")
     if parts.scheme == "https":
-        return _SecureConnection(parts.hostname, parts.port or 443, _context(target), answer_s_max)
+        return _SecureConnection(parts.hostname, parts.port or 443, target, answer_s_max)
     return _Connection(parts.hostname, parts.port or 80, answer_s_max)
 
 
@@ -207,12 +213,22 @@ class _Connection(http.client.HTTPConnection):
 class _SecureConnection(http.client.HTTPSConnection):
     """The same over TLS."""
 
-    def __init__(self, host: str, port: int, context: ssl.SSLContext, answer_s_max: float) -> None:
-        super().__init__(host, port, timeout=CONNECT_S_MAX, context=context)
-        self._trusted = context
+    def __init__(self, host: str, port: int, target: Target, answer_s_max: float) -> None:
+        self._target, self._trusted = target, _context(target)
+        super().__init__(host, port, timeout=CONNECT_S_MAX, context=self._trusted)
         self.answer_s_max = answer_s_max
 
     def connect(self) -> None:
+        try:
+            self._connect_verified()
+        except ssl.SSLCertVerificationError as error:
+            if error.verify_code not in RENEWABLE or not (renewals := self._renewals()):
+                raise
+            self._trusted.load_verify_locations(cadata=renewals)
+            super().connect()
+        _be_patient(self.sock, self.answer_s_max)
+
+    def _connect_verified(self) -> None:
         try:
             super().connect()
         except ssl.SSLCertVerificationError:
@@ -220,7 +236,29 @@ class _SecureConnection(http.client.HTTPSConnection):
             # and only a certificate that an administrator has brought needs them.
             self._trusted.load_default_certs()
             super().connect()
-        _be_patient(self.sock, self.answer_s_max)
+
+    def _renewals(self) -> str:
+        """Return the renewals (PEM) of the target's CA certificates that a server has offered.
+
+        The download is not authenticated, and sends no credentials. A renewal is accepted only if
+        the key that the target already trusts has signed it.
+        """
+        from shared.process.certificates import renewals_of
+
+        ca_file, authority = key = self._target.ca_file, self._target.authority
+        if not (ca_file or authority):
+            return ""
+        unverified = ssl._create_unverified_context()  # noqa: S323
+        server = http.client.HTTPSConnection(
+            self.host, self.port, timeout=CONNECT_S_MAX, context=unverified
+        )
+        with suppress(OSError, ValueError, http.client.HTTPException), closing(server):
+            trusted = (Path(ca_file).read_bytes() if ca_file else b"") + authority.encode()
+            server.request("GET", AUTHORITY_PATH)
+            with server.getresponse() as response:
+                if found := renewals_of(trusted, response.read(AUTHORITY_BYTES_MAX)):
+                    _RENEWALS[key] = found
+        return _RENEWALS.get(key, "")
 
 
 def _be_patient(connection: socket.socket, answer_s_max: float) -> None:

@@ -31,6 +31,7 @@ from machine.config.machine_files import (
     AGENT_DATA,
     ARBITER,
     ARBITER_UNIT,
+    CA_FILE,
     CERTIFICATE,
     ETC,
     KEY,
@@ -59,8 +60,10 @@ from machine.config.plan import (
     moved,
     with_added,
     with_problem,
+    with_renewed_authority,
     without_arbiter,
 )
+from machine.config.renewal import CertificateRenewal
 from machine.joining.client import KeptConnections, api_of, ask
 from machine.joining.front import API_PORT, make_front
 from machine.joining.plan_store import PlanStore
@@ -233,6 +236,7 @@ class Member:
         self._programs = programs
         self._address = OwnAddress()
         self._connections = KeptConnections()
+        self._renewal = CertificateRenewal()
         self._reloads_again = True  # An earlier process may have ended before it did so.
         self._written: tuple[Plan, str] | None = None
         self._write_at = 0.0
@@ -282,15 +286,8 @@ class Member:
                 lambda plan: moved(plan, machine.uuid, address, is_certain=True)
             )
         me = structs.replace(self.machine(plan), address=address)
-        is_due = not kept_certificate(ROOT, self.machine(plan))
-        plan, renewed = self._ask(plan, me, is_due=is_due)
+        plan, certificate = self._renew(plan, me)
         machine = self.machine(plan)
-        if not renewed and not kept_certificate(ROOT, machine):
-            if plan.is_whole:
-                plan, renewed = certified(self._store, machine.uuid, self._identity.public_tls)
-            else:
-                plan, renewed = self._ask(plan, me, is_due=True)  # It has just heard its address.
-        certificate = renewed or (ROOT / CERTIFICATE).read_text()
         # Else only now and then, should somebody have changed a file: it takes longer than all else that is done here.
         is_known = self._written == (plan, certificate) and time.monotonic() < self._write_at
         if not is_known or self._reloads_again:
@@ -301,6 +298,28 @@ class Member:
             self._add_hosts(plan)
         self._seen_at_ns = seen_at_ns
         return plan
+
+    def _renew(self, plan: Plan, me: Machine) -> tuple[Plan, str]:
+        """Query the masters, and renew certificates that are due; return the plan and our certificate."""
+        now, file = self._renewal.now(), ROOT / CERTIFICATE
+        current = file.read_text() if file.exists() else ""
+
+        def is_due(plan: Plan) -> bool:
+            may_renew = plan.is_whole or self._renewal.may_request
+            return may_renew and not kept_certificate(ROOT, self.machine(plan), now=now)
+
+        plan, renewed = self._ask(plan, me, is_due=is_due(plan))
+        renewed = self._renewal.accepted(renewed, current=current)
+        if plan.is_whole and plan.authority.is_due(now):
+            plan = self._store.change(partial(with_renewed_authority, now=now))
+            log.info("machine.ca_renewed", expires_at=plan.authority.expires_at.isoformat())
+        if not renewed and is_due(plan):
+            if plan.is_whole:
+                plan, renewed = certified(self._store, me.uuid, self._identity.public_tls, now=now)
+            else:
+                plan, renewed = self._ask(plan, me, is_due=True)  # It has just heard its address.
+                renewed = self._renewal.accepted(renewed, current=current)
+        return plan, renewed or file.read_text()
 
     def leave(self) -> None:
         """Stop agent and master for good.
@@ -400,7 +419,7 @@ class Member:
         if plan.arbiter != machine.name and (ROOT / ARBITER).exists():
             self._programs.remove(ARBITER_UNIT)
             (ROOT / ARBITER).unlink()
-        is_nats_new = bool({NATS, CERTIFICATE} & {*changed})
+        is_nats_new = bool({NATS, CERTIFICATE, CA_FILE} & {*changed})
         if is_nats_new or self._reloads_again:
             self._programs.reload_nats()
         # nats-server 2.15.1 gives a new account what it imports only at the reload after the one that made it.

@@ -58,6 +58,7 @@ from pool_master.shell.measurements.prometheus import latest_figures
 from pool_master.shell.process.metrics import Metrics
 from pool_master.shell.process.tls import server_context, shown_certificate
 from pool_master.shell.server.app import make_app
+from pool_master.shell.server.authority import authority_route
 from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import RunningHttp, TcpListener, UnixListener, running_http
 from pool_master.shell.server.sign_in import sign_in_routes
@@ -310,6 +311,7 @@ def application(
             *cloud_init_routes(transfers),
             *update_routes(transfers, Path(config.data_dir) / PACKAGES, Path(config.package_keys)),
             *backup_file_routes(transfers),
+            authority_route(partial(_server_certificates, config, _certificate(config))),
             *dump_routes(transfers, _copy_file(config), config.pool, config.name),
             *measurement_routes(api, measurements, trusted),
             *log_routes(api, measurements, audit, trusted),
@@ -422,15 +424,16 @@ def _incoming(
     calls: ShellCalls,
     hosts: HostMeasurements,
 ) -> IncomingVms:
-    def authority() -> str:
-        """Return the certificates (PEM) by which other pools know this one's masters; none without TLS."""
-        if files is None:
-            return ""
-        found = [files.certificate, *([Path(config.tls_ca_file)] if config.tls_ca_file else [])]
-        return "".join(path.read_text() for path in found)
-
-    calls.tickets.authority = authority
+    calls.tickets.authority = partial(_server_certificates, config, files)
     return IncomingVms(api, calls.tickets, hosts, partial(_hosts_authority, config))
+
+
+def _server_certificates(config: MasterConfig, files: CertificateFiles | None) -> str:
+    """Return the certificates (PEM) by which other pools know this one's masters; none without TLS."""
+    if files is None:
+        return ""
+    found = [files.certificate, *([Path(config.tls_ca_file)] if config.tls_ca_file else [])]
+    return "".join(path.read_text() for path in found)
 
 
 def _hosts_authority(config: MasterConfig) -> HostsAuthority:

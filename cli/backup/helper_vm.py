@@ -177,7 +177,7 @@ async def _running_reader(command: Sequence[str]) -> AsyncIterator[socket.socket
             reader = await asyncio.create_subprocess_exec(
                 *command,
                 env={"LIBGUESTFS_BACKEND": "direct", "LIBGUESTFS_TMPDIR": scratch, **os.environ},
-                stdin=theirs,
+                stdin=theirs.fileno(),
                 stdout=subprocess.DEVNULL,
                 process_group=0,
             )

@@ -2,10 +2,14 @@
 
 A machine's certificate is for the API, NATS, lease questions and libvirt, as a server and, in migrations, as a client. Its
 key never leaves the machine.
+
+Each master renews the CA certificate, with the same key, when half of its lifetime has passed, and
+all machines keep the renewal that expires last (ADR 25). The validity of a renewed CA certificate
+and of the revocation list starts at a time that does not depend on the current clock.
 """
 
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
@@ -22,11 +26,12 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from msgspec import Struct
 
 from shared.process.certificates import (
-    BACKDATED_DAYS,
     LIFETIME_DAYS,
     alternative_names,
     common_name,
+    extended,
     key_fingerprint,
+    latest_renewal,
     pem_of,
     unsigned,
     unsigned_authority,
@@ -35,6 +40,8 @@ from shared.process.certificates import (
 MACHINE_DAYS: Final = 365
 # A third of the time is left for a machine that is away to come back and ask for the next one.
 RENEWED_BEFORE_DAYS: Final = 120
+# Clients that have stored the old CA certificate have this long to get the new one.
+CA_RENEWAL_PERIOD: Final = timedelta(days=LIFETIME_DAYS // 2)
 
 
 class Authority(Struct):
@@ -44,23 +51,43 @@ class Authority(Struct):
     key: str = ""
 
     @classmethod
-    def make(cls, pool: str) -> "Authority":
+    def make(cls, pool: str, *, now: datetime | None = None) -> "Authority":
         """Create a new authority."""
         # Other pools may have the same name, and whoever trusts both finds an authority by what it is called.
         name = common_name(f"vmpool {secrets.token_hex(4)} {pool}")
-        return cls._signed(name, ec.generate_private_key(ec.SECP256R1()))
-
-    @classmethod
-    def _signed(cls, name: x509.Name, key: ec.EllipticCurvePrivateKey) -> "Authority":
-        signed = unsigned_authority(name, key.public_key()).sign(key, hashes.SHA256())
+        key = ec.generate_private_key(ec.SECP256R1())
+        signed = unsigned_authority(name, key.public_key(), now=now).sign(key, hashes.SHA256())
         return cls(signed.public_bytes(Encoding.PEM).decode(), pem_of(key).decode())
+
+    def is_due(self, now: datetime) -> bool:
+        """Return whether the CA certificate should be renewed."""
+        return self.expires_at - now <= CA_RENEWAL_PERIOD
+
+    def renewed_if_due(self, now: datetime) -> "Authority":
+        """Return the CA with a renewed certificate if that is due, and this machine has the key."""
+        if not self.key or not self.is_due(now):
+            return self
+        renewed = extended(self._read, self._private, now=now)
+        return Authority(renewed.public_bytes(Encoding.PEM).decode(), self.key)
+
+    def with_renewal(self, offered: str) -> "Authority":
+        """Return the CA with an offered certificate, if that is an authentic, later renewal."""
+        if offered == self.certificate:
+            return self
+        latest = latest_renewal(self._read, offered.encode())
+        return Authority(latest.public_bytes(Encoding.PEM).decode(), self.key)
+
+    @property
+    def expires_at(self) -> datetime:
+        """The end of the certificate's validity period."""
+        return self._read.not_valid_after_utc
 
     @property
     def fingerprint(self) -> str:
         """The SHA-256 of the public key, by which others know the pool whenever its certificate was made."""
         return key_fingerprint(self._read)
 
-    def sign(self, names: Sequence[str], public_key: str) -> str:
+    def sign(self, names: Sequence[str], public_key: str, *, now: datetime | None = None) -> str:
         """Return a certificate for the machine that has the key and is reached by these names and addresses."""
         key = load_pem_public_key(public_key.encode())
         assert isinstance(key, ec.EllipticCurvePublicKey)
@@ -72,6 +99,7 @@ class Authority(Struct):
                 issuer=self._issuer,
                 issuer_key=self._private.public_key(),
                 days=MACHINE_DAYS,
+                now=now,
             )
             .add_extension(alternative_names(names), critical=False)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -80,17 +108,27 @@ class Authority(Struct):
         )
         return signed.public_bytes(Encoding.PEM).decode()
 
-    def revocations(self, serials: Iterable[int]) -> str:
-        """Return the list of revoked certificates. It ends with the authority: libvirt refuses everybody by an old one."""
-        now = datetime.now(UTC)
+    def revocations(self, serials: Collection[int], previous: str = "") -> str:
+        """Return a certificate revocation list (CRL) that replaces `previous`.
+
+        TLS peers reject every certificate while the CRL is expired or not yet valid, so its dates
+        do not come from the clock. It expires with the CA certificate. Its issue time advances by
+        one second for each added entry, because OpenSSL uses the latest of the CRLs it has loaded.
+        """
+        issued_at, known = self._read.not_valid_before_utc, 0
+        if previous:
+            earlier = x509.load_pem_x509_crl(previous.encode())
+            issued_at, known = earlier.last_update_utc, len(earlier)
+        issued_at += timedelta(seconds=max(0, len(serials) - known))
         builder = (
             x509.CertificateRevocationListBuilder()
             .issuer_name(self._issuer)
-            .last_update(now - timedelta(days=BACKDATED_DAYS))
-            .next_update(now + timedelta(days=LIFETIME_DAYS))
+            .last_update(issued_at)
+            .next_update(self.expires_at)
         )
         for serial in serials:
-            revoked = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now)
+            revoked = x509.RevokedCertificateBuilder().serial_number(serial)
+            revoked = revoked.revocation_date(issued_at)
             builder = builder.add_revoked_certificate(revoked.build())
         return builder.sign(self._private, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
 
@@ -134,7 +172,19 @@ def revoked_in(revocations: str) -> set[int]:
 
 def fuller(one: str, other: str) -> str:
     """Return the list of revoked certificates that names more; of equal ones all masters choose the same."""
-    return max(one, other, key=lambda text: (len(revoked_in(text)), text))
+    return max(one, other, key=lambda text: (len(revoked_in(text)), revocations_expiry(text), text))
+
+
+def revocations_expiry(revocations: str) -> datetime:
+    """Return when a certificate revocation list expires; the earliest time for an empty text."""
+    expiry = x509.load_pem_x509_crl(revocations.encode()).next_update_utc if revocations else None
+    return expiry or datetime.min.replace(tzinfo=UTC)
+
+
+def is_valid_at(certificate: str, now: datetime) -> bool:
+    """Return whether a time is within the validity period of a certificate."""
+    held = x509.load_pem_x509_certificate(certificate.encode())
+    return held.not_valid_before_utc <= now <= held.not_valid_after_utc
 
 
 def is_due(certificate: str, names: Iterable[str], now: datetime) -> bool:

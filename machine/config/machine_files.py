@@ -154,11 +154,11 @@ def names_in_certificate(machine: Machine) -> tuple[str, ...]:
     return (machine.name, machine.address, "localhost", "127.0.0.1")
 
 
-def kept_certificate(folder: Path, machine: Machine) -> str:
+def kept_certificate(folder: Path, machine: Machine, *, now: datetime | None = None) -> str:
     """Return the machine's certificate below `folder`, "" if there is none or it is time for the next one."""
     file = folder / CERTIFICATE
     text = file.read_text() if file.exists() else ""
-    if not text or is_due(text, names_in_certificate(machine), datetime.now(UTC)):
+    if not text or is_due(text, names_in_certificate(machine), now or datetime.now(UTC)):
         return ""
     return text
 

@@ -4,6 +4,7 @@ Rules: keys are created once and kept in the machines' folders, the rest in PLAN
 """
 
 from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +29,7 @@ from machine.config.plan import (
     new_plan,
     plan_in,
     with_certificate,
+    with_renewed_authority,
 )
 from pool_master.config import POOL_NAME
 
@@ -58,7 +60,7 @@ def write_machines(folder: Path, plan: Plan, place_of: Callable[[Machine], Place
     """
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     identities = {each.name: Identity.kept(folder / each.name) for each in plan.members}
-    plan = _with_keys(plan, identities)
+    plan = with_renewed_authority(_with_keys(plan, identities), datetime.now(UTC))
     signed = {}
     for machine in plan.members:
         signed[machine.name] = kept_certificate(folder / machine.name, machine)

@@ -9,13 +9,14 @@ the log, because nobody can read that before nats-server knows their keys.
 import re
 import secrets
 import uuid
+from datetime import datetime
 from typing import Final
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from machine.config.certificates import Authority, fuller, revoked_in
+from machine.config.certificates import Authority, fuller, revocations_expiry, revoked_in
 from machine.config.nats_config import LISTENER, MASTER, SERVER
 from shared.messaging.nkeys import is_public
 from shared.protocol.names import is_share
@@ -418,9 +419,19 @@ def with_revocations(plan: Plan) -> Plan:
     """Return the plan with a list of revoked certificates that is complete."""
     void = {serial for each in plan.machines if each.is_revoked for serial in each.serials}
     # Who checks certificates of several pools, as while a VM comes from another one, wants a list of each, be it empty.
-    if plan.revocations and void <= revoked_in(plan.revocations):
+    is_complete = plan.revocations and void <= revoked_in(plan.revocations)
+    if is_complete and revocations_expiry(plan.revocations) >= plan.authority.expires_at:
         return plan
-    return replace(plan, revocations=plan.authority.revocations(sorted(void)))
+    void |= revoked_in(plan.revocations)
+    return replace(plan, revocations=plan.authority.revocations(sorted(void), plan.revocations))
+
+
+def with_renewed_authority(plan: Plan, now: datetime) -> Plan:
+    """Return a master's plan with the CA certificate and the revocation list renewed, if due."""
+    authority = plan.authority.renewed_if_due(now)
+    if authority == plan.authority:
+        return plan
+    return with_revocations(replace(plan, authority=authority))
 
 
 def merge(mine: Plan, other: Plan) -> Plan:
@@ -432,6 +443,7 @@ def merge(mine: Plan, other: Plan) -> Plan:
     latest = max(mine, other, key=lambda each: (len(each.earlier_storage), each.shared_folder))
     plan = replace(
         mine,
+        authority=mine.authority.with_renewal(other.authority.certificate),
         shared_folder=latest.shared_folder,
         share=latest.share,
         earlier_storage=latest.earlier_storage,

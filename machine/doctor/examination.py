@@ -50,7 +50,7 @@ from machine.system.storage import why_unusable
 from pool_master.config import MasterConfig, is_loopback
 from pool_master.shell.http.machines import PORT
 from shared.messaging.bus import BusUnavailable
-from shared.process.certificates import lacking_in
+from shared.process.certificates import CA_WARNING_PERIOD, lacking_in
 from shared.process.programs import failure_of
 from shared.process.settings import ConfigError
 from shared.protocol.messages import HostNetwork
@@ -77,7 +77,7 @@ def examine(folder: Path = FOLDER) -> list[Finding]:
     if either := agent or master:
         config = either
         checks += [
-            lambda: certificate(config.tls_certificate, datetime.now(UTC)),
+            lambda: _certificates(config, datetime.now(UTC)),
             lambda: _reached(config.nats_urls),
             lambda: _nats(config),
             lambda: copies(folder / "plan.json"),
@@ -202,6 +202,11 @@ def open_nats(config: str) -> Iterator[Finding]:
         )
 
 
+def _certificates(config: AgentConfig | MasterConfig, now: datetime) -> Iterator[Finding]:
+    yield from certificate(config.tls_certificate, now)
+    yield from ca_certificate(config.tls_ca_file, now)
+
+
 def certificate(file: str, now: datetime) -> Iterator[Finding]:
     """Return whether a certificate is valid, and for how long."""
     if not file:
@@ -219,6 +224,22 @@ def certificate(file: str, now: datetime) -> Iterator[Finding]:
     advice = "`vmpool pool run` should have renewed it: look at `journalctl -u vmpool-machine`"
     text = f"the certificate {'ended' if end < now else 'ends'} on {end:%Y-%m-%d}"
     yield Finding("wrong", text, advice) if is_late else Finding("ok", text)
+
+
+def ca_certificate(file: str, now: datetime) -> Iterator[Finding]:
+    """Report a CA certificate that is unreadable, or has not been renewed in time."""
+    if not file:
+        return
+    try:
+        held = x509.load_pem_x509_certificates(Path(file).read_bytes())
+    except (OSError, ValueError) as error:
+        yield Finding("wrong", f"CA certificate: {error}", f"restore {file}")
+        return
+    end = max(each.not_valid_after_utc for each in held)
+    if end - now < CA_WARNING_PERIOD:
+        text = f"the CA certificate {'expired' if end < now else 'expires'} on {end:%Y-%m-%d}"
+        advice = "check `journalctl -u vmpool-machine` here and on the masters, which renew it"
+        yield Finding("wrong", text, advice)
 
 
 def copies(file: Path) -> Iterator[Finding]:

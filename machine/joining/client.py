@@ -4,6 +4,7 @@ import contextlib
 import http.client
 import ssl
 from collections.abc import Mapping
+from datetime import UTC, datetime
 from typing import Final
 
 import msgspec
@@ -13,7 +14,6 @@ from machine.config.certificates import Authority
 from machine.config.machine_files import CA_FILE, ROOT, Identity
 from machine.config.plan import DeployError, Installation, Machine, Plan, Revoked, readable
 from machine.joining.messages import (
-    AUTHORITY_PATH,
     JOIN_PATH,
     MEMBER_PATH,
     REVOKED,
@@ -27,6 +27,7 @@ from machine.joining.messages import (
 )
 from pool_master.shell.http.machines import PORT, SIGNATURE
 from shared.process.trust import why_refused
+from shared.xenapi.paths import AUTHORITY_PATH
 
 ANSWER_S_MAX: Final = 10.0
 ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -115,6 +116,11 @@ class KeptConnections:
             self._kept[address, authority] = connection_to(address, context)
         return self._kept[address, authority]
 
+    def close(self) -> None:
+        """Close all connections."""
+        for connection in self._kept.values():
+            connection.close()
+
 
 def ask(
     connections: KeptConnections,
@@ -139,8 +145,20 @@ def ask(
     body = msgspec.json.encode(request)
     key = identity.master if plan.leads(me) else identity.host
     headers = {SIGNATURE: key.sign(body).decode()}
-    connection = connections.to(address, plan.authority.certificate)
+    connection = connections.to(address, _usable_authority(address, plan.authority))
     return _member_answer(address, _asked(connection, MEMBER_PATH, body, headers))
+
+
+def _usable_authority(address: str, known: Authority) -> str:
+    """Return the CA certificate with which to verify a master.
+
+    A machine that was off for years has an expired one. It downloads the renewal without verifying
+    the server, which is safe because only the CA's key can have signed a renewal.
+    """
+    if known.expires_at > datetime.now(UTC):
+        return known.certificate
+    offered = _request(address, AUTHORITY_PATH, _unverified(), b"", {})
+    return known.with_renewal(offered.decode(errors="replace")).certificate
 
 
 def is_removed(plan: Plan, identity: Identity) -> bool:
@@ -157,7 +175,7 @@ def is_removed(plan: Plan, identity: Identity) -> bool:
 
 def _refuses(master: Machine, plan: Plan, me: Machine, identity: Identity) -> bool:
     connections = KeptConnections()
-    with contextlib.closing(connections.to(master.address, plan.authority.certificate)):
+    with contextlib.closing(connections):
         try:
             ask(connections, master.address, plan, me, identity, is_due=False)
         except Revoked:
@@ -227,7 +245,7 @@ def _exchanged(
 
 
 def _unverified() -> ssl.SSLContext:
-    """Return a context for the one question whose answer is checked by the token's fingerprint."""
+    """Return a context for downloading the CA certificate, which the caller checks by its key."""
     context = ssl.create_default_context()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

@@ -17,7 +17,7 @@ from typing import Any, Final
 import structlog
 from starlette.applications import Starlette
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from machine.joining.plan_store import PlanStore
@@ -31,7 +31,7 @@ from pool_master.shell.server.app import make_app
 from pool_master.shell.server.protocol import HttpLimits
 from shared.process.trust import trusting
 from shared.xenapi.errors import HostIsSlave, HostStillBooting, SessionInvalid, XenApiError
-from shared.xenapi.paths import ASKED_AT_HOSTS, handler_path
+from shared.xenapi.paths import ASKED_AT_HOSTS, AUTHORITY_PATH, handler_path
 
 API_PORT: Final = 443
 ANSWER_S_MAX: Final = 5.0
@@ -62,10 +62,14 @@ def make_front(store: PlanStore, host_uuid: str) -> Starlette:
             return await answer_from(url, request, pool.trusted) or moved(url)
         return moved(url)
 
+    async def authority(_: Request) -> Response:
+        return PlainTextResponse((await asyncio.to_thread(store.read)).authority.certificate)
+
     return Starlette(
         routes=[
             # Not redirected: a load balancer must not take this machine for the leader.
             Route("/health", calls, methods=["GET"]),
+            Route(AUTHORITY_PATH, authority),
             Route(_ANYTHING, redirect, methods=["GET", "PUT"]),
             Route(_ANYTHING, calls, methods=["POST", "OPTIONS"]),
         ]

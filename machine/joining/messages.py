@@ -11,7 +11,6 @@ from msgspec import Struct
 
 from machine.config.plan import DeployError, Installation, Plan
 
-AUTHORITY_PATH: Final = "/authority"
 JOIN_PATH: Final = "/join"
 MEMBER_PATH: Final = "/member"
 STORAGE_PATH: Final = "/storage"

@@ -13,7 +13,9 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
+from machine.config.certificates import fuller
 from machine.config.machine_files import ETC, NEW_PLAN, write_private
 from machine.config.plan import DeployError, Plan, merge, plan_in
 
@@ -60,7 +62,12 @@ class PlanStore:
 
         def heard(mine: Plan) -> Plan:
             if not mine.is_whole:
-                return theirs
+                # A master that was off may not have the renewed CA certificate yet.
+                authority = theirs.authority.with_renewal(mine.authority.certificate)
+                if authority == theirs.authority:
+                    return theirs
+                revocations = fuller(mine.revocations, theirs.revocations)
+                return replace(theirs, authority=authority, revocations=revocations)
             return merge(mine, theirs) if theirs.is_whole else mine  # which it tells hosts
 
         return self.change(heard)

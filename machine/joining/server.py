@@ -8,6 +8,7 @@ so they need no time.
 import asyncio
 import time
 from collections.abc import Callable
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -38,7 +39,6 @@ from machine.config.plan import (
 )
 from machine.joining.membership import new_token
 from machine.joining.messages import (
-    AUTHORITY_PATH,
     JOIN_PATH,
     MEMBER_PATH,
     PACKAGE_PATH,
@@ -53,6 +53,7 @@ from machine.joining.messages import (
 from machine.joining.plan_store import PlanStore
 from pool_master.shell.http.machines import JOINING_PATH, SIGNATURE
 from shared.messaging.nkeys import is_signed
+from shared.xenapi.paths import AUTHORITY_PATH
 
 REFUSED: Final = 403
 BODY_BYTES_MAX: Final = 64 * 1024
@@ -220,7 +221,9 @@ def _answer(
     return MemberAnswer(uuid=uuid, plan=view(plan, machine), certificate=certificate)
 
 
-def certified(store: PlanStore, uuid: str, tls_key: str) -> tuple[Plan, str]:
+def certified(
+    store: PlanStore, uuid: str, tls_key: str, *, now: datetime | None = None
+) -> tuple[Plan, str]:
     """Sign a member's certificate; return it, and the plan that has its number.
 
     Raises:
@@ -233,7 +236,7 @@ def certified(store: PlanStore, uuid: str, tls_key: str) -> tuple[Plan, str]:
             "this machine has had too many certificates: revoke it, and let it join anew"
         )
     names = names_in_certificate(_member(plan, uuid))
-    certificate = plan.authority.sign(names, tls_key)
+    certificate = plan.authority.sign(names, tls_key, now=now)
     serial = serial_of(certificate)
     plan = store.change(lambda plan: with_certificate(plan, _member(plan, uuid), serial))
     return plan, certificate

@@ -2,6 +2,10 @@
 
 A created certificate is kept, because clients pin it. Its key is readable only by its owner from the moment it is created,
 and a partially written pair is never used.
+
+A self-signed certificate, including that of a pool's CA, is renewed by `extended`: only the serial
+number and the expiry date change. Whatever the key has signed is therefore valid under both the old
+and the new certificate, and the key itself proves that the new one is authentic (`latest_renewal`).
 """
 
 import contextlib
@@ -14,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import (
@@ -22,6 +26,7 @@ from cryptography.hazmat.primitives.serialization import (
     NoEncryption,
     PrivateFormat,
     PublicFormat,
+    load_pem_private_key,
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, NameOID
 
@@ -30,6 +35,12 @@ from shared.process.files import write_whole
 LIFETIME_DAYS: Final = 3650
 # Some clients' clocks are slow, and they reject a certificate that is not valid yet.
 BACKDATED_DAYS: Final = 1
+# Renewals keep the start of a self-signed certificate, so it must not come from a fast clock.
+SELF_SIGNED_START: Final = datetime(2020, 1, 1, tzinfo=UTC)
+# Late, because clients may have pinned the certificate itself.
+SELF_SIGNED_RENEWAL_PERIOD: Final = timedelta(days=30)
+# The alert and `vmpool doctor` report a CA certificate that expires within this period.
+CA_WARNING_PERIOD: Final = timedelta(days=365)
 ALWAYS_NAMED: Final = ("localhost", "127.0.0.1", "::1")
 
 
@@ -42,7 +53,10 @@ class CertificateFiles:
 
 
 def kept_or_self_signed(folder: Path, names: Iterable[str]) -> CertificateFiles:
-    """Return the certificate in `folder`; create a self-signed one for `names` if there is none."""
+    """Return the certificate in `folder`; create a self-signed one for `names` if there is none.
+
+    A certificate that is about to expire is renewed with the same key.
+    """
     files = CertificateFiles(certificate=folder / "certificate.pem", key=folder / "key.pem")
     if not (files.certificate.exists() and files.key.exists()):
         folder.mkdir(parents=True, exist_ok=True)
@@ -51,7 +65,68 @@ def kept_or_self_signed(folder: Path, names: Iterable[str]) -> CertificateFiles:
         files.certificate.unlink(missing_ok=True)
         write_whole(files.key, key, mode=0o600, is_flushed=True)
         write_whole(files.certificate, certificate, mode=0o644, is_flushed=True)
+    # The caller reports unreadable files. A certificate that another key has signed is left alone.
+    with contextlib.suppress(OSError, ValueError):
+        _renew_if_due(files)
     return files
+
+
+def _renew_if_due(files: CertificateFiles) -> None:
+    now = datetime.now(UTC)  # noqa: TID251 - a program begins
+    held = x509.load_pem_x509_certificate(files.certificate.read_bytes())
+    if held.not_valid_after_utc - now < SELF_SIGNED_RENEWAL_PERIOD and _is_issued_by(held, held):
+        key = load_pem_private_key(files.key.read_bytes(), password=None)
+        if isinstance(key, ec.EllipticCurvePrivateKey):
+            renewed = extended(held, key, now=now).public_bytes(Encoding.PEM)
+            write_whole(files.certificate, renewed, mode=0o644, is_flushed=True)
+
+
+def extended(
+    certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey, *, now: datetime
+) -> x509.Certificate:
+    """Return a copy of a self-signed certificate that expires LIFETIME_DAYS after `now`.
+
+    The start of the validity period is kept, so a wrong clock cannot move it into the future.
+    """
+    builder = (
+        x509.CertificateBuilder()
+        .subject_name(certificate.subject)
+        .issuer_name(certificate.subject)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(certificate.not_valid_before_utc)
+        .not_valid_after(now + timedelta(days=LIFETIME_DAYS))
+    )
+    for extension in certificate.extensions:
+        builder = builder.add_extension(extension.value, extension.critical)
+    return builder.sign(key, hashes.SHA256())
+
+
+def latest_renewal(trusted: x509.Certificate, offered: bytes) -> x509.Certificate:
+    """Return the renewal of a self-signed certificate that expires last, or else that certificate.
+
+    `offered` is PEM from an untrusted source. A certificate in it counts only if it has the subject
+    and the key of `trusted`, and is signed by that key.
+    """
+    try:
+        renewals = [
+            each
+            for each in x509.load_pem_x509_certificates(offered)
+            if each.subject == trusted.subject == trusted.issuer
+            and _is_issued_by(each, trusted)
+            and key_fingerprint(each) == key_fingerprint(trusted)
+        ]
+    except (ValueError, x509.InvalidVersion):
+        return trusted
+    # The serial number breaks ties, so that all machines choose the same certificate.
+    return max([trusted, *renewals], key=lambda x: (x.not_valid_after_utc, x.serial_number))
+
+
+def renewals_of(trusted: bytes, offered: bytes) -> str:
+    """Return the `latest_renewal` of each trusted certificate for which one is offered; all PEM."""
+    held = x509.load_pem_x509_certificates(trusted)
+    latest = (latest_renewal(each, offered) for each in held)
+    return "".join(x.public_bytes(Encoding.PEM).decode() for x in latest if x not in held)
 
 
 def _self_signed(names: list[str]) -> tuple[bytes, bytes]:
@@ -65,7 +140,9 @@ def _self_signed(names: list[str]) -> tuple[bytes, bytes]:
     return certificate.public_bytes(Encoding.PEM), pem_of(key)
 
 
-def unsigned_authority(name: x509.Name, key: ec.EllipticCurvePublicKey) -> x509.CertificateBuilder:
+def unsigned_authority(
+    name: x509.Name, key: ec.EllipticCurvePublicKey, *, now: datetime | None = None
+) -> x509.CertificateBuilder:
     """Return a builder for a certificate that is signed by its own key, and may sign others and lists of revoked ones."""
     usage = x509.KeyUsage(
         digital_signature=True,  # It may also be a server's own, which signs when a connection begins.
@@ -79,7 +156,7 @@ def unsigned_authority(name: x509.Name, key: ec.EllipticCurvePublicKey) -> x509.
         decipher_only=False,
     )
     return (
-        unsigned(name, key, issuer=name, issuer_key=key, days=LIFETIME_DAYS)
+        unsigned(name, key, issuer=name, issuer_key=key, days=LIFETIME_DAYS, now=now)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
@@ -93,16 +170,18 @@ def unsigned(
     issuer: x509.Name,
     issuer_key: ec.EllipticCurvePublicKey,
     days: int,
+    now: datetime | None = None,
 ) -> x509.CertificateBuilder:
-    """Return a certificate builder, valid from one day ago, that names its issuer and that one's key."""
-    now = datetime.now(UTC)  # noqa: TID251 - a program begins
+    """Return a certificate builder, valid from one day ago or earlier, that names its issuer and that one's key."""
+    now = now or datetime.now(UTC)  # noqa: TID251 - a program begins
+    start = now - timedelta(days=BACKDATED_DAYS)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - timedelta(days=BACKDATED_DAYS))
+        .not_valid_before(min(start, SELF_SIGNED_START) if key == issuer_key else start)
         .not_valid_after(now + timedelta(days=days))
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key), critical=False
@@ -144,10 +223,14 @@ def key_fingerprint(certificate: x509.Certificate) -> str:
 def is_signed_by(certificate: bytes, authorities: str) -> bool:
     """Return whether one of these authorities (PEM) has signed a certificate (DER)."""
     signed = x509.load_der_x509_certificate(certificate)
-    for authority in x509.load_pem_x509_certificates(authorities.encode()):
-        with contextlib.suppress(ValueError, TypeError, InvalidSignature):
-            signed.verify_directly_issued_by(authority)
-            return True
+    trusted = x509.load_pem_x509_certificates(authorities.encode())
+    return any(_is_issued_by(signed, authority) for authority in trusted)
+
+
+def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+    with contextlib.suppress(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        certificate.verify_directly_issued_by(issuer)
+        return True
     return False
 
 

@@ -5,7 +5,7 @@ import contextlib
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import structlog
 
@@ -43,10 +43,12 @@ class TlsSettings:
     def client(self) -> ssl.SSLContext | None:
         """Return the context for connections to servers of the pool; None where no authority is named.
 
+        The context reloads the authority's file when that changes, so it survives a renewal.
+
         Raises:
             OSError: a file cannot be read, or is no certificate.
         """
-        return ssl.create_default_context(cafile=self.authority) if self.authority else None
+        return _ReloadingContext.trusting(Path(self.authority)) if self.authority else None
 
     def server(self) -> ssl.SSLContext | None:
         """Return the context for clients that need no certificate; None without an own one.
@@ -113,6 +115,37 @@ class TlsSettings:
                 seen = now
                 log.info("tls.renewed", certificate=self.certificate)
                 self.warn()
+
+
+class _ReloadingContext(ssl.SSLContext):
+    """A client context that reloads its CA file before a handshake if the file has changed."""
+
+    _file: Path
+    _loaded_mtime_ns: int
+
+    @classmethod
+    def trusting(cls, file: Path) -> "_ReloadingContext":
+        """Return a context like `ssl.create_default_context(cafile=file)`."""
+        context = cls(ssl.PROTOCOL_TLS_CLIENT)
+        context._file, context._loaded_mtime_ns = file, _changed(file)
+        context.verify_flags = ssl.create_default_context(cafile=file).verify_flags
+        context.load_verify_locations(file)
+        return context
+
+    def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
+        self._reload()
+        return super().wrap_socket(*arguments, **options)
+
+    def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        self._reload()
+        return super().wrap_bio(*arguments, **options)
+
+    def _reload(self) -> None:
+        # The certificates that are loaded already stay in use if the file is unreadable.
+        with contextlib.suppress(OSError):
+            if (mtime_ns := _changed(self._file)) != self._loaded_mtime_ns:
+                self.load_verify_locations(self._file)
+                self._loaded_mtime_ns = mtime_ns
 
 
 def names_of(connection: asyncio.StreamWriter) -> tuple[str, ...]:

@@ -18,6 +18,7 @@ def handler_path(path: str) -> str:
 
 
 # vmpool's own requests, which the command line makes as well.
+AUTHORITY_PATH: Final = "/authority"
 FILE_PATH: Final = "/import_file"
 CLOUD_INIT_PATH: Final = "/import_cloud_init"
 UPDATE_PATH: Final = "/update"

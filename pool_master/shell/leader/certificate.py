@@ -1,13 +1,37 @@
-"""Records the API's certificate when it is renewed while its master leads: clients check its fingerprint."""
+"""Records the API's certificate when it is renewed while its master leads: clients check its fingerprint.
+
+Also raises alerts about certificates that have not been renewed in time.
+"""
 
 from collections.abc import Callable
+from datetime import datetime, timedelta
+from typing import Final
+
+from cryptography import x509
 
 from pool_master.core.log import events as ev
+from pool_master.core.rules.alerts import last_alert
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import TlsCertificate
+from pool_master.shell.leader.log_check import raise_alert
 from pool_master.shell.log.writer import Proposal, Writer
+from shared.process.certificates import CA_WARNING_PERIOD
 from shared.process.jobs import periodic
+from shared.protocol.certificate import HostsAuthority
 from shared.xenapi.errors import XenApiError
+
+CA_EXPIRING: Final = "POOL_CA_CERTIFICATE_EXPIRING"
+SERVER_EXPIRING: Final = "HOST_SERVER_CERTIFICATE_EXPIRING"
+SERVER_WARNING_PERIOD: Final = timedelta(days=30)
+_CA_ADVICE: Final = (
+    "The machines of the pool cannot connect to each other after that. vmpool-machine should have"
+    " renewed it: check `journalctl -u vmpool-machine` on the masters. Replace a CA that you"
+    " manage yourself."
+)
+_SERVER_ADVICE: Final = (
+    "Clients cannot connect after that. Check `journalctl -u vmpool-machine` on the leader. Replace"
+    " a certificate that you manage yourself; restart the master to renew a self-signed one."
+)
 
 
 # The files cannot be read while they are being replaced.
@@ -23,3 +47,27 @@ async def note_certificate(writer: Writer, shown: Callable[[], TlsCertificate | 
 
 def _renewed(pool: Pool, shown: TlsCertificate) -> bool:
     return [known.config for known in pool.certificates.values()] != [shown]
+
+
+@periodic("certificate expiry", every_s=3_600.0, first_s=60.0, foreseen=(OSError, ValueError))
+async def report_expiry(
+    writer: Writer,
+    authority: Callable[[], HostsAuthority],
+    shown: Callable[[], TlsCertificate | None],
+) -> None:
+    """Raise an alert if the CA certificate or the API's certificate expires soon."""
+    now = writer.context("certificate expiry", "check").now
+
+    async def report(name: str, subject: str, expiry: datetime, advice: str) -> None:
+        about = f"{expiry:%Y-%m-%d}"
+        if last_alert(writer.pool, name, writer.pool.record.uuid, about) is None:
+            text = f"{subject} expires on {expiry:%Y-%m-%d %H:%M} UTC. {advice}"
+            # A dismissed alert returns on the next day.
+            await raise_alert(writer, name, f"{name}/{about}/{now:%F}", text, about=about)
+
+    if pem := authority().certificate:
+        expiry = max(x.not_valid_after_utc for x in x509.load_pem_x509_certificates(pem.encode()))
+        if expiry - now < CA_WARNING_PERIOD:
+            await report(CA_EXPIRING, "The pool's CA certificate", expiry, _CA_ADVICE)
+    if (server := shown()) and server.not_after - now < SERVER_WARNING_PERIOD:
+        await report(SERVER_EXPIRING, "The API's certificate", server.not_after, _SERVER_ADVICE)

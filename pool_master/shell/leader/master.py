@@ -38,7 +38,7 @@ from pool_master.shell.leader.alert_settings import AlertSettings
 from pool_master.shell.leader.answers import ask_for_answers
 from pool_master.shell.leader.archiving import announce_archive, shorten_log
 from pool_master.shell.leader.backups import look_after_backups
-from pool_master.shell.leader.certificate import note_certificate
+from pool_master.shell.leader.certificate import note_certificate, report_expiry
 from pool_master.shell.leader.copies import CopiesBetweenHosts
 from pool_master.shell.leader.floods import report_floods
 from pool_master.shell.leader.kept_secrets import PoolSecrets
@@ -395,6 +395,7 @@ class Master:
             jobs.of(look_after_backups, writer, {}),
             jobs.of(ask_for_answers, writer, hosts),
             jobs.of(note_certificate, writer, parts.certificate),
+            jobs.of(report_expiry, writer, parts.authority, parts.certificate),
             jobs.of(report_foreign_records, parts.event_log, writer, self._follower.foreign),
             jobs.of(report_floods, writer, parts.flooding),
             jobs.of(report_masters, writer, self._leadership_transfer().masters, {}),

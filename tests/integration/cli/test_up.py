@@ -6,7 +6,8 @@ import subprocess
 import sys
 from hashlib import sha256
 from pathlib import Path
-from ssl import PEM_cert_to_DER_cert
+from ssl import PEM_cert_to_DER_cert, create_default_context
+from urllib.request import urlopen
 
 import pytest
 
@@ -90,6 +91,8 @@ def test_a_pool_that_all_may_reach_is_trusted_by_its_own_clients_alone(tmp_path:
         shown = vmpool(pool, "certificate-list", "params=fingerprint-sha256", "--minimal").stdout
         pem = (pool.data / "master" / MASTER_DATA / "tls/certificate.pem").read_text()
         assert bytes.fromhex(shown.replace(":", "")) == sha256(PEM_cert_to_DER_cert(pem)).digest()
+        with urlopen(f"{server}/authority", context=create_default_context(cadata=pem)) as offered:
+            assert offered.read().decode().startswith(pem)
         # A server that is named is judged as any other.
         unknown = vmpool(pool, "--server", server, "status", code=3)
         assert "untrusted certificate" in " ".join(unknown.stderr.split())
