@@ -55,6 +55,18 @@ class Blocks:
         self._has[:first] = bytes(min(first, self.count))
         self._has[behind:] = bytes(max(0, self.count - behind))
 
+    def select(self, other: "Blocks", *, is_member: bool) -> "Blocks":
+        """Return the blocks of this set that are, or are not, also in another set of the same size."""
+        selected = Blocks(self.size)
+        for first, end in self.runs():
+            at = first
+            while (at := other._has.find(is_member, at, end)) >= 0:
+                until = other._has.find(not is_member, at, end)
+                until = end if until < 0 else until
+                selected.add(at * BLOCK_BYTES, (until - at) * BLOCK_BYTES)
+                at = until
+        return selected
+
     def __contains__(self, block: int) -> bool:
         return bool(self._has[block])
 
@@ -88,5 +100,5 @@ class Blocks:
 def add_extents(blocks: Blocks, extents: Iterable[Extent], layers: int | None) -> None:
     """Add what the uppermost `layers` images decide, or without that number, what any image holds data of."""
     for extent in extents:
-        if extent.data if layers is None else extent.depth < layers:
+        if extent.data if layers is None else extent.present and extent.depth < layers:
             blocks.add(extent.start, extent.length)

@@ -17,6 +17,7 @@ _CLUSTER: Final = BLOCK_BYTES
 _ENTRIES: Final = _CLUSTER // 8  # of a table in one cluster
 _COUNTS: Final = _CLUSTER // 2  # of references in one cluster
 _COPIED: Final = 1 << 63
+_ZERO: Final = 1
 _HEADER: Final = struct.Struct(">4sIQIIQIIQQIIQQQQII")
 
 
@@ -25,10 +26,14 @@ def _clusters(entries: int, of_each: int) -> int:
 
 
 class Qcow2Layout:
-    """The qcow2 image of a disk."""
+    """The qcow2 image of a disk.
 
-    def __init__(self, blocks: Blocks) -> None:
-        self._blocks = blocks
+    `zeros` are clusters that take no space, and read as zeros whatever a backing file contains.
+    """
+
+    def __init__(self, blocks: Blocks, zeros: Blocks | None = None) -> None:
+        self._blocks, self._zeros = blocks, zeros
+        sets = [blocks] if zeros is None else [blocks, zeros]
         # Runs of clusters with data: the first of each, and how many there are before it.
         self._firsts, self._before = array("Q"), array("Q")
         data = 0
@@ -38,7 +43,12 @@ class Qcow2Layout:
             data += end - first
         tables = _clusters(blocks.count, _ENTRIES)
         self._tables = array(
-            "Q", (n for n in range(tables) if blocks.touches(n * _ENTRIES, (n + 1) * _ENTRIES))
+            "Q",
+            (
+                n
+                for n in range(tables)
+                if any(x.touches(n * _ENTRIES, (n + 1) * _ENTRIES) for x in sets)
+            ),
         )
         fixed = 1 + max(1, _clusters(tables, _ENTRIES)) + len(self._tables) + data
         counts, indexes = 1, 1
@@ -117,6 +127,8 @@ class Qcow2Layout:
                     run += 1
                 place = self._data_at + self._before[run] + cluster - self._firsts[run]
                 entries[cluster - first] = place * _CLUSTER | _COPIED
+            elif self._zeros is not None and cluster in self._zeros:
+                entries[cluster - first] = _ZERO
         entries.byteswap()
         return entries.tobytes()
 

@@ -1,5 +1,7 @@
 """Disks as images in other formats, computed while they are read: nothing is stored in between."""
 
+from typing import Final
+
 from host_agent.core.images.blocks import Blocks
 from host_agent.core.images.parts import DiskRange, ImageLayout, Zeros
 from host_agent.core.images.qcow2 import Qcow2Layout
@@ -12,6 +14,10 @@ from host_agent.shell.ports.storage import ImagePlace, Storage, Work
 from shared.protocol.disk_images import RAW, VHD
 from shared.protocol.storage import ExportDisk
 from shared.xenapi.errors import VdiIoError
+
+# Below this number of changed blocks (16 MiB), sending discarded blocks as zeros costs less than
+# the additional allocation maps that find them.
+_DISCARD_SEARCH_BLOCKS_MIN: Final = 256
 
 
 class ExportedImage:
@@ -69,7 +75,12 @@ async def layout_of(
     if action.content == RAW:
         return RawLayout(blocks)
     if action.content != VHD:
-        return Qcow2Layout(blocks)
+        if action.base is None or len(blocks) < _DISCARD_SEARCH_BLOCKS_MIN:
+            return Qcow2Layout(blocks)
+        data = await _blocks_with_data(images, (place,), size, work)
+        return Qcow2Layout(
+            blocks.select(data, is_member=True), blocks.select(data, is_member=False)
+        )
     if size > SIZE_MAX:
         raise VdiIoError(f"a VHD holds at most {SIZE_MAX} bytes: export it as raw or qcow2")
     if action.end:
@@ -106,8 +117,21 @@ async def blocks_of(
     for number, each in enumerate(places):
         own = stored if each is place else None
         await images.add_blocks(blocks, each, above[number] if is_known else None, work, own)
+    if is_known and len(blocks) >= _DISCARD_SEARCH_BLOCKS_MIN:
+        # A guest that trims unused space, as after a resize, allocates zero clusters for all of it.
+        return blocks.select(await _blocks_with_data(images, places, size, work), is_member=True)
     if is_known or not compares:
         return blocks
     opened = images.opened(place, writes=False), images.opened(base_place, writes=False)
     async with opened[0] as new, opened[1] as old:
         return await differing(blocks, new, old, work)
+
+
+async def _blocks_with_data(
+    images: Images, places: tuple[ImagePlace, ...], size: int, work: Work
+) -> Blocks:
+    """Return the blocks in which at least one of these disks has data."""
+    blocks = Blocks(size)
+    for place in places:
+        await images.add_blocks(blocks, place, None, work)
+    return blocks

@@ -56,7 +56,7 @@ from shared.protocol.transfer import (
     WriteTransfer,
 )
 from shared.xenapi.errors import VdiContentIdMismatch, VdiIoError
-from tests.contract.storage.test_storage_contract import calm, needs_qemu, opened
+from tests.contract.storage.test_storage_contract import calm, needs_qemu, opened, qemu_io
 from tests.support.clients.xen_orchestra import vhd_of
 
 pytestmark = needs_qemu
@@ -578,3 +578,51 @@ async def test_another_reader_of_vhds_finds_the_disk_in_a_difference(tmp_path: P
     difference.set_parent(whole)
     content = difference.read_buffer_at_offset(SIZE, 0)
     assert hashlib.sha256(content).hexdigest() == bench.digest(after)
+
+
+@pytest.mark.parametrize("content", [QCOW2, VHD])
+async def test_the_part_that_a_resize_adds_is_not_a_change(tmp_path: Path, content: str) -> None:
+    """Backups export qcow2; replicas, also at a second site, export VHD."""
+    bench = Bench(tmp_path, 12 * MIB)
+    await bench.begin()
+    await bench.write(0, MIB)
+    common, old = await bench.snapshot()
+    bench.size = 200 * MIB
+    await bench.storage.resize(bench.sr, bench.top, image_format=QCOW2, size=bench.size)
+    await bench.write(100 * MIB, 65_536)
+    _, new = await bench.snapshot()
+    base = BaseDisk(storage=bench.sr, location=old, format=QCOW2, uuid=Path(old).stem)
+
+    exported = await bench.export(new, content, base=base, common=common)
+
+    assert exported.stat().st_size < 3 * MIB
+    export = ExportDisk(
+        storage=bench.sr, location=new, format=QCOW2, size=bench.size, base=base, common=common
+    )
+    listed = await DiskTransfers(bench.storage, tmp_path).answer(
+        ReadChangedBlocks(export=export, offset=0)
+    )
+    assert isinstance(listed, ChangedBlocks)
+    assert listed.data == bytes(200) + b"\x80" + bytes(199)
+
+
+async def test_discarded_blocks_take_no_space_in_a_difference(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, 32 * MIB)
+    await bench.begin()
+    await bench.write(0, 20 * MIB)
+    common, old = await bench.snapshot()
+    full = await bench.export(old, QCOW2)
+    bench.size = 40 << 30
+    await bench.storage.resize(bench.sr, bench.top, image_format=QCOW2, size=bench.size)
+    for start in ("1M", "1G", "39G"):
+        qemu_io(tmp_path / "sr" / bench.top, f"write -z -u {start} 1G")
+    await bench.write(2 * MIB, 512)
+    _, new = await bench.snapshot()
+    base = BaseDisk(storage=bench.sr, location=old, format=QCOW2, uuid=Path(old).stem)
+
+    difference = await bench.export(new, QCOW2, base=base, common=common)
+
+    assert difference.stat().st_size < MIB
+    await anyio.run_process(("qemu-img", "rebase", "-u", "-Fqcow2", "-b", full, difference))
+    await anyio.run_process(("qemu-img", "check", difference))
+    await anyio.run_process(("qemu-img", "compare", difference, tmp_path / "sr" / new))
