@@ -24,6 +24,7 @@ from msgspec import Struct
 from cli.backup.copy import NoRepository, add_copy, restic
 from cli.backup.description import SEQUENCE_MAX, Backup, Disk, Proof, is_made, is_name, unproven_of
 from cli.backup.listing import Item, Listing, Problem, listing_of
+from cli.backup.space import claim_directory
 from cli.backup.store import Busy, FolderWriter, Incomplete, Store
 from cli.disks.contents import shown
 from cli.engine.run import Mode
@@ -213,7 +214,10 @@ class Bucket:
         """Return what `use` makes of a backup, which is fetched for that; keep what it notes of its proof."""
         copy = self._copies[backup.vm, backup.made]
         with self.staged() as store:
-            restic(self.name, "restore", copy.id, "--no-lock", "--target", str(store.folder))
+            root, needed = store.claims_directory, self.bytes_used(backup)
+            with claim_directory(root, store.path(backup), needed=needed) as claim:
+                target = ("--target", str(store.folder))
+                restic(self.name, "restore", copy.id, "--no-lock", *target, check=claim.check)
             fetched = store.listing(backup.vm).items
             if [item.made for item in fetched] != [backup.made]:
                 raise Failed(f"the restic snapshot {copy.id[:8]} in {self.name} lacks its backup")

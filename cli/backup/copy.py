@@ -8,10 +8,12 @@ import re
 import signal
 import subprocess
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryFile
+from threading import Event
 from typing import Final
 
 import msgspec
@@ -34,6 +36,7 @@ LOCKED_S_MAX: Final = 2_400.0
 LOCKED_PAUSE_S: Final = 10.0
 # Within this time restic removes its lock when it is stopped.
 STOP_S_MAX: Final = 20.0
+CHECK_INTERVAL_S: Final = 0.05
 _STATUS: Final = re.compile(r'^\{"message_type":"status"')
 
 
@@ -75,10 +78,12 @@ def restic(
     on_moved: OnMoved = lambda _done, _all: None,
     waits: bool = True,
     on_warning: Callable[[str], object] = len,
+    check: Callable[[], None] | None = None,
 ) -> str:
     """Run restic, and return its output; it `waits` for others that have locked the repository.
 
-    `on_warning` receives the standard error of a run that has succeeded.
+    `on_warning` receives the standard error of a run that has succeeded. `check` is called
+    periodically in another thread; an exception from it stops restic and is raised here.
 
     Raises:
         Busy: another process has locked it for too long.
@@ -89,7 +94,9 @@ def restic(
     deadline = time.monotonic() + (LOCKED_S_MAX if waits else 0)
     while True:
         try:
-            output, warnings = _run(repository, command, *options, folder=folder, on_moved=on_moved)
+            output, warnings = _run(
+                repository, command, *options, folder=folder, on_moved=on_moved, check=check
+            )
         except Busy:
             if time.monotonic() > deadline:
                 raise
@@ -107,6 +114,7 @@ def _run(
     *options: str,
     folder: Path | None = None,
     on_moved: OnMoved = lambda _done, _all: None,
+    check: Callable[[], None] | None = None,
 ) -> tuple[str, str]:
     if not any(map(os.environ.get, PASSWORDS)):
         raise Misused(
@@ -126,7 +134,7 @@ def _run(
             )
         except FileNotFoundError:
             raise Failed(f"{RESTIC} is needed for copies elsewhere, and not installed") from None
-        with process:
+        with process, _monitor(process, check):
             assert process.stdout is not None
             try:
                 for line in process.stdout:
@@ -146,6 +154,28 @@ def _run(
         kind = Busy if LOCKED in why else NoRepository if is_missing else Failed
         raise kind(f"{RESTIC} {command}, {repository}: {why}")
     return "".join(said), warnings
+
+
+@contextmanager
+def _monitor(process: subprocess.Popen[str], check: Callable[[], None] | None) -> Iterator[None]:
+    """Call `check` in a thread during the block; if it raises, stop the process and raise that."""
+    finished = Event()
+
+    def poll() -> None:
+        try:
+            while check is not None and not finished.wait(CHECK_INTERVAL_S):
+                check()
+        except BaseException:
+            _stop(process)
+            raise
+
+    with ThreadPoolExecutor(1) as threads:
+        polling = threads.submit(poll)
+        try:
+            yield
+        finally:
+            finished.set()
+        polling.result()
 
 
 def _stop(process: subprocess.Popen[str]) -> None:

@@ -20,6 +20,7 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -41,6 +42,7 @@ from cli.backup.layout import (
     read_listing,
 )
 from cli.backup.listing import Item, Listing, Problem
+from cli.backup.space import guard_download
 from cli.disks.contents import EXPORT_PATH
 from cli.engine.parallel import Watch
 from cli.engine.rate_limit import RateLimit
@@ -53,6 +55,7 @@ from client.pool_client import PoolClient
 from client.transfers import download
 from shared.protocol.disk_images import QCOW2
 from shared.protocol.settings import BACKUP_RATE
+from shared.protocol.sr_places import LVM
 from shared.xenapi.vm_keys import BACKUP_SNAPSHOT, MADE
 
 T = TypeVar("T")
@@ -123,6 +126,11 @@ class Store:
             )
         stored = (_identity_in(self.folder / name) for name in (IDENTITY, IDENTITY_COPY))
         return next(filter(None, stored), "") or str(uuid.uuid5(uuid.NAMESPACE_URL, self.name))
+
+    @property
+    def claims_directory(self) -> Path:
+        """The directory for space claims, which all staging stores in one directory share."""
+        return self.folder.parent if self.folder.name.startswith(SCRATCH) else self.folder
 
     @property
     def exists(self) -> bool:
@@ -464,7 +472,10 @@ class FolderWriter:
     def write(self, disk: SnapshotDisk, held: ResumePoint, watch: Watch) -> None:
         """Write the image of a disk."""
         image, asked = self._images[disk.uuid], {"vdi": disk.uuid, "format": QCOW2, **held.known}
-        download(self._client, EXPORT_PATH, image, watch(), **asked)
+        root, draft = self._store.claims_directory, image.with_name(f"{image.name}{DRAFT}")
+        is_thick = partial(_is_thick, self._client, disk)
+        with guard_download(root, draft, on_moved=watch(), is_thick=is_thick) as on_moved:
+            download(self._client, EXPORT_PATH, image, on_moved, **asked)
         if held.base:
             build_on(image, self._bases[disk.uuid][0])
 
@@ -528,3 +539,7 @@ def _sync(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def _is_thick(client: PoolClient, disk: SnapshotDisk) -> bool:
+    return bool(client.call("SR.get_type", disk.vdi["SR"]) == LVM)

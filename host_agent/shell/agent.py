@@ -44,6 +44,7 @@ from host_agent.shell.reports.inventory import ReportedVms, take_inventory
 from host_agent.shell.reports.reporter import Reporter
 from host_agent.shell.reports.storage_watch import GuestFiles, StorageWatch
 from host_agent.shell.reports.usage_watch import watch_usage
+from host_agent.shell.storage.incoming_disks import IncomingDisks
 from host_agent.shell.storage.isos import IsoLibraries
 from host_agent.shell.storage.shares import Shares
 from host_agent.shell.transfers.disks import DiskTransfers
@@ -137,6 +138,7 @@ class Agent:
         self.lease = self._lease_keeper(watchdog, notes)
         self.transfers = self._disk_transfers(storage, images, files)
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
+        self._storage, self._incoming_disks = storage, IncomingDisks()
         self._runner = self._command_runner(storage)
 
     async def run(self, *others: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -200,7 +202,8 @@ class Agent:
         files, report = self._guest_files, self._reporter.report
         if files is None:
             return []
-        return [self._storage_watch.run, partial(watch_usage, files.images, report)]
+        incoming = partial(self._incoming_disks.run, self._storage, report)
+        return [self._storage_watch.run, partial(watch_usage, files.images, report), incoming]
 
     async def _let_guests_leave(self) -> None:
         """If the machine is being stopped, have the pool empty it first, for as long as that can hear it."""
@@ -286,6 +289,7 @@ class Agent:
             stop_machine=self._stop_machine,
             foreign=self.foreign,
             leaving=self._leaving,
+            incoming_disks=self._incoming_disks,
         )
         return CommandRunner(host)
 

@@ -50,6 +50,7 @@ from shared.protocol.storage import (
     StorageObservation,
 )
 from shared.protocol.storage import FolderMeasured as FolderMeasured
+from shared.protocol.storage import SpaceExhausted as SpaceExhausted
 from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
 from shared.protocol.usb import DetachUsb as DetachUsb
 from shared.protocol.usb import UsbDevice as UsbDevice
@@ -417,6 +418,7 @@ ReportBody = (
     | FreeMemoryChanged
     | StorageStalled
     | FolderMeasured
+    | SpaceExhausted
     | MachineStops
 )
 

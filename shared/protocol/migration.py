@@ -10,7 +10,7 @@ from msgspec import Struct, field
 from shared.protocol.action import Action
 from shared.protocol.certificate import HostsAuthority
 from shared.protocol.devices import NicConfig
-from shared.protocol.storage import DiskConfig
+from shared.protocol.storage import DiskConfig, DiskOrder
 
 
 class MigrateDomain(Action, frozen=True, kw_only=True):
@@ -55,12 +55,14 @@ class MoveDisk(Action, frozen=True, kw_only=True):
     """Copy a disk of the running domain into another image, and let the domain use that; it is then paused.
 
     The two are equal at that moment. `disk` is the disk as it will be; its device name says which one it is.
+    `copy` describes the same disk as a copy of its source, from which the host estimates its size.
     """
 
     needs_lease: ClassVar[bool] = True
     waits_for_guest: ClassVar[bool] = True
 
     disk: DiskConfig
+    copy: DiskOrder | None = None
 
 
 class Arrival(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -48,7 +48,8 @@ class DiskOrder(Struct, frozen=True, kw_only=True, omit_defaults=True):
     unless `source` is `base` already: a disk to which nothing writes, and which is left unchanged. `source_layers` are the
     images on which the source is built, from the top. Without `source_storage`, `source` is the URL at which a host of
     another pool exports it by NBD: `nbds:` if that shows a certificate. `is_live`: a running guest writes to the source, and
-    will go on in the new disk.
+    will go on in the new disk. `incoming_bytes` is the pool's estimate of the data that another host
+    sends to the new disk, by NBD or in a live migration; 0 if there is none or it is unknown.
     """
 
     storage: StorageConfig
@@ -61,6 +62,12 @@ class DiskOrder(Struct, frozen=True, kw_only=True, omit_defaults=True):
     source_layers: tuple[str, ...] = ()
     base: str = ""
     is_live: bool = False
+    incoming_bytes: int = 0
+
+    @property
+    def is_full_copy(self) -> bool:
+        """Return whether all data of `source` is written to the new disk."""
+        return bool(self.source) and not self.base
 
     @property
     def turns_source_into_base(self) -> bool:
@@ -299,3 +306,11 @@ class FolderMeasured(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=
     size: int
     used: int
     images: dict[str, int] = {}
+
+
+class SpaceExhausted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """The disks that the migration `task` sends to this host no longer fit; the figures are bytes."""
+
+    task: str
+    needed: int
+    available: int

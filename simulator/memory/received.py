@@ -1,6 +1,6 @@
 """What arrives of images for disks, in memory: VHDs, as which hosts send each other the copies of VMs' disks."""
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -36,6 +36,10 @@ class MemoryReceivedImage:
     def _read(self, offset: int, length: int) -> bytes:
         return self.data[offset : offset + length]
 
+    async def estimate(self, _target: ImagePlace, _work: Work) -> int:
+        """Return 0: simulated disks take no space."""
+        return 0
+
     async def apply(self, target: ImagePlace, work: Work) -> None:
         """Write to the disk what it holds, in pieces, between which either may break."""
         async with self.images.opened(target, writes=True) as image:
@@ -60,6 +64,7 @@ class MemoryReceivedFile:
 
     images: MemoryImages
     path: Path = Path()
+    space: None = None
     data: bytearray = field(default_factory=bytearray)
 
     async def read(self, offset: int, length: int) -> bytes:
@@ -73,12 +78,6 @@ class MemoryReceivedFile:
 
     def _grow(self, length: int) -> None:
         self.data += bytes(max(0, length - len(self.data)))
-
-    def expect(self, left: Callable[[], int]) -> None:
-        """Do nothing: there is room."""
-
-    def assert_room(self) -> None:
-        """Do nothing: there is room."""
 
     async def image(self, action: ImportDisk, length: int) -> ReceivedImage:
         """Return the VHD.
@@ -103,7 +102,7 @@ class MemoryReceivedFiles:
         self._images = images
 
     @asynccontextmanager
-    async def new(self, sr: Path | None) -> AsyncIterator[MemoryReceivedFile]:
+    async def new(self, sr: Path | None, *, reserve: int) -> AsyncIterator[MemoryReceivedFile]:
         """Make one."""
-        del sr
+        del sr, reserve
         yield MemoryReceivedFile(self._images)

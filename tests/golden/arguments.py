@@ -42,6 +42,7 @@ OF_VMS: Final[tuple[args.VmArguments, ...]] = (
         is_halted=True,
         contents={_VDI: "https://192.0.2.2/secret"},
         authority=HostsAuthority(certificate="-----BEGIN", revoked="-----BEGIN"),
+        allocated={_VDI: 1},
     ),
     args.Vcpus(VCPUs_at_startup=2),
     args.Scheduler(params={"weight": "9"}),

@@ -18,6 +18,7 @@ from host_agent.shell.commands.post_install import PostInstallScripts
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import Storage, Work
+from host_agent.shell.storage.incoming_disks import IncomingDisks
 from host_agent.shell.storage.isos import IsoLibraries
 from host_agent.shell.storage.shares import Shares
 from host_agent.shell.transfers.disks import DiskTransfers
@@ -55,6 +56,7 @@ class Host:
     foreign: ForeignAuthorities = NO_FOREIGN
     making: list[HostCommand] = field(default_factory=list)
     leaving: Leaving = field(default_factory=dict)
+    incoming_disks: IncomingDisks = field(default_factory=IncomingDisks)
 
     def has_lost_lease(self, pending: PendingCommand) -> bool:
         """Return whether the lease was lost since the command was admitted."""

@@ -4,25 +4,36 @@ Rule: all copies are made, or none. A repeated command starts over unless all ar
 would be inconsistent.
 """
 
+from functools import partial
+
+from host_agent.shell.commands.bulk_jobs import run_claimed
 from host_agent.shell.ports.hypervisor import CopyDisks, Hypervisor
 from host_agent.shell.ports.storage import Storage, Work
+from host_agent.shell.storage.bulk_writes import claim_for_copies
 from shared.protocol.storage import CopyLiveDisks, DiskConfig, DiskOrder, StorageObservation
 
 
 async def copy_live(
-    storage: Storage, hypervisor: Hypervisor, action: CopyLiveDisks, work: Work
+    storage: Storage,
+    hypervisor: Hypervisor,
+    action: CopyLiveDisks,
+    work: Work,
+    *,
+    is_resumed: bool = False,
 ) -> StorageObservation:
     """Return the new disks.
 
     Raises:
         VmBadPowerState: the incarnation does not run here. No copy is left, as after any failure.
+        SrFull: the copies do not fit.
         Cancelled: the command was cancelled.
     """
     live = tuple(order for order in action.orders if order.name in action.places)
     plain = tuple(order for order in action.orders if order.name not in action.places)
     try:
         if not await storage.has_all(live):
-            await _copy(storage, hypervisor, action, live, work)
+            job = partial(_copy, storage, hypervisor, action, live)
+            await run_claimed(claim_for_copies(storage, live, work), job, may_be_running=is_resumed)
         if plain:
             await storage.make(plain, work)
         return await storage.look(action.orders)

@@ -5,6 +5,7 @@ Rule: the guest's part is done once, however often a command is repeated; new di
 
 from msgspec.structs import replace
 
+from host_agent.shell.commands.bulk_jobs import memory_image
 from host_agent.shell.ports.hypervisor import (
     GrowDisk,
     Hypervisor,
@@ -51,18 +52,18 @@ async def _snapshot(
         change = UseOverlays(disks=action.overlays)
         await hypervisor.change(action.vm_uuid, action.incarnation, change)
         return await storage.make(action.orders, work)
-    place = await storage.reserve(memory.storage, memory.name, room=memory.size)
-    try:
-        change = UseOverlays(disks=action.overlays, memory=place)
-        await hypervisor.change(action.vm_uuid, action.incarnation, change)
-        saved = await storage.keep(memory.storage, memory.name)
-        if not action.orders:
-            return saved
-        made = await storage.make(action.orders, work)
-    except (XenApiError, OSError) as error:
-        if not isinstance(error, HypervisorUnavailable):  # It may still be writing.
-            await storage.delete(memory.storage, memory.name)
-        raise
+    async with memory_image(storage, hypervisor, vm_uuid=action.vm_uuid, image=memory) as place:
+        try:
+            change = UseOverlays(disks=action.overlays, memory=place)
+            await hypervisor.change(action.vm_uuid, action.incarnation, change)
+            saved = await storage.keep(memory.storage, memory.name)
+            if not action.orders:
+                return saved
+            made = await storage.make(action.orders, work)
+        except (XenApiError, OSError) as error:
+            if not isinstance(error, HypervisorUnavailable):  # It may still be writing.
+                await storage.delete(memory.storage, memory.name)
+            raise
     return replace(made, disks=(*made.disks, *saved.disks))
 
 

@@ -14,6 +14,7 @@ import anyio
 
 from host_agent.core.control.admission import CommandOutcome
 from host_agent.core.control.outcomes import failed, succeeded
+from host_agent.shell.commands.bulk_jobs import run_claimed
 from host_agent.shell.commands.carries_out import Host, Result, carries_out
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.hypervisor import (
@@ -23,6 +24,7 @@ from host_agent.shell.ports.hypervisor import (
     UseMirror,
 )
 from host_agent.shell.ports.storage import Work
+from host_agent.shell.storage.bulk_writes import claim_for_copies
 from shared.protocol.messages import (
     ChangeMedium,
     DiskSeen,
@@ -132,7 +134,9 @@ async def _(host: Host, pending: PendingCommand, move: MoveDisk) -> Result:
     hypervisor, (vm_uuid, incarnation) = host.hypervisor, pending.domain
     work = Work(partial(host.on_progress, pending.command), lambda: pending.must_stop)
     try:
-        await hypervisor.run_disk_job(vm_uuid, incarnation, MirrorDisk(disk=move.disk), work)
+        mirror = partial(hypervisor.run_disk_job, vm_uuid, incarnation, MirrorDisk(disk=move.disk))
+        claim = claim_for_copies(host.storage, [move.copy] if move.copy else [], work)
+        await run_claimed(claim, mirror, may_be_running=pending.is_resumed)
         await hypervisor.pause(vm_uuid, incarnation)
         return await hypervisor.change(vm_uuid, incarnation, UseMirror(disk=move.disk))
     except XenApiError:
@@ -148,6 +152,7 @@ async def _(host: Host, pending: PendingCommand, move: MoveDisk) -> Result:
 
 @carries_out
 async def _(host: Host, pending: PendingCommand, settle: SettleMigration) -> Result:
+    host.incoming_disks.finish(pending.command.task)
     if settle.moves_disks:
         return await _settle_with_disks(host, pending)
     return await host.hypervisor.settle_incoming(*pending.domain)

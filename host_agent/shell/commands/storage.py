@@ -5,13 +5,15 @@ not scanned: nobody would scan it again afterwards.
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+from functools import partial
 
+from host_agent.shell.commands.bulk_jobs import run_claimed
 from host_agent.shell.commands.carries_out import Host, Result, carries_out
 from host_agent.shell.commands.live_copies import copy_live
 from host_agent.shell.commands.live_snapshots import merge_live, resize, snapshot_live
 from host_agent.shell.commands.pending_command import PendingCommand
-from host_agent.shell.ports.storage import Cancelled, MergeWrite, Work
+from host_agent.shell.ports.storage import MergeWrite, Work
 from host_agent.shell.storage import iso_uploads
 from shared.protocol.messages import HostCommand
 from shared.protocol.sr_places import ISO
@@ -36,7 +38,6 @@ from shared.xenapi.enums import StorageOperation
 from shared.xenapi.errors import (
     HostNotLive,
     OtherOperationInProgress,
-    SrFull,
     VdiIoError,
     XenApiError,
 )
@@ -93,6 +94,7 @@ async def _(host: Host, pending: PendingCommand, make: MakeDisks) -> Result:
         if not make.orders:
             return None  # A VM without disks comes from another pool.
         made = await host.storage.make(make.orders, work)
+        host.incoming_disks.expect(pending.command.task, make.orders)
         await _copy_vtpm(host, make.vtpm)
         return made
 
@@ -100,7 +102,9 @@ async def _(host: Host, pending: PendingCommand, make: MakeDisks) -> Result:
 @carries_out
 async def _(host: Host, pending: PendingCommand, copy: CopyLiveDisks) -> Result:
     with _making(host, pending) as work:
-        made = await copy_live(host.storage, host.hypervisor, copy, work)
+        made = await copy_live(
+            host.storage, host.hypervisor, copy, work, is_resumed=pending.is_resumed
+        )
         await _copy_vtpm(host, copy.vtpm)
         return made
 
@@ -149,15 +153,9 @@ async def _installed(
 @carries_out
 async def _(host: Host, pending: PendingCommand, merge: MergeImages) -> Result:
     write = MergeWrite(above=merge.above, source=merge.top, target=merge.base or merge.above)
-    try:
-        async with host.storage.claim_space(merge.storage, write, host.work_on(pending)) as work:
-            return await _merge(host, merge, work)
-    except SrFull:
-        if pending.is_resumed and merge.vm_uuid:
-            # QEMU may still be running the job that the previous agent started.
-            with suppress(Cancelled):
-                return await _merge(host, merge, Work(lambda _share: None, lambda: True))
-        raise
+    claim = host.storage.claim_space(merge.storage, write, host.work_on(pending))
+    may_be_running = pending.is_resumed and bool(merge.vm_uuid)
+    return await run_claimed(claim, partial(_merge, host, merge), may_be_running=may_be_running)
 
 
 async def _merge(host: Host, merge: MergeImages, work: Work) -> StorageObservation:
@@ -172,6 +170,7 @@ async def _(host: Host, _pending: PendingCommand, delete: DeleteDisk) -> Result:
         return await iso_uploads.delete(
             delete.storage, delete.location, is_incomplete=delete.is_incomplete
         )
+    host.incoming_disks.forget(delete.location)
     return await host.storage.delete(delete.storage, delete.location)
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from host_agent.core.control.outcomes import succeeded
+from host_agent.shell.commands.bulk_jobs import memory_image
 from host_agent.shell.commands.carries_out import Host, Result, carries_out
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable, Image
@@ -22,7 +23,7 @@ from shared.protocol.messages import (
     SettleResume,
     SuspendDomain,
 )
-from shared.protocol.storage import StorageConfig, StorageObservation
+from shared.protocol.storage import DiskOrder, StorageConfig, StorageObservation
 from shared.xenapi.errors import (
     HostNotLive,
     SrBackendFailure,
@@ -83,18 +84,21 @@ async def _written(
     host: Host, pending: PendingCommand, place: tuple[StorageConfig, str, int], write: Write
 ) -> StorageObservation:
     storage, name, room = place
+    image, vm_uuid = DiskOrder(storage=storage, name=name, size=room), pending.command.vm_uuid
     with _storage_failures():
-        path = await host.storage.reserve(storage, name, room=room)
-        try:
-            await write(*pending.domain, path)
-            if host.has_lost_lease(pending):
-                raise HostNotLive
-            return await host.storage.keep(storage, name)
-        except HypervisorUnavailable:
-            raise
-        except (XenApiError, OSError):
-            await host.storage.delete(storage, name)
-            raise
+        async with memory_image(
+            host.storage, host.hypervisor, vm_uuid=vm_uuid, image=image
+        ) as path:
+            try:
+                await write(*pending.domain, path)
+                if host.has_lost_lease(pending):
+                    raise HostNotLive
+                return await host.storage.keep(storage, name)
+            except HypervisorUnavailable:
+                raise
+            except (XenApiError, OSError):
+                await host.storage.delete(storage, name)
+                raise
 
 
 @carries_out

@@ -106,8 +106,9 @@ async def list_extents(
     while start < size:
         taken = min(length, size - start)
         limits = (f"--start-offset={start}", f"--max-length={taken}")
-        arguments = ("map", *place.objects, "-U", "--output=json", *limits, "--image-opts", place)
-        output = await run(arguments, work=work, key=place.key)
+        output = await run(
+            ("map", "-U", "--output=json", *limits, "--image-opts", place), work=work, key=place.key
+        )
         yield msgspec.json.decode(output, type=list[Extent])
         start += taken
         if len(output) < _SHORT:

@@ -23,6 +23,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from threading import RLock
 from typing import Final
 
 from shared.protocol.space_reserve import reserve_bytes
@@ -37,6 +38,10 @@ _CHECK_INTERVAL_S_MAX: Final = 0.5
 # The assumed top speed of all writers together. It sets how soon the next check is due.
 _FILL_BYTES_PER_S_MAX: Final = 8 << 30
 _SECTOR_BYTES: Final = 512
+# The pool's log is on the system disk, and nats-server stops accepting writes when that gets full.
+SYSTEM_RESERVE_BYTES: Final = 4 << 30
+_SYSTEM_DIVISOR: Final = 8
+_SYSTEM_DIRECTORIES: Final = ("/", "/var/lib", "/var/lib/vmpool")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,12 +54,14 @@ class SpaceRequest:
         paths: The files, or directories of files, that the job writes. They may not exist yet.
             Their growth measures the job's progress.
         reserve: The reserve in bytes; 0 selects the default for the file system's size.
+        needed_max: The amount to report as needed if a job without an estimate is stopped.
     """
 
     directory: Path
     needed: int
     paths: tuple[Path, ...]
     reserve: int = 0
+    needed_max: int = 0
 
 
 @contextmanager
@@ -73,15 +80,22 @@ def claim_space(request: SpaceRequest) -> Iterator["SpaceClaim"]:
 
 
 class SpaceClaim:
-    """One job's claim on free space. Every method does blocking I/O."""
+    """One job's claim on free space. The methods are thread-safe, and do blocking I/O."""
 
     def __init__(self, request: SpaceRequest) -> None:
         self._request = request
-        self._path = request.directory / f"{CLAIM_PREFIX}{secrets.token_hex(8)}"
+        self._needed = request.needed
+        self._path = request.directory / CLAIM_PREFIX
+        self._lock = RLock()
         self._descriptor: int | None = None
-        self._allocated_before = 0
-        self._written = 0
+        self._is_released = self._is_on_system_disk = False
+        self._allocated_before = self._written = self._claimed_by_others = 0
         self._check_at = self._publish_at = 0.0
+
+    @property
+    def check_delay_s(self) -> float:
+        """The time until the next check is due. It is shorter when less space is left."""
+        return max(0.0, self._check_at - time.monotonic())
 
     def acquire(self) -> None:
         """Claim the space. A job that needs none is always admitted, even on full storage.
@@ -90,46 +104,92 @@ class SpaceClaim:
             SrFull: The job does not fit.
         """
         self._allocated_before = allocated_bytes(*self._request.paths)
-        needed, available = self._request.needed, 0
-        if not needed:
-            return
-        for _ in range(_ADMISSION_ATTEMPTS):
-            if needed > (available := self._available()):
-                break
-            self._create_file()
-            # Of two jobs that passed the first test together, at least one sees the other now.
-            if needed <= (available := self._available()):
+        self._is_on_system_disk = _is_on_system_disk(self._request.directory)
+        self.expect(self._request.needed)
+
+    def expect(self, needed: int) -> None:
+        """Set the estimate for the whole job, for a job that learns its size after it has started.
+
+        Raises:
+            SrFull: The job does not fit.
+        """
+        with self._lock:
+            if not needed or self._is_released:
                 return
-            self.release()
-            time.sleep(random.SystemRandom().uniform(0, _RETRY_DELAY_S_MAX))
-        raise SrFull(str(needed), str(max(0, available)))
+            available = 0
+            for _ in range(_ADMISSION_ATTEMPTS):
+                self._remove_file()
+                if needed > (available := self._available()):
+                    break
+                self._create_file(max(0, needed - self._measure_written()))
+                # Of two jobs that passed the first test together, at least one sees the other now.
+                if needed <= (available := self._available()):
+                    self._needed = needed
+                    return
+                self._remove_file()
+                time.sleep(random.SystemRandom().uniform(0, _RETRY_DELAY_S_MAX))
+            raise SrFull(str(needed), str(max(0, available)))
 
     def check(self) -> None:
         """Verify that the job may continue. This is cheap enough to call before every write.
 
         Raises:
-            SrFull: The rest of the job no longer fits, or the job is writing into the reserve.
-                Both figures refer to the whole job, including the bytes already written.
+            SrFull: The rest of the job no longer fits above the reserve, or the job has exceeded
+                its estimate and reached the reserve or another job's claim. Both figures refer to
+                the whole job, including the bytes already written.
         """
-        now = time.monotonic()
-        if now < self._check_at:
-            return
-        # In this order, a write between the two measurements cannot cause a false alarm.
-        headroom = self._headroom()
-        written = max(0, allocated_bytes(*self._request.paths) - self._allocated_before)
-        outstanding = max(0, self._request.needed - written)
-        is_writing, self._written = outstanding > 0 or written > self._written, written
-        if is_writing and outstanding > headroom:
-            raise SrFull(str(written + outstanding), str(max(0, written + headroom)))
-        delay_s = max(0, headroom - outstanding) / _FILL_BYTES_PER_S_MAX
-        self._check_at = now + min(delay_s, _CHECK_INTERVAL_S_MAX)
-        if now >= self._publish_at:
-            self._publish_at = now + _PUBLISH_INTERVAL_S
-            with suppress(OSError):  # The previous, larger figure stays in force.
-                self._publish(outstanding)
+        with self._lock:
+            now = time.monotonic()
+            if now < self._check_at or self._is_released:
+                return
+            # In this order, a write between the two measurements cannot cause a false alarm.
+            headroom, written = self._headroom(), self._measure_written()
+            outstanding = max(0, self._needed - written)
+            if now >= self._publish_at:
+                self._publish_at = now + _PUBLISH_INTERVAL_S
+                with suppress(OSError):  # The previous, larger figure stays in force.
+                    self._publish(outstanding)
+                self._claimed_by_others = 0 if outstanding else self._read_other_claims()
+            if not outstanding and headroom < self._claimed_by_others:
+                self._claimed_by_others = self._read_other_claims()
+            margin = headroom - (outstanding or self._claimed_by_others)
+            if margin < 0 and (outstanding or written > self._written):
+                needed = written + outstanding
+                reported = needed if self._needed else max(needed, self._request.needed_max)
+                raise SrFull(str(reported), str(max(0, needed + margin)))
+            self._written = written
+            delay_s = max(0, margin) / _FILL_BYTES_PER_S_MAX
+            self._check_at = now + min(delay_s, _CHECK_INTERVAL_S_MAX)
 
     def release(self) -> None:
-        """Withdraw the claim, if it is held."""
+        """Withdraw the claim. Later checks do nothing."""
+        with self._lock:
+            self._is_released = True
+            self._remove_file()
+
+    def _measure_written(self) -> int:
+        return max(0, allocated_bytes(*self._request.paths) - self._allocated_before)
+
+    def _headroom(self) -> int:
+        """Return the free bytes above the reserve; negative if the reserve is partly used."""
+        status = os.statvfs(self._request.directory)
+        size, free = (blocks * status.f_frsize for blocks in (status.f_blocks, status.f_bavail))
+        if not size:  # Some FUSE file systems report no figures.
+            return 1 << 62
+        reserve = reserve_bytes(size, self._request.reserve)
+        if self._is_on_system_disk and not self._request.reserve:
+            reserve = max(reserve, min(SYSTEM_RESERVE_BYTES, size // _SYSTEM_DIVISOR))
+        return free - reserve
+
+    def _available(self) -> int:
+        """Return the bytes that the whole job may allocate."""
+        return self._headroom() + self._measure_written() - self._read_other_claims()
+
+    def _read_other_claims(self) -> int:
+        claims = self._request.directory.glob(f"{CLAIM_PREFIX}*")
+        return sum(_claimed_bytes(path) for path in claims if path != self._path)
+
+    def _remove_file(self) -> None:
         descriptor, self._descriptor = self._descriptor, None
         if descriptor is not None:
             # Closed first: NFS would keep a deleted file that is still open under another name.
@@ -138,24 +198,14 @@ class SpaceClaim:
             with suppress(OSError):  # The next job removes a file that is not locked.
                 self._path.unlink()
 
-    def _headroom(self) -> int:
-        """Return the free bytes above the reserve; negative if the reserve is partly used."""
-        status = os.statvfs(self._request.directory)
-        size, free = (blocks * status.f_frsize for blocks in (status.f_blocks, status.f_bavail))
-        if not size:  # Some FUSE file systems report no figures.
-            return 1 << 62
-        return free - reserve_bytes(size, self._request.reserve)
-
-    def _available(self) -> int:
-        others = (x for x in self._request.directory.glob(f"{CLAIM_PREFIX}*") if x != self._path)
-        return self._headroom() - sum(map(_claimed_bytes, others))
-
-    def _create_file(self) -> None:
+    def _create_file(self, outstanding: int) -> None:
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        # A new name each time: another job may be about to delete the previous file as abandoned.
+        self._path = self._path.with_name(f"{CLAIM_PREFIX}{secrets.token_hex(8)}")
         self._descriptor = os.open(self._path, flags, 0o644)
         with suppress(OSError):  # The file system has no locks, so other jobs ignore the claim.
             fcntl.flock(self._descriptor, fcntl.LOCK_EX)
-        self._publish(self._request.needed)
+        self._publish(outstanding)
 
     def _publish(self, outstanding: int) -> None:
         if self._descriptor is not None:
@@ -163,6 +213,15 @@ class SpaceClaim:
             # Closing a descriptor makes an NFS client send the data. fsync would also work, but on
             # a local file system it can wait for the job's own bulk data.
             os.close(os.dup(self._descriptor))
+
+
+def _is_on_system_disk(directory: Path) -> bool:
+    device = directory.stat().st_dev
+    for system in _SYSTEM_DIRECTORIES:
+        with suppress(OSError):
+            if Path(system).stat().st_dev == device:
+                return True
+    return False
 
 
 def _claimed_bytes(path: Path) -> int:

@@ -6,7 +6,7 @@ on images that a running guest has open.
 
 import struct
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import aclosing
 from pathlib import Path
 from typing import Final
@@ -56,13 +56,34 @@ async def merge_bytes(source: Path, target: Path, work: Work | None = None) -> i
 async def copy_bytes(source: ImagePlace, size: int, work: Work | None = None) -> int:
     """Return the bytes that a sparse copy of a disk of `size` bytes allocates.
 
+    The result is 0 (unknown) for a block device, which reports all of its blocks as data.
+
     Raises:
         SrBackendFailure: The disk cannot be read.
     """
+    if source.options.get("file.driver") == "host_device":
+        return 0
     runs = await _cluster_runs(
         source, size, work, unit=BLOCK_BYTES, select=lambda x: x.data and not x.zero
     )
     return with_metadata(_length(runs) * BLOCK_BYTES)
+
+
+async def overwrite_bytes(ranges: Iterable[tuple[int, int]], target: ImagePlace, work: Work) -> int:
+    """Return the bytes that a disk grows by when these ranges are written to it.
+
+    Args:
+        ranges: The start and the length of each range in bytes, in ascending order.
+        target: The disk. Only clusters in its uppermost image can be overwritten in place.
+        work: Cancels the estimate.
+    """
+    written = array("Q")
+    await anyio.to_thread.run_sync(_add_runs, written, ranges, BLOCK_BYTES)
+    end = written[-1] * BLOCK_BYTES if written else 0
+    present = await _cluster_runs(
+        target, end, work, unit=BLOCK_BYTES, select=lambda x: x.depth == 0 and x.data
+    )
+    return with_metadata((_length(written) - _overlap(written, present)) * BLOCK_BYTES)
 
 
 def with_metadata(data_bytes: int) -> int:
@@ -95,13 +116,17 @@ async def _cluster_runs(
     runs = array("Q")
     async with aclosing(list_extents(place, size, work)) as listed:
         async for extents in listed:
-            for extent in filter(select, extents):
-                first, end = extent.start // unit, -(-(extent.start + extent.length) // unit)
-                if runs and first <= runs[-1]:
-                    runs[-1] = end
-                else:
-                    runs.extend((first, end))
+            _add_runs(runs, ((x.start, x.length) for x in extents if select(x)), unit)
     return runs
+
+
+def _add_runs(runs: "array[int]", ranges: Iterable[tuple[int, int]], unit: int) -> None:
+    for start, length in ranges:
+        first, end = start // unit, -(-(start + length) // unit)
+        if runs and first <= runs[-1]:
+            runs[-1] = max(end, runs[-1])
+        else:
+            runs.extend((first, end))
 
 
 def _length(runs: "array[int]") -> int:

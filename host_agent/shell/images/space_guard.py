@@ -7,18 +7,18 @@ a cancelled command, so its existing cleanup removes incomplete output.
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from functools import partial
 from typing import Final
 
 import anyio
 
+from host_agent.shell.images.qemu_img import NO_SPACE
 from host_agent.shell.images.space_claims import SpaceClaim, SpaceRequest
 from host_agent.shell.ports.storage import Cancelled, Work
 from shared.process.background import in_background
-from shared.xenapi.errors import SrBackendFailure, SrFull
+from shared.xenapi.errors import SrBackendFailure, SrFull, XenApiError
 
-_POLL_INTERVAL_S: Final = 0.02
-_NO_SPACE: Final = "No space left on device"
+_ABORT_POLL_INTERVAL_S: Final = 0.1
+_POLL_INTERVAL_S_MIN: Final = 0.02
 
 
 @asynccontextmanager
@@ -29,13 +29,17 @@ async def guard_space(request: SpaceRequest, work: Work | None = None) -> AsyncI
         SrFull: The job does not fit, or it was stopped to protect the reserve.
     """
     claim = SpaceClaim(request)
-    check = partial(anyio.to_thread.run_sync, claim.check)
+
+    async def check() -> float:
+        await anyio.to_thread.run_sync(claim.check)
+        return claim.check_delay_s
+
     try:
         await anyio.to_thread.run_sync(claim.acquire)
-        async with watch_space(check, work, interval_s=_POLL_INTERVAL_S) as guarded:
-            yield guarded
+        async with watch_space(check, work) as guarded:
+            yield Work(guarded.on_progress, guarded.is_cancelled, space=claim)
     except SrBackendFailure as error:
-        if _NO_SPACE not in str(error):
+        if NO_SPACE not in str(error):
             raise
         raise SrFull(str(request.needed), "0") from error
     finally:
@@ -45,9 +49,11 @@ async def guard_space(request: SpaceRequest, work: Work | None = None) -> AsyncI
 
 @asynccontextmanager
 async def watch_space(
-    check: Callable[[], Awaitable[None]], work: Work | None, *, interval_s: float
+    check: Callable[[], Awaitable[float]], work: Work | None
 ) -> AsyncIterator[Work]:
     """Call `check` periodically, and yield a `Work` that is cancelled once it raises SrFull.
+
+    `check` returns the number of seconds until its next call.
 
     Raises:
         SrFull: The block ended because of that cancellation.
@@ -56,11 +62,12 @@ async def watch_space(
     shortages: list[SrFull] = []
 
     async def watch() -> None:
+        delay_s = 0.0
         while not shortages:
-            await asyncio.sleep(interval_s)
+            await asyncio.sleep(max(delay_s, _POLL_INTERVAL_S_MIN))
             try:
                 with suppress(OSError):  # The writer itself reports failing storage.
-                    await check()
+                    delay_s = await check()
             except SrFull as shortage:
                 shortages.append(shortage)
 
@@ -70,4 +77,29 @@ async def watch_space(
     except Cancelled:
         if shortages and not outer.is_cancelled():
             raise shortages[0] from None
+        raise
+
+
+@asynccontextmanager
+async def abort_when_cancelled(
+    work: Work, abort: Callable[[], Awaitable[None]]
+) -> AsyncIterator[None]:
+    """Call `abort` repeatedly once `work` is cancelled, for a blocking call that cannot poll it.
+
+    Raises:
+        Cancelled: The block has failed after the cancellation.
+    """
+
+    async def poll() -> None:
+        while work.space is not None:
+            await asyncio.sleep(_ABORT_POLL_INTERVAL_S)
+            if work.is_cancelled():
+                with suppress(OSError, XenApiError):
+                    await abort()
+
+    try:
+        async with in_background(poll):
+            yield
+    except XenApiError:
+        work.check()
         raise

@@ -378,14 +378,14 @@ class LibvirtConnection:
         # libvirt leaves it here.
         remove_nvram(self._connections.uri, domain_name(vm_uuid))
 
-    def abort_migration(self, vm_uuid: str) -> None:
-        """Abort an outgoing migration, if there is one."""
+    def abort_job(self, vm_uuid: str, operations: tuple[int, ...]) -> None:
+        """Abort the domain's job, if it is one of these libvirt operations."""
         with (
             self._translated(vm_uuid, Operation.CHANGE),
             ignoring(libvirt.VIR_ERR_OPERATION_INVALID),
         ):
             domain = self._find(vm_uuid)
-            if domain and job_of(domain).get(OPERATION) == GOING_OUT:
+            if domain and job_of(domain).get(OPERATION) in operations:
                 domain.abortJob()
 
     def _find(self, vm_uuid: str) -> Any:

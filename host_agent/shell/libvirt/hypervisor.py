@@ -11,8 +11,10 @@ import contextlib
 import weakref
 from collections.abc import AsyncIterator, Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
+from operator import methodcaller
 from pathlib import Path
 from signal import SIGCONT, SIGKILL
 from typing import Any, Final, TypeVar
@@ -20,6 +22,8 @@ from typing import Any, Final, TypeVar
 from host_agent.core.domains.state import DomainStatus
 from host_agent.core.domains.xml import DomainEmulation, domain_name, domain_xml
 from host_agent.shell.images.boot_sectors import bootable_disk
+from host_agent.shell.images.space_claims import SpaceRequest
+from host_agent.shell.images.space_guard import abort_when_cancelled, guard_space
 from host_agent.shell.libvirt.actions import send, tune
 from host_agent.shell.libvirt.adoption import adopted, find_domains
 from host_agent.shell.libvirt.connection import LibvirtConnection
@@ -28,6 +32,7 @@ from host_agent.shell.libvirt.disk_errors import DiskErrorRecovery
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
 from host_agent.shell.libvirt.guest import ask, vcpu_times
 from host_agent.shell.libvirt.image_chains import steps_of
+from host_agent.shell.libvirt.jobs import GOING_OUT, SAVES_MEMORY
 from host_agent.shell.libvirt.own_vtpms import own_vtpms
 from host_agent.shell.libvirt.saved_domains import dump, place_of, restored_xml
 from host_agent.shell.libvirt.settings import (
@@ -305,12 +310,31 @@ class LibvirtHypervisor:
             while await self._call(lambda libvirt: libvirt.is_saving(vm_uuid)):  # noqa: ASYNC110 - libvirt has no event for it
                 # A previous agent began this save: its end decides.
                 await asyncio.sleep(_PROGRESS_PERIOD_S)
-            await self._call(
-                lambda libvirt: libvirt.save(vm_uuid, incarnation, path),
-                s_max=self._settings.save_s_max,
-            )
+            async with AsyncExitStack() as stack:
+                if isinstance(image, str):  # For an image in an SR, the caller holds the claim.
+                    needed = await self._memory_bytes(vm_uuid, incarnation)
+                    request = SpaceRequest(
+                        directory=path.parent, needed=needed, paths=(path.parent,)
+                    )
+                    work = await stack.enter_async_context(guard_space(request))
+                    abort = partial(self.cancel_save, vm_uuid)
+                    await stack.enter_async_context(abort_when_cancelled(work, abort))
+                await self._call(
+                    lambda libvirt: libvirt.save(vm_uuid, incarnation, path),
+                    s_max=self._settings.save_s_max,
+                )
             await self.vtpms.over(vm_uuid)
             self._tracker.mark_reported(vm_uuid, None)
+
+    async def _memory_bytes(self, vm_uuid: str, incarnation: int) -> int:
+        """Return the size of the domain's memory, or 0 if the domain is gone."""
+        try:
+            kib = await self._call(
+                lambda x: x.on_domain(vm_uuid, incarnation, methodcaller("maxMemory"))
+            )
+        except XenApiError:
+            return 0
+        return int(kib) * 1024
 
     async def resume(
         self, vm_uuid: str, incarnation: int, image: Image, wanted: ResumeDomain = AS_SAVED
@@ -425,9 +449,13 @@ class LibvirtHypervisor:
             if done is not None:
                 progress(done)
 
+    async def cancel_save(self, vm_uuid: str) -> None:
+        """Abort a job that saves the guest's memory."""
+        await self._call(lambda libvirt: libvirt.abort_job(vm_uuid, SAVES_MEMORY))
+
     async def cancel_migration(self, vm_uuid: str) -> None:
         """Abort a migration."""
-        await self._call(lambda libvirt: libvirt.abort_migration(vm_uuid))
+        await self._call(lambda libvirt: libvirt.abort_job(vm_uuid, (GOING_OUT,)))
 
     async def migration_status(self, vm_uuid: str, incarnation: int) -> MigrationStatus:
         """Return the state of the incarnation's migration."""

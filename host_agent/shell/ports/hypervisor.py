@@ -354,6 +354,10 @@ class Hypervisor(Protocol):
         """
         ...
 
+    async def cancel_save(self, vm_uuid: str) -> None:
+        """Abort a running suspend, checkpoint or dump, which then fails; no error if there is none."""
+        ...
+
     async def cancel_migration(self, vm_uuid: str) -> None:
         """Abort a running migration, which then fails; no error if there is none."""
         ...

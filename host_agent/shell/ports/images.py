@@ -1,13 +1,12 @@
 """The port to the content of disks, which QEMU's tools read and write, and which simulations have in memory."""
 
-from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Protocol
 
 from host_agent.core.images.blocks import Blocks
 from host_agent.core.images.stored import StoredData
-from host_agent.shell.ports.storage import ImagePlace, Work
+from host_agent.shell.ports.storage import ImagePlace, Space, Work
 from shared.protocol.storage import ImportDisk
 
 
@@ -81,6 +80,10 @@ class ReceivedImage(Protocol):
         """Whether it holds only what differs from what the disk has."""
         ...
 
+    async def estimate(self, target: ImagePlace, work: Work) -> int:
+        """Return the bytes that `apply` allocates: in an emptied disk, unless it is a difference."""
+        ...
+
     async def apply(self, target: ImagePlace, work: Work) -> None:
         """Write to the disk what it holds."""
         ...
@@ -91,8 +94,9 @@ class ReceivedFile(Protocol):
 
     path: Path
 
-    def expect(self, left: Callable[[], int]) -> None:
-        """Let `left` tell how many bytes are still to come."""
+    @property
+    def space(self) -> Space | None:
+        """The space claim for the file."""
         ...
 
     async def read(self, offset: int, length: int) -> bytes:
@@ -104,14 +108,6 @@ class ReceivedFile(Protocol):
 
         Raises:
             OSError, XenApiError: it does not fit.
-        """
-        ...
-
-    def assert_room(self) -> None:
-        """Check that what is still to come fits.
-
-        Raises:
-            XenApiError: it does not.
         """
         ...
 
@@ -127,6 +123,9 @@ class ReceivedFile(Protocol):
 class ReceivedFiles(Protocol):
     """Files between a client and a disk, for images that must be whole before the disk is touched."""
 
-    def new(self, sr: Path | None) -> AbstractAsyncContextManager[ReceivedFile]:
-        """Make one, in the SR's folder if it has one, which is deleted when the block ends."""
+    def new(self, sr: Path | None, *, reserve: int) -> AbstractAsyncContextManager[ReceivedFile]:
+        """Make one, in the SR's folder if it has one, which is deleted when the block ends.
+
+        `reserve` is the configured space reserve of that SR.
+        """
         ...

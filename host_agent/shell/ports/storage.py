@@ -59,12 +59,31 @@ class Cancelled(TaskCancelled):
     """The command was cancelled."""
 
 
-class Work:
-    """The progress and cancellation of one command."""
+class Space(Protocol):
+    """The space claim of a bulk write. The methods block, so only threads call them."""
 
-    def __init__(self, on_progress: Progress, is_cancelled: Callable[[], bool]) -> None:
+    def expect(self, needed: int) -> None:
+        """Set the job's estimate in bytes, or raise SrFull if that much does not fit."""
+        ...
+
+    def check(self) -> None:
+        """Raise SrFull if the job must not write any more."""
+        ...
+
+    def release(self) -> None:
+        """Withdraw the claim early, because the job has written everything."""
+        ...
+
+
+class Work:
+    """The progress and cancellation of one command, and its claim on `space`, if it has one."""
+
+    def __init__(
+        self, on_progress: Progress, is_cancelled: Callable[[], bool], *, space: Space | None = None
+    ) -> None:
         self.on_progress = on_progress
         self.is_cancelled = is_cancelled
+        self.space = space
 
     def part(self, number: int, count: int) -> "Work":
         """Return the progress of part `number` (from 0) of `count` equal parts."""
@@ -72,7 +91,7 @@ class Work:
         def on_progress(share: float) -> None:
             self.on_progress((number + share) / count)
 
-        return Work(on_progress, self.is_cancelled)
+        return Work(on_progress, self.is_cancelled, space=self.space)
 
     def check(self) -> None:
         """Raise if the command was cancelled.
@@ -93,8 +112,40 @@ class MergeWrite:
     target: str
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CopyWrite:
+    """Full copies of the sources of these orders into their disks."""
+
+    orders: tuple[DiskOrder, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImageWrite:
+    """An import of `size` bytes into an existing image; 0 if the amount is not known yet.
+
+    `is_total`: `size` is the image's final allocation, so its current allocation is deducted.
+    `size_max` is the amount to report if an import of unknown size is stopped.
+    """
+
+    location: str
+    size: int = 0
+    is_total: bool = True
+    size_max: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemoryWrite:
+    """A save of a guest's memory, of at most `size` bytes, to the path that `reserve` returns.
+
+    A save that has already started is never refused: its guest may exist only in that file.
+    """
+
+    location: str
+    size: int
+
+
 # A job that writes much data to an SR, described so that the storage can estimate its size.
-BulkWrite = MergeWrite
+BulkWrite = MergeWrite | CopyWrite | ImageWrite | MemoryWrite
 
 
 class Storage(Protocol):
@@ -188,13 +239,10 @@ class Storage(Protocol):
         """
         ...
 
-    async def reserve(self, storage: StorageConfig, location: str, *, room: int) -> Path:
+    async def reserve(self, storage: StorageConfig, location: str) -> Path:
         """Return the path for another program to write an image that `keep` turns into the disk of that name.
 
-        If the disk exists already, its own path is returned.
-
-        Raises:
-            SrFull: fewer than `room` bytes are free.
+        If the disk exists already, its own path is returned. The caller claims the space.
         """
         ...
 

@@ -415,6 +415,9 @@ class SimulatedHypervisor:
                 self._fabric.cut_hand_over(self._host, vm_uuid, arrived=end == "arrived")
                 raise VmMigrateFailed(vm_uuid, self._host, target, str(error))
 
+    async def cancel_save(self, vm_uuid: str) -> None:
+        """Do nothing: a simulated guest is saved in one step."""
+
     async def cancel_migration(self, vm_uuid: str) -> None:
         """Abort a migration before its hand-over."""
         await self._point("cancel_migration")

@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from host_agent.shell.images.qemu_img import exported_place, file_place, fill
-from host_agent.shell.ports.storage import BulkWrite, ImagePlace, Work, full, gone
+from host_agent.shell.ports.storage import BulkWrite, ImagePlace, MemoryWrite, Work, full, gone
 from host_agent.shell.simulated.images import MARK, SimulatedImages
 from shared.protocol.codec import decode, encode
 from shared.protocol.sr_places import place_of
@@ -251,9 +251,11 @@ class SimulatedStorage:
                 self._disks[source] = self._disks.pop(base)
 
     def claim_space(
-        self, _storage: StorageConfig, _write: BulkWrite, work: Work
+        self, _storage: StorageConfig, write: BulkWrite, work: Work
     ) -> AbstractAsyncContextManager[Work]:
-        """Claim nothing: simulated disks are never written in bulk."""
+        """Refuse only an image that is larger than the whole SR."""
+        if isinstance(write, MemoryWrite) and write.size > SIZE:
+            raise full(write.size, SIZE)
         return nullcontext(work)
 
     async def stage(self, order: DiskOrder) -> str:
@@ -325,12 +327,10 @@ class SimulatedStorage:
             raise SrBackendFailure("", "", f"{location} is built on {disk.backing}, not {base}")
         return self._observation(storage, location)
 
-    async def reserve(self, storage: StorageConfig, location: str, *, room: int) -> Path:
+    async def reserve(self, storage: StorageConfig, location: str) -> Path:
         """Return a name for the simulated hypervisor's image."""
         await self._point("reserve")
         self._check(storage)
-        if room > SIZE:
-            raise full(room, SIZE)
         return Path(self._key(storage, location))
 
     async def keep(self, storage: StorageConfig, location: str) -> StorageObservation:

@@ -1,25 +1,59 @@
-"""Translates a bulk write to a directory SR into a request for space (ADR 66)."""
+"""Estimates of the bulk writes to an SR, for all types of storage (ADR 66)."""
 
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import anyio
+import structlog
 
 from host_agent.shell.images.chains import header_of
-from host_agent.shell.images.space_claims import SpaceRequest
-from host_agent.shell.images.space_estimates import merge_bytes
-from host_agent.shell.ports.storage import BulkWrite, MergeWrite, Work, image_named
-from shared.protocol.storage import StorageConfig
+from host_agent.shell.images.qemu_img import ImageOf, source_of
+from host_agent.shell.images.space_estimates import copy_bytes, merge_bytes
+from host_agent.shell.ports.storage import CopyWrite, MergeWrite, Storage, Work, image_named
+from shared.protocol.storage import DiskOrder
+from shared.xenapi.errors import SrBackendFailure
+
+log = structlog.get_logger(__name__)
 
 
-async def space_request(
-    storage: StorageConfig, write: BulkWrite, *, folder: Path, work: Work
-) -> SpaceRequest:
-    """Estimate the space that a write to the SR in `folder` needs."""
-    needed, paths = await _estimate_merge(folder, write, work), (folder / write.target,)
-    return SpaceRequest(directory=folder, needed=needed, paths=paths, reserve=storage.space_reserve)
+@asynccontextmanager
+async def claim_for_copies(
+    storage: Storage, orders: Sequence[DiskOrder], work: Work
+) -> AsyncIterator[Work]:
+    """Claim the space for all orders that are full copies, in each of their SRs.
+
+    Empty disks and overlays need no claim, so snapshots remain possible inside the reserve.
+    """
+    copies = [order for order in orders if order.is_full_copy or order.incoming_bytes]
+    if not copies:
+        yield work
+        return
+    sr = copies[0].storage
+    write = CopyWrite(orders=tuple(order for order in copies if order.storage == sr))
+    others = [order for order in copies if order.storage != sr]
+    async with (
+        storage.claim_space(sr, write, work) as guarded,
+        claim_for_copies(storage, others, guarded) as all_guarded,
+    ):
+        yield all_guarded
 
 
-async def _estimate_merge(folder: Path, merge: MergeWrite, work: Work) -> int:
+async def estimate_copies(orders: Sequence[DiskOrder], image_of: ImageOf, work: Work) -> int:
+    """Return the bytes that the disks allocate when they are complete."""
+    needed = sum(order.incoming_bytes for order in orders)
+    for order in orders:
+        if order.is_full_copy and order.source_storage is not None:
+            try:
+                needed += await copy_bytes(await source_of(order, image_of), order.size, work)
+            except (OSError, SrBackendFailure) as error:
+                # The map of a disk in use can be inconsistent. The copy is still monitored.
+                log.warning("space.estimate_failed", disk=order.source, why=str(error))
+    return needed
+
+
+async def estimate_merge(folder: Path, merge: MergeWrite, work: Work) -> int:
+    """Return the bytes that a merge of images in this directory allocates."""
     above, source, target = (
         folder / image_named(name) for name in (merge.above, merge.source, merge.target)
     )

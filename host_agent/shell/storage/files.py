@@ -10,6 +10,7 @@ import json
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from shutil import rmtree
@@ -29,9 +30,19 @@ from host_agent.shell.images.cluster_sizes import USUAL_BYTES, cluster_bytes
 from host_agent.shell.images.image_map import empty
 from host_agent.shell.images.merges import build_on, merge_down
 from host_agent.shell.images.qemu_img import ImageOf, chain_place, run, source_of
+from host_agent.shell.images.space_claims import CLAIM_PREFIX, SpaceRequest, allocated_bytes
 from host_agent.shell.images.space_guard import guard_space
-from host_agent.shell.ports.storage import BulkWrite, ImagePlace, Work, full, gone, image_named
-from host_agent.shell.storage.bulk_writes import space_request
+from host_agent.shell.ports.storage import (
+    BulkWrite,
+    CopyWrite,
+    ImagePlace,
+    ImageWrite,
+    MergeWrite,
+    Work,
+    gone,
+    image_named,
+)
+from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies, estimate_merge
 from host_agent.shell.storage.isos import measured
 from shared.process.files import flush
 from shared.protocol.disk_images import RAW, Qcow2Header
@@ -87,7 +98,7 @@ class FileStorage:
                 return
             if _names(folder):
                 raise SrNotEmpty
-            for draft in folder.glob(".*.tmp"):
+            for draft in (*folder.glob(".*.tmp"), *folder.glob(f"{CLAIM_PREFIX}*")):
                 draft.unlink(missing_ok=True)
             for left in folder.glob(".import-*"):  # transfer_files.py
                 rmtree(left, ignore_errors=True)
@@ -116,10 +127,10 @@ class FileStorage:
         """Create the files, one after another."""
         disks: list[DiskObservation] = []
         try:
-            for number, order in enumerate(orders):
-                part = work.part(number, len(orders))
-                work.check()
-                disks += await self._make_one(order, part)
+            async with claim_for_copies(self, orders, work) as guarded:
+                for number, order in enumerate(orders):
+                    guarded.check()
+                    disks += await self._make_one(order, guarded.part(number, len(orders)))
             work.check()
         except Exception:  # Not on a cancellation: the next agent resumes the command.
             await self.drop(orders)
@@ -199,9 +210,29 @@ class FileStorage:
     ) -> AsyncIterator[Work]:
         """Claim the space in the SR's directory, where the other hosts of the SR see the claim."""
         folder = await anyio.to_thread.run_sync(_check, storage)
-        request = await space_request(storage, write, folder=folder, work=work)
-        async with guard_space(request, work) as guarded:
+        request = await self._space_request(folder, write, work)
+        async with guard_space(replace(request, reserve=storage.space_reserve), work) as guarded:
             yield guarded
+
+    async def _space_request(self, folder: Path, write: BulkWrite, work: Work) -> SpaceRequest:
+        if isinstance(write, MergeWrite):
+            needed = await estimate_merge(folder, write, work)
+            return SpaceRequest(directory=folder, needed=needed, paths=(folder / write.target,))
+        names = [x.name for x in write.orders] if isinstance(write, CopyWrite) else [write.location]
+        images = [folder / image_named(name) for name in names]
+        paths = (*images, *map(_draft, images))
+        allocated = await anyio.to_thread.run_sync(allocated_bytes, *paths)
+        if isinstance(write, CopyWrite):
+            needed = await estimate_copies(write.orders, self._image_of, work) - allocated
+        elif isinstance(write, ImageWrite):
+            needed = write.size - allocated if write.is_total else write.size
+        else:
+            has_started = await anyio.to_thread.run_sync(any, map(Path.exists, paths))
+            needed = 0 if has_started else write.size
+        needed_max = write.size_max if isinstance(write, ImageWrite) else 0
+        return SpaceRequest(
+            directory=folder, needed=max(0, needed), paths=paths, needed_max=needed_max
+        )
 
     async def stage(self, order: DiskOrder) -> str:
         """Create the draft."""
@@ -286,18 +317,12 @@ class FileStorage:
             raise SrBackendFailure("", "", f"{location} is built on {disk.backing}, not {base}")
         return await _observation(storage, disk)
 
-    async def reserve(self, storage: StorageConfig, location: str, *, room: int) -> Path:
-        """Return the path of a draft, if there is enough space."""
+    async def reserve(self, storage: StorageConfig, location: str) -> Path:
+        """Return the path of a draft."""
 
         def place() -> Path:
             path = _check(storage) / image_named(location)
-            draft = _draft(path)
-            if path.exists():
-                return path
-            free = os.statvfs(path.parent)
-            if not draft.exists() and free.f_bavail * free.f_frsize < room:
-                raise full(room, free.f_bavail * free.f_frsize)
-            return draft
+            return path if path.exists() else _draft(path)
 
         return await anyio.to_thread.run_sync(place)
 

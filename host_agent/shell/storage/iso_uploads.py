@@ -5,8 +5,8 @@ one, which is not the same for two pools that share the folder.
 """
 
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -15,7 +15,9 @@ import anyio
 import anyio.to_thread
 
 from host_agent.shell.images.qemu_img import file_place
-from host_agent.shell.ports.storage import ImagePlace, full
+from host_agent.shell.images.space_claims import SpaceRequest, claim_space
+from host_agent.shell.images.space_guard import guard_space
+from host_agent.shell.ports.storage import ImagePlace, Work
 from host_agent.shell.storage.isos import folder_of, iso_in, measured
 from shared.process.files import flush
 from shared.protocol.disk_images import RAW
@@ -45,6 +47,14 @@ async def make(order: DiskOrder) -> StorageObservation:
 async def empty(order: DiskOrder) -> ImagePlace:
     """Begin the upload anew, and return the options to write it."""
     return file_place(await _written(order.storage, partial(_begin, order)), RAW)
+
+
+@asynccontextmanager
+async def guard_upload(order: DiskOrder, work: Work) -> AsyncIterator[Work]:
+    """Hold the space claim of an upload, as `Storage.claim_space` does for disks."""
+    request = await _written(order.storage, partial(_space_request, order))
+    async with guard_space(request, work) as guarded:
+        yield guarded
 
 
 async def settle(order: DiskOrder) -> StorageObservation:
@@ -87,11 +97,15 @@ def _make(order: DiskOrder) -> StorageObservation:
     path = _path(order.storage, order.name)
     if os.path.lexists(path):
         raise LocationNotUnique(order.storage.sr_uuid, order.name)
-    library = measured(path.parent)
-    if order.size > (free := library.physical_size - library.physical_utilisation):
-        raise full(order.size, free)
+    with claim_space(_space_request(order)):  # Refuse early; the upload makes its own claim.
+        library = measured(path.parent)
     _begin(order)
     return library
+
+
+def _space_request(order: DiskOrder) -> SpaceRequest:
+    draft, reserve = _draft(order.storage, order.name), order.storage.space_reserve
+    return SpaceRequest(directory=draft.parent, needed=order.size, paths=(draft,), reserve=reserve)
 
 
 def _begin(order: DiskOrder) -> Path:

@@ -5,8 +5,8 @@ stopped. Volumes are not files, so these SRs cannot hold the memory of guests.
 """
 
 import asyncio
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
@@ -31,9 +31,21 @@ from host_agent.shell.images.qemu_img import (
     source_of,
     zeroes_place,
 )
+from host_agent.shell.images.space_guard import watch_space
 from host_agent.shell.libvirt.pools import Pool, PoolBusy, Volume, VolumeHeld
-from host_agent.shell.ports.storage import BulkWrite, ImagePlace, Work, full, gone, image_named
+from host_agent.shell.ports.storage import (
+    BulkWrite,
+    CopyWrite,
+    ImagePlace,
+    MergeWrite,
+    Work,
+    full,
+    gone,
+    image_named,
+)
+from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies
 from host_agent.shell.storage.lvm import enlarge
+from shared.protocol.space_reserve import reserve_bytes
 from shared.protocol.sr_places import LVM, RBD, RBD_PREFIX, place_of, rbd_access
 from shared.protocol.storage import (
     DiskObservation,
@@ -48,6 +60,7 @@ T = TypeVar("T")
 # Ceph considers an image open until its client has been silent for 30 s, also if that was a killed qemu-img.
 HELD_S_MAX: Final = 60.0
 _HELD_PAUSE_S: Final = 5.0
+_SPACE_POLL_INTERVAL_S: Final = 10.0
 
 
 class LibvirtCalls(Protocol):
@@ -129,9 +142,10 @@ class PoolStorage:
     async def make(self, orders: tuple[DiskOrder, ...], work: Work) -> StorageObservation:
         """Create the volumes, one after another."""
         try:
-            for number, order in enumerate(orders):
-                work.check()
-                await self._make_one(order, work.part(number, len(orders)))
+            async with claim_for_copies(self, orders, work) as guarded:
+                for number, order in enumerate(orders):
+                    guarded.check()
+                    await self._make_one(order, guarded.part(number, len(orders)))
             work.check()
         except Exception:  # Not on a cancellation: the next agent resumes the command.
             await self.drop(orders)
@@ -177,11 +191,37 @@ class PoolStorage:
         await empty(place, disk.size, work)
         return place
 
-    def claim_space(
-        self, _storage: StorageConfig, _write: BulkWrite, work: Work
-    ) -> AbstractAsyncContextManager[Work]:
-        """Claim nothing: volumes are never merged."""
-        return nullcontext(work)
+    @asynccontextmanager
+    async def claim_space(
+        self, storage: StorageConfig, write: BulkWrite, work: Work
+    ) -> AsyncIterator[Work]:
+        """Check the estimate against a thin pool's free space, and monitor that space.
+
+        A pool has no directory for claims, so only the monitoring limits concurrent jobs. Thick
+        volumes own their space from their creation, and need neither a claim nor a reserve.
+        """
+        if not is_thin(storage) or isinstance(write, MergeWrite):
+            yield work
+            return
+        if isinstance(write, CopyWrite):
+            needed = await estimate_copies(write.orders, self._image_of, work)
+        else:
+            needed = write.size
+
+        async def headroom() -> int:
+            size, taken = await self._call(storage, Pool.refresh)
+            return size - taken - reserve_bytes(size, storage.space_reserve)
+
+        async def check() -> float:
+            with suppress(SrBackendFailure):  # The writer itself reports failing storage.
+                if await headroom() < 0:
+                    raise full(max(needed, available), 0)
+            return _SPACE_POLL_INTERVAL_S
+
+        if needed > (available := await headroom()):
+            raise full(needed, max(0, available))
+        async with watch_space(check, work) as guarded:
+            yield guarded
 
     async def stage(self, order: DiskOrder) -> str:
         """Create the volume, marked as a draft.
@@ -267,7 +307,7 @@ class PoolStorage:
         """Raise: volumes are not built on each other."""
         raise SrOperationNotSupported(storage.sr_uuid)
 
-    async def reserve(self, storage: StorageConfig, location: str, *, room: int) -> Path:
+    async def reserve(self, storage: StorageConfig, location: str) -> Path:
         """Raise: hypervisors write guests' memory only to files."""
         raise SrOperationNotSupported(storage.sr_uuid)
 

@@ -17,6 +17,7 @@ from host_agent.core.images.parts import FileRange, ImageLayout, Part, joined
 from host_agent.core.images.stored import StoredData
 from host_agent.shell.images.chains import open_image
 from host_agent.shell.images.nbd import PIECE_BYTES, ZEROES, ThreadImage
+from host_agent.shell.ports.storage import Space
 from host_agent.shell.streams.kernel import (
     ClientLeftError,
     Pipe,
@@ -29,6 +30,7 @@ from host_agent.shell.streams.kernel import (
     send_file,
 )
 from shared.process.sockets import is_answered
+from shared.protocol.transfer import UNKNOWN_BYTES
 from shared.xenapi.chunks import CHUNKED, HEAD
 from shared.xenapi.errors import VdiIoError, XenApiError
 
@@ -233,24 +235,18 @@ class Target(Protocol):
 
 
 class FileTarget:
-    """A file, which has a descriptor of its own, as the thread may outlive the transfer for a moment.
+    """A file, which has a descriptor of its own, as the thread may outlive the transfer for a moment."""
 
-    `assert_room` raises if there is none for what is still to come.
-    """
-
-    def __init__(self, path: Path, assert_room: Callable[[], None]) -> None:
+    def __init__(self, path: Path) -> None:
         self._file = path.open("r+b", buffering=0)
-        self._assert_room = assert_room
 
     def place(self, offset: int, _length: int) -> int:
         """Go to `offset`, and return the file's descriptor."""
-        self._assert_room()
         self._file.seek(offset)
         return self._file.fileno()
 
     def write(self, offset: int, data: memoryview) -> None:
         """Write at `offset`."""
-        self._assert_room()
         if os.pwrite(self._file.fileno(), data, offset) < len(data):
             raise OSError("the file in between is cut off")
 
@@ -291,11 +287,15 @@ class Receiving(Writing):
     """An import of one disk: `open_target` opens where it goes, for the stream that writes it.
 
     `size` is that of the disk, if the content goes directly into it. It takes `bytes_per_s_max`, if that is set.
+    `space` is the import's space claim, which is checked before each write.
     """
 
-    def __init__(self, open_target: Callable[[Stream], Target], size: int = 0) -> None:
+    def __init__(
+        self, open_target: Callable[[Stream], Target], size: int = 0, *, space: Space | None = None
+    ) -> None:
         super().__init__()
         self.open_target = open_target
+        self.space = space
         self.bytes_per_s_max = 0
         self._size = size
         self._buffer = bytearray(PIECE_BYTES)
@@ -312,12 +312,27 @@ class Receiving(Writing):
         length = int(request.headers.get("Content-Length", "0"))
         self._early = _early(request)[:length] if length else b""
         is_chunked = CHUNKED in parse_qs(urlsplit(request.path).query)
+        self.expect(length, is_chunked=is_chunked)
         with closing(self.open_target(self)) as target, closing(Pipe()) as pipe:
             if not is_chunked:
                 self._write(request.connection, pipe, target, (0, length))
             while is_chunked and (place := self._next_chunk(request.connection, length)):
                 self._write(request.connection, pipe, target, place)
             target.finish()
+
+    def expect(self, length: int, *, is_chunked: bool = False) -> None:
+        """Claim space for content of `length` bytes, or raise SrFull.
+
+        The length of a whole raw disk is no estimate, because the disk may consist mostly of zeros.
+        """
+        is_estimate = not self._size or (is_chunked and length < self._size)
+        if self.space is not None and is_estimate and length < UNKNOWN_BYTES:
+            self.space.expect(length)
+
+    def check_space(self) -> None:
+        """Raise SrFull if the import must not write any more."""
+        if self.space is not None:
+            self.space.check()
 
     def _next_chunk(self, connection: socket.socket, length: int) -> tuple[int, int] | None:
         """Return where the next of XenServer's chunks belongs, and its length; None at their end."""
@@ -347,6 +362,7 @@ class Receiving(Writing):
         offset, length = place
         while length:
             self._keep_pace()
+            self.check_space()
             count = min(PIECE_BYTES, length)
             if not self._early and brings_data(connection):
                 self._pass_on(connection, pipe, target.place(offset, count), count)

@@ -47,6 +47,7 @@ class ReceivingVm(Writing):
                     before = sum(self._disks[name].size for name in opened)
                     opened[folder] = stack.enter_context(closing(disk.receiving.open_target(self)))
                 if data != _ZEROES:
+                    disk.receiving.check_space()
                     self.await_permission()
                     opened[folder].write(place, memoryview(data))
                 self.moved = max(self.moved, before + place + len(data))

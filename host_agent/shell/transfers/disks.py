@@ -9,7 +9,7 @@ use the disk as soon as it has its whole answer: the master has the result by th
 import asyncio
 import errno
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
 from typing import Final
 
@@ -23,7 +23,7 @@ from host_agent.shell.images.image_map import QEMU_IMAGES, files_of
 from host_agent.shell.images.nbd import despite_merges
 from host_agent.shell.ports.images import Images, ReceivedFiles
 from host_agent.shell.ports.notifier import Notifier
-from host_agent.shell.ports.storage import ImagePlace, Storage, Work, full
+from host_agent.shell.ports.storage import ImagePlace, ImageWrite, Storage, Work, full
 from host_agent.shell.storage import iso_uploads
 from host_agent.shell.streams.kernel import STALLED_S_MAX
 from host_agent.shell.streams.server import StreamServer
@@ -171,10 +171,16 @@ class DiskTransfers:
         self, name: str, disk: DiskOrder, work: Work, check: Callable[[], int]
     ) -> None:
         place = await self._empty(disk, work.part(0, 100))
-        async with self._images.opened(place, writes=True) as image:
+        claim: AbstractAsyncContextManager[Work]
+        if disk.storage.type == ISO:
+            claim = iso_uploads.guard_upload(disk, work)
+        else:
+            write = ImageWrite(location=disk.name, size_max=disk.size)
+            claim = self._storage.claim_space(disk.storage, write, work)
+        async with claim as guarded, self._images.opened(place, writes=True) as image:
             path = image.path
-            stream = Receiving(lambda stream: stream.open_image(path), disk.size)
-            await self._moved(name, Transfer(image, disk.size, work, check, stream))
+            stream = Receiving(lambda x: x.open_image(path), disk.size, space=guarded.space)
+            await self._moved(name, Transfer(image, disk.size, guarded, check, stream))
             await image.flush()
 
     async def _empty(self, disk: DiskOrder, work: Work) -> ImagePlace:
@@ -232,13 +238,25 @@ class DiskTransfers:
         self, name: str, disk: DiskOrder, action: ImportDisk, work: Work, check: Callable[[], int]
     ) -> str:
         """Import an image by a file, and return its uuid, if it has one."""
-        async with self._files.new(await self._storage.folder_of(disk.storage)) as file:
+        folder = await self._storage.folder_of(disk.storage)
+        async with AsyncExitStack() as stack:
+            staging = self._files.new(folder, reserve=disk.storage.space_reserve)
+            file = await stack.enter_async_context(staging)
             try:
-                stream = Receiving(lambda _: FileTarget(file.path, file.assert_room))
+                stream = Receiving(lambda _: FileTarget(file.path), space=file.space)
                 transfer = Transfer(file, 0, work.part(0, 2), check, stream)
-                file.expect(lambda: transfer.length - max(transfer.moved, transfer.stream.moved))
                 await self._moved(name, transfer)
+                if file.space is not None:
+                    await anyio.to_thread.run_sync(file.space.release)
                 image = await file.image(action, transfer.length)
+                target = await self._storage.image_of(disk.storage, disk.name, disk.format)
+                needed = await image.estimate(target, work)
+                write = ImageWrite(
+                    location=disk.name, size=needed, is_total=not image.is_difference
+                )
+                work = await stack.enter_async_context(
+                    self._storage.claim_space(disk.storage, write, work)
+                )
                 check()
             except XenApiError as error:
                 raise DiskUntouched(*error.description) from error
@@ -246,9 +264,7 @@ class DiskTransfers:
                 why = f"{file.path.parent.parent}: {error.strerror}"
                 failure = SrBackendFailure(str(error.errno or ""), "", why)
                 raise DiskUntouched(*failure.description) from error
-            if image.is_difference:
-                target = await self._storage.image_of(disk.storage, disk.name, disk.format)
-            else:
+            if not image.is_difference:
                 target = await self._storage.empty(disk, work.part(0, 100))
             await image.apply(target, work.part(1, 2))
             return image.uuid
@@ -431,6 +447,7 @@ class DiskTransfers:
                 transfer.check()
                 if 0 < transfer.size < offset + len(data):
                     raise VdiIoError(f"the content is larger than the disk: {transfer.size} bytes")
+                await transfer.check_space()
                 await transfer.content.write(offset, data)
                 self._count(transfer, offset + len(data) - transfer.moved)
             case EndTransfer(is_complete=is_complete, length=length):

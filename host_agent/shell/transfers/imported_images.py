@@ -21,6 +21,7 @@ from host_agent.core.images.vhd import (
 )
 from host_agent.shell.images.nbd import opened_image
 from host_agent.shell.images.qemu_img import fill, run
+from host_agent.shell.images.space_estimates import copy_bytes, overwrite_bytes
 from host_agent.shell.ports.storage import ImagePlace, Work
 from host_agent.shell.transfers.image_check import check_image
 from shared.protocol.disk_images import (
@@ -69,6 +70,13 @@ class WholeImage:
     uuid: str
     is_difference: bool = False
 
+    async def estimate(self, _target: ImagePlace, work: Work) -> int:
+        """Return the bytes that its data takes."""
+        try:
+            return await copy_bytes(self.source, self.size, work)
+        except SrBackendFailure as error:
+            raise VdiIoError(f"the image is damaged: {error.parameters[2]}") from error
+
     async def apply(self, target: ImagePlace, work: Work) -> None:
         """Write all of it to an empty disk."""
         await apply_image(self.source, target, self.size, work)
@@ -86,6 +94,12 @@ class DifferenceImage:
     def uuid(self) -> str:
         """Its own."""
         return self.difference.own
+
+    async def estimate(self, target: ImagePlace, work: Work) -> int:
+        """Return the bytes of the changes that the disk cannot overwrite in place."""
+        with _reading(self.path) as read:
+            ranges = ((start, length) for _, start, length in self.difference.ranges(read))
+            return await overwrite_bytes(ranges, target, work)
 
     async def apply(self, target: ImagePlace, work: Work) -> None:
         """Write to the disk what differs."""

@@ -5,9 +5,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
 
+import anyio
+
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import Work
-from host_agent.shell.streams.stream import Stream
+from host_agent.shell.streams.stream import Receiving, Stream
 from shared.xenapi.errors import XenApiError
 
 
@@ -42,3 +44,10 @@ class Transfer:
     answered: Notifier = field(default_factory=Notifier)
     is_complete: bool = False
     problem: OSError | XenApiError | None = None
+
+    async def check_space(self) -> None:
+        """Check the space claim before a write that the master relays, and raise SrFull if it fails."""
+        if isinstance(self.stream, Receiving) and self.stream.space is not None:
+            if not self.moved:
+                await anyio.to_thread.run_sync(self.stream.expect, self.length)
+            await anyio.to_thread.run_sync(self.stream.check_space)

@@ -1,14 +1,14 @@
 """Files between a client and a disk, for images that must be whole before the disk is touched.
 
 Rule: each is in the SR of its disk, if that is a folder: there is room for disks, and beside the agent's data is usually the
-pool's log, which must not run out of it. Where it has to be there, as for volumes, enough is left free for the log.
+pool's log, which must not run out of it. Where it has to be there, as for volumes,
+the system disk's reserve protects the log.
 """
 
-import errno
 import os
 import shutil
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,30 +16,24 @@ from typing import Final
 
 import anyio
 
+from host_agent.shell.images.space_claims import SpaceRequest
+from host_agent.shell.images.space_guard import guard_space
 from host_agent.shell.ports.images import ReceivedImage
-from host_agent.shell.ports.storage import full
+from host_agent.shell.ports.storage import Space
 from host_agent.shell.transfers.imported_images import received_image
 from shared.protocol.storage import ImportDisk
-from shared.xenapi.errors import SrBackendFailure
 
 # Folders with files in between, in SRs: this, the host's uuid, and a random end.
 IN_SR: Final = ".import-"
-# Left free beside the agent's data; a nats-server wants half of it.
-KEPT_FREE_BYTES: Final = 4 << 30
 
 
 @dataclass(slots=True)
 class TransferFile:
-    """A file in between, of which `left` bytes are still to come; `is_in_sr`: in the disk's SR."""
+    """A file in between; `space` is the claim for it."""
 
     descriptor: int
     path: Path
-    is_in_sr: bool
-    left: Callable[[], int] = lambda: 0
-
-    def expect(self, left: Callable[[], int]) -> None:
-        """Let `left` tell how many bytes are still to come."""
-        self.left = left
+    space: Space | None
 
     async def read(self, offset: int, length: int) -> bytes:
         """Return `length` bytes from `offset`."""
@@ -49,26 +43,10 @@ class TransferFile:
         """Write at `offset`.
 
         Raises:
-            SrFull, SrBackendFailure: what is still to come does not fit.
             OSError: not all of it could be written.
         """
-        await anyio.to_thread.run_sync(self.assert_room)
         if await anyio.to_thread.run_sync(os.pwrite, self.descriptor, data, offset) < len(data):
             raise OSError("the file in between is cut off")
-
-    def assert_room(self) -> None:
-        """Check that what is still to come fits.
-
-        Raises:
-            SrFull, SrBackendFailure: it does not.
-        """
-        found, left = os.fstatvfs(self.descriptor), self.left()
-        free = found.f_bavail * found.f_frsize
-        if self.is_in_sr and left > free:
-            raise full(left, free)
-        if not self.is_in_sr and free < left + KEPT_FREE_BYTES:
-            text = f"{self.path.parent} has no room for an image of {left} bytes, {free} are free"
-            raise SrBackendFailure(str(errno.ENOSPC), "", text)
 
     async def image(self, action: ImportDisk, length: int) -> ReceivedImage:
         """Return the image that the file holds, without what it may have behind its end."""
@@ -85,17 +63,21 @@ class TransferFiles:
         self._cleared: set[Path] = set()
 
     @asynccontextmanager
-    async def new(self, sr: Path | None) -> AsyncIterator[TransferFile]:
+    async def new(self, sr: Path | None, *, reserve: int) -> AsyncIterator[TransferFile]:
         """Yield a new file, in the SR's folder if it has one, and delete it afterwards; those of earlier agents go first."""
-        file = await anyio.to_thread.run_sync(self._make, sr)
+        descriptor, path = await anyio.to_thread.run_sync(self._make, sr)
+        request = SpaceRequest(
+            directory=sr or self._folder, needed=0, paths=(path,), reserve=reserve if sr else 0
+        )
         try:
-            yield file
+            async with guard_space(request) as work:
+                yield TransferFile(descriptor, path, work.space)
         finally:
-            os.close(file.descriptor)
+            os.close(descriptor)
             with anyio.CancelScope(shield=True):
-                await anyio.to_thread.run_sync(shutil.rmtree, file.path.parent, True)
+                await anyio.to_thread.run_sync(shutil.rmtree, path.parent, True)
 
-    def _make(self, sr: Path | None) -> TransferFile:
+    def _make(self, sr: Path | None) -> tuple[int, Path]:
         place = sr or self._folder
         if place not in self._cleared:
             for left in place.glob(f"{self._begin}*"):
@@ -107,4 +89,4 @@ class TransferFiles:
         folder = Path(tempfile.mkdtemp(dir=place, prefix=self._begin))
         path = folder / "image"
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        return TransferFile(descriptor, path, is_in_sr=sr is not None)
+        return descriptor, path

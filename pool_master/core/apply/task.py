@@ -126,6 +126,8 @@ def _(pool: Pool, event: ev.CancelRequested, _recorded: ev.Recorded, task: Task)
     if task.is_finished:
         return []
     if (running := pool.operations.get(task.ref)) is not None:
+        if isinstance(running, Operation) and event.error_info:
+            running = changed(running, cancel_reason=event.error_info)
         pool.operations[task.ref] = changed(running, is_cancelling=True)
     return pool.put(changed(task, status=TaskStatus.CANCELLING, is_cancellable=False))
 

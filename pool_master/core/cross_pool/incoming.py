@@ -79,6 +79,7 @@ from shared.xenapi.refs import (
     NULL_VDI,
     HostRef,
     TaskRef,
+    VdiRef,
     VmRef,
     VtpmRef,
     derive_ref,
@@ -177,6 +178,7 @@ def _created(pool: Pool, sent: SentVm, host: HostRef, context: Context) -> list[
         vdis=tuple(created.vdi for created in vdis.values()),
         devices={disk.vbd.userdevice: disk.device for disk in sent.disks},
         is_halted=sent.is_halted,
+        allocated=_allocated(sent, vdis),
         contents={
             created.vdi: sent.disks[number].content
             for number, created in vdis.items()
@@ -186,6 +188,15 @@ def _created(pool: Pool, sent: SentVm, host: HostRef, context: Context) -> list[
     kind, incarnation = VmOperation.MIGRATE_SEND, sent.incarnation
     accepted = accept(vm, kind, context, host=host, incarnation=incarnation, arguments=arguments)
     return preserving_plan(pool, [*draft.events, changed(accepted, destination=host)], context)
+
+
+def _allocated(sent: SentVm, vdis: dict[int, sev.VdiCreated]) -> dict[VdiRef, int]:
+    """Return the other pool's estimate of the data in each new disk, where it has sent one."""
+    return {
+        created.vdi: min(sent.disks[number].allocated, created.config.virtual_size)
+        for number, created in vdis.items()
+        if sent.disks[number].allocated > 0
+    }
 
 
 def _check_names(sent: SentVm) -> None:
@@ -263,7 +274,7 @@ def answer_request(pool: Pool, request: MigrationRequest, task: TaskRef) -> Migr
         if phase is Phase.SETTLE:
             return MigrationAnswer(state=MigrationState.SETTLING)
         if operation.is_cancelling:
-            error = tuple(TaskCancelled(task).description)
+            error = operation.cancel_reason or tuple(TaskCancelled(task).description)
             return MigrationAnswer(state=MigrationState.ABSENT, error=error)
         if phase is Phase.PREPARE:
             progress = pool.tasks[task].progress

@@ -81,12 +81,14 @@ class SentDisk(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A disk of the VM, or an empty drive, with the SR that it gets.
 
     `device` is its name in the guest. Of a Halted VM, `content` is the URL at which the other pool reads it.
+    `allocated` estimates its data in bytes; 0 if that is unknown.
     """
 
     vbd: VbdConfig
     device: str
     vdi: VdiConfig | None = None
     content: str = ""
+    allocated: int = 0
 
 
 class SentVtpm(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -27,6 +27,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.disks import vbds_of_vm
+from pool_master.core.rules.space import allocated_bytes
 from pool_master.core.rules.vifs import vifs_of
 from pool_master.core.schema.datamodel import EMPTY_MAP, command
 from pool_master.core.state import arguments as args
@@ -45,6 +46,7 @@ from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     HandleInvalid,
     OperationNotAllowed,
+    SrFull,
     TaskCancelled,
     VmMigrateFailed,
     XenApiError,
@@ -133,7 +135,8 @@ def _sent(
         sr = arguments.srs.get(vbd.config.VDI)
         config = None if vdi is None or sr is None else changed(vdi.config, SR=sr)
         content = contents.get(vbd.config.VDI, "")
-        disks.append(SentDisk(vbd=vbd.config, device=vbd.device, vdi=config, content=content))
+        disk = SentDisk(vbd=vbd.config, device=vbd.device, vdi=config, content=content)
+        disks.append(changed(disk, allocated=allocated_bytes(pool, vdi) if vdi else 0))
     networks, host = arguments.networks, pool.hosts.get(vm.resident_on)
     vtpms = [pool.vtpms[ref] for ref in vm.VTPMs]
     return SentVm(
@@ -191,7 +194,8 @@ def _next(pool: Pool, operation: Operation, vm: Vm, answer: MigrationAnswer) -> 
         case Phase.PREPARE if answer.progress > pool.tasks[task].progress:
             return [ev.OperationProgressed(task=task, progress=answer.progress)]
         case Phase.MOVE if answer.state is MigrationState.ABSENT and not operation.is_cancelling:
-            return [ev.CancelRequested(task=task)]
+            is_full = answer.error[:1] == (SrFull.code,)
+            return [ev.CancelRequested(task=task, error_info=answer.error if is_full else ())]
         case Phase.SETTLE:
             return _settled(pool, operation, vm, answer)
         case _:

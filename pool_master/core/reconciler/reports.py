@@ -23,6 +23,7 @@ from pool_master.core.rules.defects import despite_defects, failed_by_defect, na
 from pool_master.core.rules.domains import after_failure, is_halted
 from pool_master.core.state.pool import HostsOperation, Pool, StaleDomain, stale_key
 from pool_master.core.state.task import Operation
+from pool_master.core.vm.migration_steps import decide_space_exhausted
 from pool_master.core.vm.waiting import release_waiting
 from shared.protocol import messages as msg
 from shared.protocol.fields import made_of
@@ -77,6 +78,8 @@ def _decide_body(  # noqa: PLR0911 - one return a case
             return decide_thawed(pool, host, body, context)
         case msg.FolderMeasured():
             return decide_measured(pool, host, body)
+        case msg.SpaceExhausted():
+            return decide_space_exhausted(pool, host, body)
         case msg.MachineStops():
             return decide_machine_stops(pool, host, context)
         case msg.FreeMemoryChanged() | msg.HostInventory():

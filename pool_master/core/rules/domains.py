@@ -16,7 +16,7 @@ from shared.protocol.disk_locks import lock_error
 from shared.protocol.fields import made_of
 from shared.protocol.messages import CommandFailed, DomainObservation, DomainState
 from shared.xenapi.enums import PowerState
-from shared.xenapi.errors import VmBadPowerState, VmMigrateFailed
+from shared.xenapi.errors import TaskCancelled, VmBadPowerState, VmMigrateFailed
 from shared.xenapi.refs import HostRef
 
 # The states of a domain whose guest can run on.
@@ -131,6 +131,8 @@ def domain_left(operation: Operation, vm: Vm) -> ev.StaleDomainFound:
 
 def error_of(pool: Pool, operation: Operation, vm: Vm, answer: CommandFailed) -> tuple[str, ...]:
     """Return a host's error for clients: with references in place of the uuids and file names that hosts know."""
+    if operation.cancel_reason and answer.code == TaskCancelled.code:
+        return operation.cancel_reason
     if answer.code == VmMigrateFailed.code:
         text = answer.parameters[-1] if answer.parameters else ""
         failed = VmMigrateFailed(vm.ref, vm.resident_on, operation.destination, text)

@@ -111,7 +111,8 @@ class Incoming(Arguments, frozen=True):
 
     `source` is the name of the other pool, `authority` who has certified its hosts, `address` that of the one that sends the
     guest. If the VM `is_halted`,
-    `contents` are the URLs at which its disks are read, by the new ones.
+    `contents` are the URLs at which its disks are read, by the new ones. `allocated` is the other pool's estimate of each
+    disk's data in bytes.
     """
 
     source: str
@@ -121,6 +122,7 @@ class Incoming(Arguments, frozen=True):
     is_halted: bool = False
     contents: dict[VdiRef, str] = field(default_factory=dict)
     authority: HostsAuthority = HostsAuthority()
+    allocated: dict[VdiRef, int] = field(default_factory=dict)
 
 
 class Vcpus(Arguments, frozen=True):

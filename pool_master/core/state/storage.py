@@ -19,6 +19,7 @@ from pool_master.core.schema.datamodel import (
 )
 from pool_master.core.state import arguments as args
 from shared.protocol.codec import EPOCH
+from shared.protocol.ranges import SPACE_RESERVE_RANGE
 from shared.xenapi.enums import OnBoot, StorageOperation, VbdMode, VbdType, VdiOperation, VdiType
 from shared.xenapi.refs import (
     NULL_TASK,
@@ -58,6 +59,14 @@ class Sr(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     tags: Annotated[tuple[str, ...], rw("user-specified tags for categorization purposes")] = ()
     sm_config: Annotated[StringMap, rw("data that the storage itself keeps")] = NO_ENTRIES
+    space_reserve: Annotated[
+        int,
+        rw(
+            "vmpool's own: bytes that merges, copies and imports leave free for running guests;"
+            " 0 selects a default that depends on the SR's size",
+            range=SPACE_RESERVE_RANGE,
+        ),
+    ] = 0
 
 
 class Sm(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

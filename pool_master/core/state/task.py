@@ -89,6 +89,7 @@ class Operation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False,
     arguments: args.VmArguments | None = None
     step: int = 0
     is_cancelling: bool = False
+    cancel_reason: tuple[str, ...] = ()
 
     @property
     def command_id(self) -> str:

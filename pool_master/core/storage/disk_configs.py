@@ -16,6 +16,7 @@ from pool_master.core.state.storage import Vbd, Vdi
 from pool_master.core.state.vm import Vm
 from shared.protocol.disk_places import boot_image
 from shared.protocol.migration import Arrival
+from shared.protocol.ranges import SPACE_RESERVE_RANGE
 from shared.protocol.sr_places import place_of, rbd_access
 from shared.protocol.storage import DiskConfig, DiskOrder, StorageConfig
 from shared.xenapi.enums import VbdMode, VbdType
@@ -28,7 +29,11 @@ def storage_config(pool: Pool, ref: SrRef, host: HostRef) -> StorageConfig | Non
     if sr is None or pbd is None:
         return None
     return StorageConfig(
-        sr_uuid=sr.uuid, type=sr.type, shared=sr.shared, device_config=pbd.device_config
+        sr_uuid=sr.uuid,
+        type=sr.type,
+        shared=sr.shared,
+        device_config=pbd.device_config,
+        space_reserve=SPACE_RESERVE_RANGE.clamp(sr.space_reserve),
     )
 
 

@@ -30,6 +30,7 @@ from pool_master.core.rules.domains import (
     is_halted,
     power_state_of,
 )
+from pool_master.core.rules.space import allocated_bytes
 from pool_master.core.rules.vm_traits import Trait, those
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
@@ -57,10 +58,10 @@ from shared.protocol.messages import (
     MoveDisk,
     SettleMigration,
 )
-from shared.protocol.storage import DiskConfig, DiskOrder, MakeDisks
+from shared.protocol.storage import DiskConfig, DiskOrder, MakeDisks, SpaceExhausted
 from shared.xenapi.enums import PowerState, VmOperation
-from shared.xenapi.errors import HostNotLive, HostOffline, VmMigrateFailed
-from shared.xenapi.refs import NULL_HOST, NULL_VM, HostRef, VdiRef
+from shared.xenapi.errors import HostNotLive, HostOffline, SrFull, VmMigrateFailed
+from shared.xenapi.refs import NULL_HOST, NULL_VM, HostRef, TaskRef, VdiRef
 
 _CROSSES_POOLS: Final = (args.Outgoing, args.Incoming)
 MIGRATING: Final = those(Trait.MIGRATES)
@@ -90,7 +91,7 @@ def is_settling(operation: Operation) -> bool:
 
 
 def make_disks(
-    pool: Pool, operation: Operation, _vm: Vm, contents: Mapping[VdiRef, str] = EMPTY_MAP
+    pool: Pool, operation: Operation, vm: Vm, contents: Mapping[VdiRef, str] = EMPTY_MAP
 ) -> MakeDisks | None:
     """Return what the destination does first; `contents`: the URLs at which another pool's Halted VM has its disks."""
     orders = []
@@ -106,6 +107,7 @@ def make_disks(
             format=vdi.format,
             source=contents.get(ref, ""),
             source_format=RAW,
+            incoming_bytes=_incoming_bytes(pool, operation, vm, ref),
         )
         if (base := pool.vdis.get(vdi.parent)) is not None:
             made = replace(
@@ -120,10 +122,53 @@ def make_disks(
     return MakeDisks(orders=tuple(orders))
 
 
+def _incoming_bytes(pool: Pool, operation: Operation, vm: Vm, copy: VdiRef) -> int:
+    """Return the estimated bytes that another host sends to a new disk."""
+    if isinstance(operation.arguments, args.Incoming):
+        return operation.arguments.allocated.get(copy, 0)
+    source = next(
+        (pool.vdis.get(old) for old, new in moves_of(operation).items() if new == copy), None
+    )
+    if source is None or operation.destination == vm.resident_on:
+        return 0  # The host maps a disk of its own guest itself: see `_local_copy`.
+    if pool.vdis[copy].parent in pool.vdis:
+        return source.physical_utilisation  # Only the uppermost image is sent.
+    return allocated_bytes(pool, source)
+
+
+def _local_copy(pool: Pool, operation: Operation) -> DiskOrder | None:
+    """Return the one disk that moves within a host, as a copy of its source."""
+    ((old, new),) = moves_of(operation).items()
+    source, copy, host = pool.vdis[old], pool.vdis[new], operation.destination
+    if (storage := storage_config(pool, copy.config.SR, host)) is None:
+        return None
+    return DiskOrder(
+        storage=storage,
+        name=copy.location,
+        size=copy.config.virtual_size,
+        format=copy.format,
+        source=source.location,
+        source_format=source.format,
+        source_storage=storage_config(pool, source.config.SR, host),
+        source_layers=names_below(pool, source),
+    )
+
+
+def decide_space_exhausted(pool: Pool, host: HostRef, report: SpaceExhausted) -> list[ev.Event]:
+    """Cancel a migration whose disks no longer fit at the destination, unless it is too late."""
+    operation = pool.operations.get(TaskRef(report.task))
+    if not isinstance(operation, Operation) or operation.kind not in MIGRATING:
+        return []
+    if operation.destination != host or operation.is_cancelling or is_settling(operation):
+        return []
+    error = SrFull(str(report.needed), str(report.available))
+    return [ev.CancelRequested(task=operation.task, error_info=tuple(error.description))]
+
+
 def _send(pool: Pool, operation: Operation, vm: Vm) -> HostAction | None:
     disks = _disks_there(pool, operation, vm)
     if operation.destination == vm.resident_on:
-        return MoveDisk(disk=disks[0]) if disks else None
+        return MoveDisk(disk=disks[0], copy=_local_copy(pool, operation)) if disks else None
     assert isinstance(operation.arguments, args.Migration | args.DiskMigration)
     way = way_to(pool.hosts[operation.destination])
     above = _above(pool, operation, vm)

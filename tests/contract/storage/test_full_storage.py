@@ -12,6 +12,7 @@ import pytest
 from host_agent.shell.transfers.disks import DiskTransfers, DiskUntouched
 from shared.process.tls import TlsSettings
 from shared.protocol.disk_images import QCOW2, RAW, VHD
+from shared.protocol.space_reserve import reserve_bytes
 from shared.protocol.storage import DiskOrder, ImportDisk
 from shared.protocol.transfer import TransferOpened
 from shared.xenapi.errors import SrFull
@@ -27,6 +28,7 @@ from tests.contract.storage.test_storage_contract import (
 )
 
 HELD = 24 * MIB
+USABLE = ROOM - reserve_bytes(ROOM)
 
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0 or shutil.which("qemu-img") is None, reason="takes root and qemu-img"
@@ -46,16 +48,15 @@ async def test_a_copy_that_does_not_fit_is_told_what_room_there_was(small: Path)
             await storage.make((copy,), calm())
 
         _, wanted, there = refusal.value.description
-        assert int(wanted) == source.size
-        # What the half copy had taken is free again: nobody is to believe that there was nothing.
-        assert ROOM - HELD - 2 * MIB < int(there) <= ROOM - HELD
+        assert HELD <= int(wanted) < HELD + MIB
+        assert USABLE - HELD - MIB < int(there) <= USABLE - HELD
         assert [path.name for path in (small / "sr").glob("*.qcow2")] == [source.name]
 
 
 def put(url: str, body: bytes) -> tuple[int, str]:
     place = urlsplit(url)
     connection = http.client.HTTPConnection(place.netloc, timeout=300)
-    connection.request("PUT", place.path, body)
+    connection.request("PUT", f"{place.path}?{place.query}", body)
     answer = connection.getresponse()
     return answer.status, answer.read().decode()
 
@@ -81,8 +82,8 @@ async def test_an_import_that_does_not_fit_says_so_and_releases_what_it_took(sma
         _, wanted, there = refusal.value.description
         assert answered == (409, f"SR_FULL {wanted} {there}\n")
         assert int(wanted) == disk.size
-        # Read after it was emptied.
-        assert ROOM - 2 * MIB < int(there) <= ROOM
+        # The figure includes the space that the import had taken, and has released.
+        assert USABLE - 2 * MIB < int(there) <= ROOM
         free = os.statvfs(small)
         assert free.f_bavail * free.f_frsize > ROOM - 2 * MIB
         # As small as a new disk: also the tables of what half the import held are gone.

@@ -414,7 +414,7 @@ async def test_what_volumes_cannot_do_is_refused(place: Place, tmp_path: Path) -
     async with a_host(place, tmp_path) as host:
         order = host.order(await host.disk())
         with pytest.raises(SrOperationNotSupported):
-            await host.storage.reserve(host.sr, order.name, room=SIZE)
+            await host.storage.reserve(host.sr, order.name)
         assert await host.storage.find(host.sr, order.source) is None
 
 

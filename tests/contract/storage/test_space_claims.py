@@ -8,6 +8,8 @@ from pathlib import Path
 import anyio
 import pytest
 
+from cli.backup.copy import restic
+from cli.backup.space import NoSpace, claim_directory, guard_download
 from host_agent.shell.images.space_claims import CLAIM_PREFIX, SpaceRequest, claim_space
 from host_agent.shell.images.space_estimates import merge_bytes
 from host_agent.shell.images.space_guard import guard_space
@@ -93,3 +95,38 @@ async def test_a_merge_needs_only_the_clusters_that_its_target_lacks(tmp_path: P
     assert await merge_bytes(base, top) // MIB == 3  # a pull
     await anyio.run_process(("qemu-img", "commit", "-qd", top))
     assert await merge_bytes(top, base) == 0
+
+
+def test_a_backup_is_refused_by_its_length_unless_its_disk_is_thick(small: Path) -> None:
+    def download(*, is_thick: bool, pieces: int) -> None:
+        draft = small / "image"
+        with (
+            guard_download(
+                small, draft, on_moved=lambda *_: None, is_thick=lambda: is_thick
+            ) as on_moved,
+            draft.open("wb", buffering=0) as file,
+        ):
+            for _ in range(pieces):
+                file.write(bytes(MIB))
+                on_moved(file.tell(), GIB)
+
+    with pytest.raises(NoSpace, match=r"SR_FULL.*1(\.0)? GiB needed, 38(\.0)? MiB available"):
+        download(is_thick=False, pieces=1)
+    (small / "image").unlink()
+    download(is_thick=True, pieces=30)
+    (small / "image").unlink()
+    with pytest.raises(NoSpace):
+        download(is_thick=True, pieces=100)
+    assert shutil.disk_usage(small).free > 0
+
+
+def test_a_download_from_s3_is_stopped_at_the_reserve(
+    small: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program = tmp_path / "restic"
+    program.write_text(f"#!/bin/sh\nhead -c 39M /dev/zero >{small}/image\nexec sleep 600\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("RESTIC_PASSWORD", "secret")
+    with pytest.raises(NoSpace), claim_directory(small, small / "image", needed=MIB) as claim:
+        restic("repository", "restore", check=claim.check)

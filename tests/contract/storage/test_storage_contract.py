@@ -14,7 +14,7 @@ from typing import Any
 import anyio
 import pytest
 
-from host_agent.shell.ports.storage import Cancelled, Storage, Work
+from host_agent.shell.ports.storage import Cancelled, MemoryWrite, Storage, Work
 from host_agent.shell.simulated.storage import FolderMapping, SimulatedStorage
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.transfers.disks import DiskTransfers
@@ -422,7 +422,7 @@ async def test_what_another_program_wrote_is_a_disk_once_it_is_kept(
 ) -> None:
     async with an_sr(kind, tmp_path) as (storage, sr):
         name = new_name("raw")
-        place = await storage.reserve(sr, name, room=MIB)
+        place = await storage.reserve(sr, name)
         if kind == FILES:
             place.write_bytes(b"x" * 1000)
         assert await names_in(storage, sr) == []
@@ -435,7 +435,7 @@ async def test_what_another_program_wrote_is_a_disk_once_it_is_kept(
         found = await storage.find(sr, name)
         assert found is not None
         # What follows "#" in a simulated host's answer says which copy it is.
-        assert str(await storage.reserve(sr, name, room=MIB)) == str(found).partition("#")[0]
+        assert str(await storage.reserve(sr, name)) == str(found).partition("#")[0]
         if kind == FILES:
             assert found.read_bytes() == b"x" * 1000
         await storage.delete(sr, name)
@@ -445,15 +445,17 @@ async def test_what_another_program_wrote_is_a_disk_once_it_is_kept(
 @on_every_storage
 async def test_a_place_is_only_given_where_there_is_room(kind: str, tmp_path: Path) -> None:
     async with an_sr(kind, tmp_path) as (storage, sr):
+        write = MemoryWrite(location=new_name("raw"), size=1 << 60)
         with pytest.raises(SrFull):
-            await storage.reserve(sr, new_name("raw"), room=1 << 60)
+            async with storage.claim_space(sr, write, calm()):
+                pass
 
 
 @needs_qemu
 async def test_what_was_written_and_not_kept_is_deleted_with_its_disk(tmp_path: Path) -> None:
     async with an_sr(FILES, tmp_path) as (storage, sr):
         name = new_name("raw")
-        place = await storage.reserve(sr, name, room=MIB)
+        place = await storage.reserve(sr, name)
         place.write_bytes(b"x")
         await storage.delete(sr, name)
         assert not place.exists()

@@ -20,7 +20,7 @@ def fill(disk: Path, piece: bytes) -> None:
     archive = Archive(io.BytesIO(data), len(data))
     archive.index()
     disk.touch()
-    receiving = Receiving(lambda _: FileTarget(disk, lambda: None))
+    receiving = Receiving(lambda _: FileTarget(disk))
     vm = ReceivingVm(archive, {"Ref:1": FilledDisk(receiving, SIZE)})
     vm.permit()
     vm.move(cast("BaseHTTPRequestHandler", None))

@@ -7,18 +7,19 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostSilent
+from pool_master.core.log.storage_events import VdiMeasured
 from pool_master.core.reconciler.commands import plan
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.vm.disk_migration import MOVES_DISKS
-from pool_master.core.vm.migration_steps import arrivals
+from pool_master.core.vm.migration_steps import arrivals, decide_space_exhausted
 from shared.protocol.messages import (
     DomainState,
     MigrateDomain,
     MoveDisk,
     SettleMigration,
 )
-from shared.protocol.storage import MakeDisks
+from shared.protocol.storage import MakeDisks, SpaceExhausted
 from shared.xenapi.enums import PowerState, VbdMode
 from shared.xenapi.refs import NULL_VM, HostRef, SrRef, VdiRef, derive_ref
 from tests.support.facts import (
@@ -135,6 +136,28 @@ def test_a_migration_that_fails_leaves_the_guest_its_disk_and_deletes_the_other(
     assert (disk_of(example), example.vm().resident_on) == (VDI, HOST)
     assert example.vm().power_state is PowerState.RUNNING
     assert deleted(example) == [(NEW, HOST_2)]
+
+
+def test_the_destination_receives_an_estimate_and_the_reserve() -> None:
+    size = apart().pool.vdis[VDI].config.virtual_size
+    example = apart(VdiMeasured(vdi=VDI, virtual_size=size, physical_utilisation=4096))
+    example.when_called("SR.set_space_reserve", THERE, 512).then_so()
+    example.when_called("VM.migrate_send", VM, TO_HOST_2, True, {VDI: THERE}, {}, {}, {}).then_so()
+    ((_, command),) = plan(example.pool, list(example.pool.operations))
+    assert isinstance(command.action, MakeDisks)
+    (order,) = command.action.orders
+    assert (order.incoming_bytes, order.storage.space_reserve) == (4096, 512)
+
+
+def test_a_migration_is_cancelled_when_the_destination_runs_out_of_space() -> None:
+    shortage = SpaceExhausted(task=task(1), needed=2, available=1)
+    assert decide_space_exhausted(moving().pool, HOST, shortage) == []
+    assert decide_space_exhausted(settling().pool, HOST_2, shortage) == []
+    example = moving().when_host_says(shortage, number=2).then_so()
+    assert example.pool.operations[task(1)].is_cancelling
+    example.when_failed(1, "TASK_CANCELLED", observation=seen()).then_so()
+    assert example.pool.tasks[task(1)].error_info == ("SR_FULL", "2", "1")
+    assert (disk_of(example), deleted(example)) == (VDI, [(NEW, HOST_2)])
 
 
 def test_a_guest_that_ends_before_it_has_left_keeps_its_disk() -> None:

@@ -1,0 +1,89 @@
+"""Holds space claims for disks that another host fills in a live storage migration (ADR 66).
+
+The destination runs no command while the data arrives, and cannot safely abort the migration,
+because the source may be handing over the guest at that moment. It therefore reports a shortage to
+the master, which cancels the migration at the source.
+"""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+import anyio
+import structlog
+
+from host_agent.shell.ports.storage import Storage, Work
+from host_agent.shell.storage.bulk_writes import claim_for_copies
+from shared.protocol.storage import DiskOrder, SpaceExhausted
+from shared.xenapi.errors import SrFull, XenApiError
+
+_POLL_INTERVAL_S: Final = 0.05
+# After a failed migration, another host of a shared SR may be the one that deletes the disks.
+_EXISTENCE_POLLS: Final = 200
+_MIGRATION_S_MAX: Final = 7 * 24 * 3600.0
+
+log = structlog.get_logger(__name__)
+
+
+class IncomingDisks:
+    """The disks that are migrating to this host, by the task of their migration."""
+
+    def __init__(self) -> None:
+        self._orders: dict[str, tuple[DiskOrder, ...]] = {}
+        self._start: Callable[[str], object] | None = None
+
+    async def run(
+        self, storage: Storage, report: Callable[[SpaceExhausted], Awaitable[object]]
+    ) -> None:
+        """Monitor the disks that `expect` names, until cancelled."""
+        try:
+            async with anyio.create_task_group() as tasks:
+                self._start = lambda task: tasks.start_soon(self._monitor, storage, report, task)
+                await anyio.sleep_forever()
+        finally:
+            self._start = None
+
+    def expect(self, task: str, orders: tuple[DiskOrder, ...]) -> None:
+        """Start to monitor the new disks that a live migration fills, if there are any."""
+        incoming = tuple(x for x in orders if x.incoming_bytes and not x.is_full_copy)
+        if incoming and self._start is not None and task not in self._orders:
+            self._orders[task] = incoming
+            self._start(task)
+
+    def finish(self, task: str) -> None:
+        """Release the claims of a migration whose disks have arrived."""
+        self._orders.pop(task, None)
+
+    def forget(self, location: str) -> None:
+        """Release the claims of the failed migration to which a deleted disk belonged."""
+        for task, orders in list(self._orders.items()):
+            if any(order.name == location for order in orders):
+                self.finish(task)
+
+    async def _monitor(
+        self, storage: Storage, report: Callable[[SpaceExhausted], Awaitable[object]], task: str
+    ) -> None:
+        orders = self._orders.get(task, ())
+        try:
+            async with claim_for_copies(
+                storage, orders, Work(lambda _: None, lambda: False)
+            ) as work:
+                with anyio.move_on_after(_MIGRATION_S_MAX):
+                    await self._wait(storage, task, work)
+        except SrFull as shortage:
+            needed, available = map(int, shortage.parameters)
+            await report(SpaceExhausted(task=task, needed=needed, available=available))
+        except (OSError, XenApiError) as error:
+            log.warning("space.not_monitored", task=task, why=str(error))
+        finally:
+            self.finish(task)
+
+    async def _wait(self, storage: Storage, task: str, work: Work) -> None:
+        polls = 0
+        while orders := self._orders.get(task):
+            work.check()
+            polls += 1
+            with suppress(OSError):
+                if polls % _EXISTENCE_POLLS == 0 and not await storage.has_all(orders):
+                    return
+            await anyio.sleep(_POLL_INTERVAL_S)

@@ -1,0 +1,59 @@
+"""House rule: code that writes in bulk runs under a space claim (ADR 66)."""
+
+import re
+from typing import Final
+
+import pytest
+
+from tests.test_house_rules import ROOT, name_of, python_files
+
+# The calls through which the product writes the data of disks, of memory or of backups.
+BULK_WRITE: Final = re.compile(
+    r"""\("(?:convert|commit|rebase)",|"restore", \w+\.id|writes=True|\bfill\(|(?<!\.)\bdownload\("""
+    r"|\.(?:run_disk_job|blockCommit|blockPull|blockRebase|blockCopy|backupBegin)\b"
+    r"|hypervisor\.(?:suspend|dump)\b|\bmemory=place\b"
+)
+CLAIM: Final = re.compile(
+    r"\b(?:claim_space|guard_space|claim_for_copies|memory_image|claim_directory|guard_download)\("
+)
+# The master only relays disk data to hosts.
+WRITERS: Final = ("host_agent", "cli", "client", "machine")
+AGENT: Final = "host_agent/shell/"
+# Modules whose bulk writes run under the claim of another module.
+CLAIMED_BY: Final = {
+    f"{AGENT}images/merges.py": f"{AGENT}commands/storage.py",
+    f"{AGENT}images/qemu_img.py": f"{AGENT}storage/volumes.py",
+    f"{AGENT}libvirt/copies.py": f"{AGENT}commands/live_copies.py",
+    f"{AGENT}libvirt/image_chains.py": f"{AGENT}commands/storage.py",
+    f"{AGENT}transfers/imported_images.py": f"{AGENT}transfers/disks.py",
+}
+EXEMPT: Final = {
+    f"{AGENT}images/image_map.py": "only discards data",
+    f"{AGENT}simulated/storage.py": "simulates storage",
+    f"{AGENT}storage/lvm.py": "writes to a thick volume, which owns its space",
+    "cli/disks/contents.py": "exports to a file that the user names",
+    "cli/disks/vm_export.py": "exports to a file that the user names",
+}
+
+
+def is_unclaimed(text: str) -> bool:
+    """Return whether a module writes in bulk without claiming space itself."""
+    calls = re.sub(r"def \w+", "", text)
+    return bool(BULK_WRITE.search(calls)) and not CLAIM.search(calls)
+
+
+def test_every_bulk_writer_claims_space() -> None:
+    """A new writer claims space itself, or is added to one of the two tables above."""
+    texts = {name_of(path): path.read_text(encoding="utf-8") for path in python_files(*WRITERS)}
+    unclaimed = {name for name, text in texts.items() if is_unclaimed(text)}
+    assert unclaimed - {*CLAIMED_BY, *EXEMPT} == set()
+    assert [x for x in CLAIMED_BY.values() if not CLAIM.search(texts[x])] == []
+    assert [name for name in (*CLAIMED_BY, *EXEMPT) if not (ROOT / name).exists()] == []
+
+
+@pytest.mark.parametrize(
+    "source", ['await run(("convert", a, b))', "domain.blockPull(disk)", "download(client, path)"]
+)
+def test_a_writer_without_a_claim_is_found(source: str) -> None:
+    assert is_unclaimed(source)
+    assert not is_unclaimed(f"with claim_space(request): {source}")
