@@ -84,6 +84,7 @@ MORE: Final = {
         "update": "up.update:update",
         "backup": "log.backup:backup",
         "restore": "log.backup:restore",
+        "confirm-time": "commands.clock:confirm_time",
         "set": "commands.settings:set_pool",
     },
 }

@@ -60,6 +60,7 @@ def read_pool(client: PoolClient) -> view.PoolView:
         awaited=view.awaited_hosts(pool, hosts),
         ha_timeout_s=view.ha_timeout_s(pool),
         ha_pause=view.pause_text(pool),
+        retention_hold=pool.get("retention_hold", ""),
         pending_restarts=restart_lines(client),
         without_storage=view.lacked_storage(
             client.call("SR.get_all_records"), client.call("PBD.get_all_records"), hosts, lost
@@ -113,6 +114,8 @@ def draw(pool: view.PoolView, server: str, terminal: Terminal) -> Group:
     parts += [Text(), _counts(pool)]
     if pool.ha_timeout_s is not None:
         parts.append(Text.assemble(("HA   ", "bold"), f"on, timeout {pool.ha_timeout_s} s"))
+    if pool.retention_hold:
+        parts.append(Text(pool.retention_hold, style="bold yellow"))
     if pool.ha_pause:
         parts.append(Text(f"High availability: {pool.ha_pause}", style="bold yellow"))
     if pool.awaited:

@@ -120,7 +120,7 @@ def snapshots_of(client: PoolClient, vm: str) -> list[Record]:
     found = [
         {**client.call("VM.get_record", x), "ref": x} for x in client.call("VM.get_snapshots", vm)
     ]
-    return sorted(found, key=lambda each: iso_of(each["snapshot_time"]), reverse=True)
+    return found[::-1]  # The pool lists them in order of creation; their dates may be wrong.
 
 
 def named(client: PoolClient, vm: str, *labels: str) -> list[str]:

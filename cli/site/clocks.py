@@ -13,7 +13,7 @@ DIFFERENCE_MIN: Final = timedelta(minutes=1)
 
 
 def time_of(client: PoolClient) -> datetime:
-    """Return the pool's time, by which its log dates everything: it never goes back, whatever its machines' clocks do."""
+    """Return the pool's time, by which its log dates everything."""
     hosts = client.call("host.get_all")
     if not hosts:  # Nothing can be due there.
         return datetime.now(UTC)

@@ -141,6 +141,7 @@ class PoolView:
     awaited: tuple[str, ...] = ()
     ha_timeout_s: int | None = None
     ha_pause: str = ""
+    retention_hold: str = ""
     pending_restarts: tuple[str, ...] = ()
     without_storage: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     without_network: Mapping[str, tuple[str, ...]] = field(default_factory=dict)

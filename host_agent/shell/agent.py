@@ -89,7 +89,7 @@ log = structlog.get_logger(__name__)
 class Agent:
     """One host's agent.
 
-    Durations use the running loop's clock; `wall_clock` (microseconds) is only for the reports' time stamps. `guest_files`
+    Durations use the running loop's clock; `wall_clock` (microseconds) is only reported to the leader. `guest_files`
     is None where guests have no real ones.
     `has_old_journal`: the next agent needs a new one.
     """
@@ -135,7 +135,7 @@ class Agent:
         self._storage_watch = StorageWatch(
             guest_files.mounts if guest_files else dict, self._reporter.report
         )
-        self.lease = self._lease_keeper(watchdog, notes)
+        self.lease = self._lease_keeper(watchdog, notes, wall_clock)
         self.transfers = self._disk_transfers(storage, images, files)
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
         self._storage, self._incoming_disks = storage, IncomingDisks()
@@ -239,7 +239,9 @@ class Agent:
         report = self._reporter.report
         return DiskTransfers(storage, folder, host, images=images, files=files, report=report)
 
-    def _lease_keeper(self, watchdog: Watchdog, notes: Notes | None) -> LeaseKeeper:
+    def _lease_keeper(
+        self, watchdog: Watchdog, notes: Notes | None, wall_clock: Callable[[], int]
+    ) -> LeaseKeeper:
         return LeaseKeeper(
             host=self._config.host_uuid,
             machine=self._machine,
@@ -250,6 +252,7 @@ class Agent:
             watchdog=watchdog,
             metrics=self.metrics,
             clock=loop_time,
+            wall_clock_us=wall_clock,
             heartbeat_s=self._config.heartbeat_s,
             first_lease_s=self._config.first_lease_s,
             first_fence_s=self._config.first_fence_s,

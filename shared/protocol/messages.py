@@ -475,6 +475,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     `keeps_s_min`: the lease plus grace period that the host needs from a leader of version 0.1.0 (seconds); later
     leaders ignore it and apply the HA timeout.
     `machine` is who asks. `is_copy`: its disk is from another one, so it only wants people to know.
+    `time_us` is the host's wall clock (UTC, microseconds), which does not affect the lease; 0 if unknown.
     """
 
     host: str
@@ -495,6 +496,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_lease_expired: bool = False
     promised_s: float = 0.0
     has_frozen_guests: bool = False
+    time_us: int = 0
 
 
 class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

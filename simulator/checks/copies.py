@@ -7,6 +7,7 @@ client does to these VMs' disks itself is not checked any more.
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import datetime
 from itertools import count
 from typing import Final
 
@@ -14,6 +15,7 @@ from host_agent.shell.simulated.fabric_store import SimulatedDomain
 from host_agent.shell.simulated.storage import content_of, disk_key
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.rules.disks import disks_of, vdi_in
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.pool import Pool
@@ -36,6 +38,9 @@ WORD: Final = re.compile(r"n(\d+)")
 # The client that makes these VMs, and how it calls them.
 OWNER: Final = "copies"
 NAME: Final = f"vm of {OWNER}"
+
+# A VM, and which of its snapshots or replication times is meant.
+Dated = tuple[VmRef, str]
 
 
 def number_in(content: str) -> int:
@@ -75,6 +80,7 @@ class CopyChecks:
         self._exchanged: list[sev.VdisExchanged] = []
         # When each copy was begun, by its VM and the moment that the log has for it.
         self._begun: dict[tuple[VmRef, str], float] = {}
+        self._before_step: dict[Dated, str] | None = None
         self._started = cluster.store.on_started
         cluster.store.on_started = self._domain_started
         checks.listeners.append(self._see)
@@ -120,11 +126,33 @@ class CopyChecks:
 
     # --- the log
 
+    def _note_begun(self, vm: VmRef, begun_at: datetime) -> None:
+        self._begun.setdefault((vm, f"{begun_at:%Y-%m-%d %H:%M:%S}"), self._cluster.loop.time())
+
+    def _follow_step(self, before: dict[Dated, str]) -> None:
+        """Register each replica under the date that it has after a step of the clock."""
+        begun = dict(self._begun)
+        for (vm, ref), moment in self._dates().items():
+            if (began_s := begun.get((vm, before.get((vm, ref), "")))) is not None:
+                self._begun[vm, moment] = began_s
+
+    def _dates(self) -> dict[Dated, str]:
+        dates: dict[Dated, datetime] = {}
+        for vm in self._checks.pool.vms.values():
+            if vm.is_a_snapshot:
+                dates[vm.snapshot_of, vm.ref] = vm.snapshot_time
+            elif vm.replication is not None:
+                dates[vm.ref, "begun"] = vm.replication.begun_at
+                dates[vm.ref, "complete"] = vm.replication.moment
+        return {key: f"{moment:%Y-%m-%d %H:%M:%S}" for key, moment in dates.items()}
+
     def _see(self, recorded: ev.Recorded) -> None:
+        if self._before_step is not None:
+            self._follow_step(self._before_step)
+        self._before_step = self._dates() if isinstance(recorded.event, ClockStepped) else None
         match recorded.event:
             case ev.VmReplicationAdvanced(vm=vm, replication=Replication(is_copying=True) as order):
-                moment = f"{order.begun_at:%Y-%m-%d %H:%M:%S}"
-                self._begun.setdefault((vm, moment), self._cluster.loop.time())
+                self._note_begun(vm, order.begun_at)
             case sev.VdiMoved(vdi=old, to=new) if self._number(new) < self._number(old):
                 self._checks.fail(DISKS, f"{new} has not all that {old} had when its guest moved")
             case sev.VdisExchanged():

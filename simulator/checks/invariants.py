@@ -6,10 +6,13 @@ run.
 
 from collections import Counter
 from collections.abc import Callable
+from datetime import timedelta
+from typing import Final
 
 from host_agent.shell.simulated.fabric_store import SimulatedDomain
 from pool_master.core.log import events as ev
 from pool_master.shell.archive.records import ReplicaRecord
+from shared.protocol.codec import moment_from_us
 from shared.protocol.messages import DomainState
 from simulator.checks.contracts import Contracts, runs
 from simulator.checks.coverage import POOL, Observer
@@ -17,6 +20,9 @@ from simulator.checks.fencing import FencingChecks
 from simulator.checks.log_checks import NOT_TWICE, ONCE, Guest, LogChecks
 from simulator.checks.replicas import Replicas
 from simulator.world.cluster import Cluster, MasterHost
+
+# Covers small steps of the clock, and the delay between a decision and its append.
+LOG_TIME_TOLERANCE: Final = timedelta(minutes=10)
 
 Placed = tuple[str, SimulatedDomain]
 
@@ -178,7 +184,18 @@ class Checks(LogChecks):
                 if x.is_frozen
             ),
             *self.contracts.unpublished(),
+            *self._wrong_time(),
         ]
+
+    def _wrong_time(self) -> list[str]:
+        """Return a complaint if the log's time does not follow the leader's clock (I34)."""
+        leader = self._cluster.leader
+        if leader is None or not self.recorded:
+            return []
+        written = self._cluster.beginning + timedelta(seconds=self.places[-1][1]) + leader.skew
+        offset = moment_from_us(self.recorded[-1].time_us) - written
+        is_wrong = abs(offset) > LOG_TIME_TOLERANCE
+        return [f"the log's time differs from the leader's clock by {offset}"] if is_wrong else []
 
 
 def _shown(host: str, domain: SimulatedDomain) -> str:

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from pool_master.core.api.classes import message_table
 from pool_master.core.apply.record import apply
 from pool_master.core.log import events as ev
+from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.codec import events_of
 from pool_master.core.log.context import Context
 from pool_master.core.log.hash_chain import EMPTY_TAIL, Break, Tail, follow
@@ -147,7 +148,8 @@ class LogChecks:
 
     def _take_event(self, recorded: ev.Recorded) -> list[tuple[str, str]]:
         event = recorded.event
-        if self.recorded and recorded.time_us < self.recorded[-1].time_us:
+        is_step = isinstance(event, ClockStepped)
+        if self.recorded and recorded.time_us < self.recorded[-1].time_us and not is_step:
             self.fail("3 one history", f"time runs backwards at event {recorded.sequence}")
         if isinstance(event, ev.MasterElected) and event.term <= self.pool.term:
             self.fail("3 one history", f"term {event.term} is elected after {self.pool.term}")

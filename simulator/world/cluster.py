@@ -45,6 +45,7 @@ from pool_master.shell.transfers.access import TransferAccess
 from pool_master.shell.transfers.http import transfer_routes
 from pool_master.shell.transfers.vms import send_tar
 from shared.messaging.topics import Topics
+from shared.protocol.codec import moment_to_us
 from shared.protocol.machine import Hardware, Machine
 from shared.protocol.messages import LeaseRequest, StopMachine
 from shared.xenapi.errors import SrBackendFailure, VmMigrateFailed, XenApiError
@@ -211,6 +212,7 @@ class Cluster:
         self.direct_links = DirectLinks(self._peers_reach, is_used=is_used)
         self.notes = SharedNotes(random.Random(f"notes/{seed}"))
         self.beginning = BEGINNING
+        self.hosts_skew = timedelta()
         self.defects: list[str] = []
         self.disruptions: list[Disruption] = []
         self.password = ""
@@ -355,6 +357,10 @@ class Cluster:
 
         self._watch(process, live())
 
+    def _hosts_time_us(self) -> int:
+        now = self.beginning + timedelta(seconds=self.loop.time()) + self.hosts_skew
+        return moment_to_us(now)
+
     def start_agent(self, host: Host) -> None:
         assert host.process is None or host.process.is_dead
         process = host.process = Process(self.loop, host.name)
@@ -387,7 +393,7 @@ class Cluster:
             ),
             peers=ProcessPeers(self.network, host.name, process),
             watchdog=host.watchdog,
-            wall_clock=lambda: int(self.loop.time() * 1_000_000),
+            wall_clock=self._hosts_time_us,
             images=images,
             files=MemoryReceivedFiles(images),
             libraries=MemoryLibraries(),

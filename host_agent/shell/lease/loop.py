@@ -121,6 +121,7 @@ class LeaseKeeper:
         watchdog: Watchdog,
         metrics: Metrics,
         clock: Callable[[], float],
+        wall_clock_us: Callable[[], int],
         heartbeat_s: float,
         first_lease_s: float,
         first_fence_s: float,
@@ -130,6 +131,7 @@ class LeaseKeeper:
     ) -> None:
         self.changed = Notifier()
         self._host = host
+        self._wall_clock_us = wall_clock_us
         self._machine = machine
         self._topic = topic
         self._bus = bus
@@ -325,6 +327,7 @@ class LeaseKeeper:
             is_lease_expired=self._clock() >= self.guard.valid_until,
             promised_s=max(0.0, self.guard.promised_until - self._clock()),
             has_frozen_guests=self.fencing.may_have_frozen_guests and not self._stored.has_rebooted,
+            time_us=self._wall_clock_us(),
         )
 
     async def _handle_reply(self, reply: LeaseReply, sent_at: float, known: _KnownPeers) -> None:

@@ -29,6 +29,9 @@ from shared.protocol.measurements import (
 
 # So that an answer fits into a message of NATS, 1 MB, with the names of its columns.
 VALUES_MAX: Final = 50_000
+# After a longer gap, or a step backwards, the clock may be wrong: no row is deleted for an hour.
+JUMP_S: Final = 3_600
+HELD_SAMPLES: Final = 3_600 // SAMPLE_S
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS rows (
     step_s INTEGER, at_s INTEGER, vm_uuid TEXT, figures BLOB NOT NULL, PRIMARY KEY (step_s, at_s, vm_uuid)
@@ -55,6 +58,7 @@ class MeasurementArchive:
             path.unlink(missing_ok=True)
             self._connection, self._last_s = _open_archive(path)
         self._turn = threading.Lock()
+        self._held_samples = 0
 
     def close(self) -> None:
         """Close the file."""
@@ -71,11 +75,13 @@ class MeasurementArchive:
             vm_uuid: {name: Span(value, value, value) for name, value in found.items()}
             for vm_uuid, found in figures.items()
         }
+        is_jump = self._last_s and not 0 <= at_s - self._last_s <= JUMP_S
+        self._held_samples = HELD_SAMPLES if is_jump else max(0, self._held_samples - 1)
         with self._turn, self._connection:
             for ended in ended_between(self._last_s, at_s) if self._last_s else ():
                 self._consolidate(ended)
             self._write(SAMPLE_S, at_s, samples)
-            for step_s, count in ROWS_KEPT.items():
+            for step_s, count in () if self._held_samples else ROWS_KEPT.items():
                 # Later ones are from before the clock was set back.
                 self._connection.execute(
                     "DELETE FROM rows WHERE step_s = ? AND (at_s <= ? OR at_s > ?)",
@@ -106,8 +112,11 @@ class MeasurementArchive:
             sqlite3.Error: it could not be read.
         """
         after_s = self._last_s - 1 if request.is_latest else request.after_s
-        query = "SELECT at_s, vm_uuid, figures FROM rows WHERE step_s = ? AND at_s > ?"
-        parameters: list[Any] = [request.step_s, after_s]
+        query = (
+            "SELECT at_s, vm_uuid, figures FROM rows WHERE step_s = ? AND at_s > ? AND at_s <= ?"
+        )
+        oldest_s = self._last_s - request.step_s * ROWS_KEPT.get(request.step_s, 0)
+        parameters: list[Any] = [request.step_s, max(after_s, oldest_s), self._last_s]
         if request.vm_uuids is not None:
             names = (*request.vm_uuids, *([HOST] if request.has_host else []))
             query += f" AND vm_uuid IN ({', '.join('?' * len(names))})"

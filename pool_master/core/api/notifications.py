@@ -166,7 +166,7 @@ def summary(pool: Pool, now: datetime) -> str:
     recent: Counter[str] = Counter(
         x.name
         for x in pool.alerts.values()
-        if x.priority < 5 and now - x.timestamp < timedelta(days=1)
+        if x.priority < 5 and abs(now - x.timestamp) < timedelta(days=1)
     )
     found: Any = ", ".join(f"{name} ({count})" for name, count in sorted(recent.items()))
     lines.append(f"Alerts of the last 24 hours: {found or 'none'}")

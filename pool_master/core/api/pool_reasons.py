@@ -27,6 +27,8 @@ def of_pool(pool: Pool) -> Iterator[Reason]:
     """Yield all that an operator may wonder at about the pool."""
     yield from _protection(pool.record)
     yield from _short_of_room(pool)
+    if hold := pool.record.retention_hold:
+        yield Reason("The pool's clock may be wrong", hold, (Clue("ClockStatusChanged", ""),))
     for name, alert in failed_masters(pool).items():
         advice = (
             "The pool works on, but perhaps not if another master fails. Look at the machine's power and network; if it"

@@ -429,9 +429,9 @@ def _restored(pool: Pool, event: ev.PoolRestored) -> Raised:
 
 def _guessed(pool: Pool, event: ev.SignInRefused) -> Raised:
     """Repeats are counted for an hour, by user and address: who has mistyped a password is nobody's business."""
-    hour_ago = moment_from_us(pool.time_us) - timedelta(hours=1)
-    known = (x.timestamp for x in pool.alerts.values() if x.name == FAILED_LOGINS)
-    if event.count < GUESSES_TOLD or not pool.pools or any(x > hour_ago for x in known):
+    now, hour = moment_from_us(pool.time_us), timedelta(hours=1)
+    ages = (abs(now - x.timestamp) for x in pool.alerts.values() if x.name == FAILED_LOGINS)
+    if event.count < GUESSES_TOLD or not pool.pools or any(age < hour for age in ages):
         return None
     text = (
         f"{event.count} logins from one address failed within an hour: perhaps somebody guesses passwords."

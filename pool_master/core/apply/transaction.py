@@ -22,7 +22,7 @@ class Transaction:
         self.touched: list[list[tuple[str, str]]] = []
         self._true = pool
         self._term = term
-        self._now_us = now_us
+        self.now_us = now_us
 
     def record(
         self, events: Iterable[ev.Event], *, actor: ev.Actor, command_id: str, cause: str
@@ -32,7 +32,7 @@ class Transaction:
         for event in events:
             sequence = self.pool.sequence + 1
             recorded = ev.Recorded(
-                sequence, self._term, self._now_us, actor, command_id, cause, event
+                sequence, self._term, self.now_us, actor, command_id, cause, event
             )
             self.touched.append(apply(self.pool, recorded))
             own.append(recorded)

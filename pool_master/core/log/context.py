@@ -8,7 +8,7 @@ from typing import Final
 from pool_master.core.log.events import Actor
 from shared.xenapi.refs import TaskRef, derive, derive_ref
 
-# The log's time runs at this rate while it is ahead of the leader's clock, which so catches up. It never runs slower.
+# The rate of the pool's time while it is slightly ahead of the leader's clock. It never runs slower.
 SLOWED: Final = 0.95
 
 
@@ -16,7 +16,8 @@ SLOWED: Final = 0.95
 class Context:
     """A command's context; plain values, so that the same command decided again gives the same result (I18).
 
-    `now` is the log's time, as masters' clocks differ: never before the last event.
+    `now` is the pool's time, which follows the leader's clock (shell/log/pool_clock.py).
+    `is_clock_compared` is False until a new leader has compared its clock with the other machines.
     `label` is the method as it was called, `Async.VM.start` for instance; it becomes the task's name.
     """
 
@@ -24,6 +25,7 @@ class Context:
     now: datetime
     actor: Actor
     label: str
+    is_clock_compared: bool = True
 
     @property
     def task(self) -> TaskRef:

@@ -63,7 +63,8 @@ def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
         return []
     draft, queue = Draft(pool, context), RestartQueue(pool)
     recent = (
-        x.name == DOWN and context.now < x.timestamp + REPEAT_INTERVAL for x in pool.alerts.values()
+        x.name == DOWN and abs(context.now - x.timestamp) < REPEAT_INTERVAL
+        for x in pool.alerts.values()
     )
     quota = ALERTS_PER_INTERVAL_MAX - sum(recent)
     # VMs without an alert get the quota first.

@@ -8,6 +8,7 @@ Rules:
 - A start is a restart that the pool owes (restarts.py), with its order, delays and tries. Stops go in the reverse order,
   with limited waits (rules/waits.py).
 - A time in a zone that this master does not know is ignored, so no VM stops at a wrong hour.
+- A time that may only be due because of a wrong clock waits until the clock is accepted (rules/clock.py).
 - Suspended and paused VMs are left as they are.
 """
 
@@ -22,6 +23,7 @@ from pool_master.core.ha.desired_state import STOPPING, desired
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.schedule_events import PowerOrderAdvanced
+from pool_master.core.rules.clock import is_time_in_doubt
 from pool_master.core.rules.defects import despite_defects, isolate
 from pool_master.core.rules.needs import start_order
 from pool_master.core.rules.vm_operations import guard_vm
@@ -92,8 +94,8 @@ def _next(pool: Pool, vm: Vm, own: Context) -> list[ev.Event]:
     starts, stops = (x.of(vm.config.other_config) for x in (START_AT, STOP_AT))
     # Times that daylight saving skips are due at the same moment; the later wall time then wins.
     last_start, last_stop = (x.last_occurrence(own.now) if x else NEVER for x in (starts, stops))
-    if (due := max(last_start, last_stop).moment) > order.due:
-        is_stop = last_stop >= last_start
+    due, is_stop = max(last_start, last_stop).moment, last_stop >= last_start
+    if due > order.due and not is_time_in_doubt(pool, own, due, is_stop=is_stop):
         order = changed(
             order, due=due, is_starting=not is_stop, is_stopping=is_stop, task=NULL_TASK
         )
@@ -107,7 +109,8 @@ def _taken_up(pool: Pool, vm: Vm, order: PowerOrder, own: Context) -> list[ev.Ev
     """Return what is done first for a time that has come."""
     if own.now > order.due + LATE_MAX:
         state = PowerState.HALTED if order.is_starting else PowerState.RUNNING
-        why = "no master led then" if vm.power_state is state else ""
+        clock = ", or the clock was wrong" if pool.record.clock.step_count else ""
+        why = f"no master led then{clock}" if vm.power_state is state else ""
         return _closed(vm, order, own, why)
     if order.is_stopping:
         return [PowerOrderAdvanced(vm=vm.ref, order=order)]

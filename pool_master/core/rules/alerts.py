@@ -13,7 +13,5 @@ def alerts_of(pool: Pool, name: str, obj_uuid: str, about: str = "") -> Iterator
 
 
 def last_alert(pool: Pool, name: str, obj_uuid: str, about: str = "") -> Alert | None:
-    """Return the newest of them."""
-    return max(
-        alerts_of(pool, name, obj_uuid, about), key=lambda alert: alert.timestamp, default=None
-    )
+    """Return the one that was raised last."""
+    return next(reversed([*alerts_of(pool, name, obj_uuid, about)]), None)

@@ -55,7 +55,7 @@ def is_replica(pool: Pool, vm: Vm) -> bool:
 
 
 def replicas_of(pool: Pool, vm: Vm) -> list[Vm]:
-    """Return the VM's replicas, the newest first."""
+    """Return the VM's replicas, the newest first. A step of the clock keeps their order (apply/clock.py)."""
     snapshots = [pool.vms[VmRef(ref)] for ref in pool.linked("VM.snapshots", vm.ref)]
     replicas = [each for each in snapshots if is_replica(pool, each)]
     return sorted(replicas, key=lambda each: each.snapshot_time, reverse=True)

@@ -15,6 +15,7 @@ from pool_master.core.schema.datamodel import (
     rw,
 )
 from pool_master.core.state.backup import Scheduled
+from pool_master.core.state.clock import ClockStatus
 from shared.protocol.codec import EPOCH
 from shared.protocol.ranges import HOST_FAILURES_RANGE
 from shared.protocol.time_zones import UTC_NAME
@@ -51,6 +52,7 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     alerts_due: dict[str, int] = field(default_factory=dict)
     summaries_sent: dict[str, str] = field(default_factory=dict)
     archived_record: int = 0
+    clock: ClockStatus = ClockStatus()
     schedules: dict[str, Scheduled] = field(default_factory=dict)
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     name_label: Annotated[str, rw("short name")] = ""

@@ -16,6 +16,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.alerts import last_alert
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.clock import may_expire
 from pool_master.core.rules.disks import disks_of, vdi_in
 from pool_master.core.rules.remaking import Way, remade, time_gone_back
 from pool_master.core.rules.replicas import replica_room_error
@@ -201,7 +202,7 @@ def complete_replica(
         COPIED: copied,
         MOMENT: min(as_of, now),
         NUMBER: str(1 + max(map(_number, replicas), default=0)),
-        KEPT_UNTIL: shown_time(context.now + _kept_for(pool, source_of(self))),
+        KEPT_UNTIL: shown_time(context.now + kept_for(pool, source_of(self))),
     }
     draft, other_config = Draft(pool, context), {**self.config.other_config, **marks}
     draft.add(
@@ -212,7 +213,7 @@ def complete_replica(
     return draft.events
 
 
-def _kept_for(pool: Pool, source: str) -> timedelta:
+def kept_for(pool: Pool, source: str) -> timedelta:
     """Return how long complete replicas from another pool stay: as its account here says, or else the pool."""
     said = pool.record.other_config
     for subject in pool.subjects.values():
@@ -243,7 +244,7 @@ def decide_old_replicas(pool: Pool, context: Context) -> list[ev.Event]:
     for vm in vms_where(pool, source_of):
         if vm.is_a_snapshot:
             continue
-        for replica in _outdated(pool, vm, context.now):
+        for replica in _outdated(pool, vm, context.now) if may_expire(pool, context) else ():
             events += _ended(pool, replica)
         for vbd in disks_of(pool, vm):
             sr = vdi_in(pool, vbd).config.SR
@@ -256,17 +257,19 @@ def decide_old_replicas(pool: Pool, context: Context) -> list[ev.Event]:
 
 def _outdated(pool: Pool, vm: Vm, now: datetime) -> list[Vm]:
     order = vm.site_replication
-    surplus = surplus_replicas(complete_replicas(pool, vm), order.keep if order else (1,))
+    surplus = surplus_replicas(complete_replicas(pool, vm), order.keep if order else (1,), now=now)
     return [x for x in surplus if x.config.other_config.get(KEPT_UNTIL, "") <= shown_time(now)]
 
 
-def surplus_replicas(replicas: list[Vm], keep: tuple[int, ...]) -> list[Vm]:
+def surplus_replicas(
+    replicas: list[Vm], keep: tuple[int, ...], *, now: datetime | None = None
+) -> list[Vm]:
     """Return the complete replicas, given newest first, that the retention `keep` does not keep."""
     last, daily, weekly, monthly = (*keep, 0, 0, 0)[:4]
     if len(replicas) <= last:
         return []
     retention = Retention(last=last, daily=daily, weekly=weekly, monthly=monthly)
-    kept = retention.among([replica.snapshot_time for replica in replicas])
+    kept = retention.among([replica.snapshot_time for replica in replicas], now)
     return [replica for number, replica in enumerate(replicas) if number not in kept]
 
 
@@ -282,7 +285,7 @@ def _refused(pool: Pool, sr: SrRef, why: OperationNotAllowed, context: Context) 
     """Return the alert that an SR gets no more replicas, once a day."""
     uuid = pool.srs[sr].uuid
     told = last_alert(pool, NO_ROOM, uuid)
-    if told is not None and context.now - told.timestamp < TOLD_AGAIN:
+    if told is not None and abs(context.now - told.timestamp) < TOLD_AGAIN:
         return []
     body = (
         f"No replicas of other pools' VMs are taken, and none is deleted early: {why.parameters[0]}"

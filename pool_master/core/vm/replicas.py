@@ -87,9 +87,9 @@ def add_replica(
         raise OperationNotAllowed("only a snapshot can be replicated, while its VM exists")
     if error := vtpm_left(pool, pool.vms[snapshot.snapshot_of]):
         raise error
-    return replica_made(
-        pool, context, snapshot, disks, new_name=new_name, moment=snapshot.snapshot_time
-    )
+    # A date in the future would make this replica outrank all later ones.
+    moment = min(snapshot.snapshot_time, context.now)
+    return replica_made(pool, context, snapshot, disks, new_name=new_name, moment=moment)
 
 
 def replica_made(

@@ -95,6 +95,7 @@ def report_site_replica(
     if order is None:
         raise OperationNotAllowed("somebody has stopped the replicas")
     if moment != EPOCH:
+        moment = min(moment, context.now)  # The clock may have been set back during the copy.
         done = {"moment": moment, "size": size, "at_rest": at_rest, "problem": lacks}
         told = changed(order, **done, progress="", tries=0, takes_over=False, is_late=False)
     else:  # As long as a replica gets on, it need not wait long after a failure.

@@ -6,11 +6,12 @@ Rules:
 - Times that have passed while no master led, or while the run before went on, are made up for by one run.
 - VMs have their turn one after the other. One that is busy is waited for, BUSY_MAX after the others.
 - Old snapshots are deleted only once there is a new one, and only those that the same schedule has taken of that VM. One
-  whose `destroy` is blocked stays, and does not count.
+  whose `destroy` is blocked stays, and does not count. Snapshots are ordered by creation, not by date.
+- Nothing is deleted during a retention hold (recovery/clock.py).
 """
 
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Final
 
@@ -18,6 +19,7 @@ from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log import schedule_events as cev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.clock import occurrence_id
 from pool_master.core.rules.defects import despite_defects, failed_by_defect
 from pool_master.core.rules.disks import disks_of, vbds_of_vdi, vdi_in
 from pool_master.core.schema.sizes import SNAPSHOTS_MAX
@@ -76,7 +78,10 @@ def _begun(pool: Pool, vmss: Vmss, context: Context) -> list[ev.Event]:
     due = times.last(context.now)
     if not vmss.config.enabled or due <= vmss.due or runs_of(pool, vmss):
         return []
-    own = replace(context, command_id=f"{LABEL}/{vmss.uuid}/{due.isoformat()}", label=LABEL)
+    if not context.is_clock_compared:
+        return []
+    occurrence = occurrence_id(pool, due.isoformat())
+    own = replace(context, command_id=f"{LABEL}/{vmss.uuid}/{occurrence}", label=LABEL)
     events: list[ev.Event] = [accept_run(vmss, own, due)]
     if (first := times.next(vmss.due)) < due and pool.linked(SCHEDULED, vmss.ref):
         text = (
@@ -174,7 +179,7 @@ def _after_step(pool: Pool, run: SnapshotRun, turn: SnapshotTurn, own: Context) 
                 return []
             raise
         return [*events, _advanced(run, changed(turn, task=own.task, unused=unused[1:]))]
-    old = None if new is None or run.is_cancelling else _too_old(pool, run, new)
+    old = None if new is None or run.is_cancelling else _too_old(pool, run, new, own.now)
     if old is None:
         return [cev.SnapshotTurnEnded(task=run.task, vm=turn.vm)]
     # The snapshot goes before its disks, so that nobody reverts to half of it; but only if these can go, too.
@@ -185,12 +190,15 @@ def _after_step(pool: Pool, run: SnapshotRun, turn: SnapshotTurn, own: Context) 
     return [*deleted, _advanced(run, changed(turn, task=NULL_TASK, unused=unused))]
 
 
-def _too_old(pool: Pool, run: SnapshotRun, new: Vm) -> Vm | None:
+def _too_old(pool: Pool, run: SnapshotRun, new: Vm, now: datetime) -> Vm | None:
     """Return the oldest snapshot that is one too many; one that is in use, as by an export, is left to the next run."""
-    if (vmss := pool.snapshot_schedules.get(run.vmss)) is None:
+    if (vmss := pool.snapshot_schedules.get(run.vmss)) is None or pool.record.retention_hold:
         return None
     older = [each for each in retained_by(pool, vmss, new.snapshot_of) if each.ref != new.ref]
-    surplus = older[: max(0, len(older) + 1 - vmss.config.retained_snapshots)]
+    # A snapshot that is dated in the future was caused by a wrong clock, and displaces no other.
+    counted = [index for index, each in enumerate(older) if each.snapshot_time <= now]
+    kept = [*counted, len(older)][-vmss.config.retained_snapshots :]
+    surplus = older[: kept[0]]
     return next((each for each in surplus if not is_in_use(pool, each)), None)
 
 
@@ -199,7 +207,7 @@ def retained_by(pool: Pool, vmss: Vmss, vm: VmRef) -> list[Vm]:
     snapshots = (pool.vms[VmRef(ref)] for ref in pool.linked("VM.snapshots", vm))
     return [
         each
-        for each in sorted(snapshots, key=lambda each: each.snapshot_time)
+        for each in snapshots
         if each.taken_by == vmss.ref
         if VmOperation.DESTROY not in each.config.blocked_operations
     ]

@@ -33,6 +33,7 @@ from pool_master.core.hosts.membership import GetServerCertificate
 from pool_master.core.hosts.quorum import ComputeQuorumLoss, quorum_loss
 from pool_master.core.hosts.unresponsive import GetUnresponsiveHosts
 from pool_master.core.reconciler.host_death import DeclareDead
+from pool_master.core.recovery.clock import ConfirmTime, decide_confirmation
 from pool_master.core.schema.marshal import field_value, record_builder
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.changed_blocks import VdiListChangedBlocks
@@ -120,6 +121,8 @@ class ShellCalls:
             return await answer_account_call(
                 self._sessions, caller, request, context, services.writer
             )
+        if isinstance(request, ConfirmTime):
+            return await _confirm_time(caller, services)
         match caller.model.name:
             case "pool":
                 return await self._answer_about_pool(caller, request, services)
@@ -265,3 +268,9 @@ class ShellCalls:
         field = SESSION_MODEL.field(getter.removeprefix("get_"))
         assert field is not None
         return field_value(None, session, field)
+
+
+async def _confirm_time(caller: Caller, services: LeaderServices) -> None:
+    await services.writer.follow_clock()
+    context = caller.context(services.now)
+    await services.writer.submit(caller.proposal(lambda pool: decide_confirmation(pool, context)))

@@ -10,7 +10,7 @@ That holds for `ALONE_S`, so whoever enters waits for longer before it reads the
 
 import asyncio
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Final
 
 import structlog
@@ -36,7 +36,8 @@ EXTENDING_FORMAT_MAX: Final = 3
 class MasterEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One master: its address, version and system, and the newest log format that it can read. `beat` counts its updates.
 
-    `archived` is the position up to which it has archived the log.
+    `archived` is the position up to which it has archived the log. `time_us` is its wall clock at
+    the update (UTC, microseconds); 0 if it has not sent one.
 
     `reads` has no default, because fields that equal their default are not encoded, and the default would differ by version.
     """
@@ -48,6 +49,7 @@ class MasterEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
     system: str = ""
     beat: int = 0
     archived: int = 0
+    time_us: int = 0
 
 
 class _Lines(Struct, frozen=True):
@@ -60,6 +62,7 @@ class MasterRegistry:
     def __init__(self, key: KeyValue, me: MasterEntry) -> None:
         self.me = me
         self.lines: dict[str, MasterEntry] = {}
+        self.wall_clock_us: Callable[[], int] = lambda: 0
         self._key = key
         self._changed_at: dict[str, float] = {}
         self._revision = 0  # of the key as this master has stored it, 0 after a failure
@@ -74,6 +77,10 @@ class MasterRegistry:
             for name, line in self.lines.items()
             if name != self.me.name and now - self._changed_at[name] < LIVING_S
         ]
+
+    def clock_readings(self) -> dict[str, tuple[int, float]]:
+        """Return the wall clock of each other living master, and the loop time when it was read."""
+        return {line.name: (line.time_us, self._changed_at[line.name]) for line in self.living()}
 
     def addresses(self) -> list[str]:
         """Return the addresses of all masters, also of those that are away."""
@@ -138,7 +145,7 @@ class MasterRegistry:
                 # One that is alone need not read: if another had written, the store would refuse this.
                 is_known = self._revision > 0 and not self.others()
                 revision = self._revision if is_known else await self._read()
-                self.me = replace(self.me, beat=self.me.beat + 1)
+                self.me = replace(self.me, beat=self.me.beat + 1, time_us=self.wall_clock_us())
                 await self._write({**self.lines, self.me.name: self.me}, revision)
             except WrongLastSequence:
                 continue

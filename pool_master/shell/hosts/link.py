@@ -114,6 +114,8 @@ class HostLink:
         self._peers = PeerDirectory(self._pool.hosts.values)
         self._knowledge: dict[str, str] = {}
         self._cached_dead_hosts: dict[str, int] | None = None
+        # By uuid: each host's wall clock, and the loop time of the lease request that carried it.
+        self.clock_readings: dict[str, tuple[int, float]] = {}
         self.unbound = UnboundLists(writer)
         self.rejected_hosts = RejectedHosts()
         self.heartbeats = HeartbeatMonitor(writer, leases)
@@ -316,6 +318,7 @@ class HostLink:
         if reason := self._objection_to_machine(host, request, now):
             return LeaseRefused(term=term, reason=reason)
         self._machines[request.host] = request.machine
+        self.clock_readings[request.host] = request.time_us, now
         if reason := self._objection(host, request, now):
             return LeaseRefused(term=term, reason=reason)
         return self._grant(host, request, now)

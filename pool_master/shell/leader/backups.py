@@ -7,6 +7,7 @@ import structlog
 
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind
+from pool_master.core.rules.clock import occurrence_id
 from pool_master.core.rules.words import listed
 from pool_master.core.state.backup import BackupSchedule
 from pool_master.core.vm.backup_schedules import last_due, late_backups, made_again
@@ -33,8 +34,8 @@ Told = dict[str, tuple[date, set[str]]]
 @periodic("schedules for backups", every_s=10.0)
 async def look_after_backups(writer: Writer, told: Told) -> None:
     """Begin the backups that are due, and tell people which are late, or are made again."""
-    now = moment_from_us(writer.now_us())
     for name, scheduled in writer.pool.record.schedules.items():
+        now = moment_from_us(writer.now_us())
         if scheduled.settings.time:
             await _begin(writer, name, scheduled.settings, now)
             late = late_backups(writer.pool, name, now)
@@ -61,8 +62,9 @@ async def _tell(writer: Writer, name: str, due: datetime, late: list[str]) -> No
 
 
 async def _begin(writer: Writer, name: str, schedule: BackupSchedule, now: datetime) -> None:
+    occurrence = occurrence_id(writer.pool, f"{last_due(schedule, now):{MADE}}")
     context = Context(
-        command_id=f"backup/{name}/{last_due(schedule, now):{MADE}}",
+        command_id=f"backup/{name}/{occurrence}",
         now=now,
         actor=Actor(ActorKind.MASTER, writer.pool.master),
         label="Scheduled backup",

@@ -39,6 +39,7 @@ from pool_master.shell.leader.answers import ask_for_answers
 from pool_master.shell.leader.archiving import announce_archive, shorten_log
 from pool_master.shell.leader.backups import look_after_backups
 from pool_master.shell.leader.certificate import note_certificate, report_expiry
+from pool_master.shell.leader.clock_monitor import ClockMonitor
 from pool_master.shell.leader.copies import CopiesBetweenHosts
 from pool_master.shell.leader.floods import report_floods
 from pool_master.shell.leader.kept_secrets import PoolSecrets
@@ -131,6 +132,7 @@ class Master:
         self._election: Election | None = None
         self._unconfirmed = UnconfirmedAppends(self._log)
         self.jobs = Jobs()
+        parts.master_registry.wall_clock_us = parts.wall_clock_us
         parts.api.leader.address = self._leader_address
         parts.api.master_addresses = parts.alerts.masters = parts.master_registry.addresses
         parts.api.leader.followed = lambda: self._follower.pool
@@ -317,11 +319,18 @@ class Master:
         ) as first:
             await self._begin_term(writer, election, first)
             link = self._host_link(writer, election)
+            clocks = ClockMonitor(
+                writer,
+                parts.wall_clock_us,
+                host_readings=link.clock_readings,
+                master_readings=parts.master_registry.clock_readings,
+            )
             notifier = Notifier(writer, changes, parts.alerts, parts.wall_clock_us)
             async with in_background(
                 link.run,
                 EventPublisher(parts.bus, parts.topics, self._log, writer).run,
                 ReconcileLoop(writer).run,
+                self.jobs.of(clocks.compare),
                 *self._periodic_jobs(writer, changes, notifier),
                 *parts.while_leading,
                 defects=writer.defects,

@@ -30,6 +30,8 @@ LIMIT_MAX: Final = 1_000
 DETAILS_BYTES_MAX: Final = 16 * 1024 * 1024
 SEQUENCE_MAX: Final = 2**62
 WAIT_S_MAX: Final = 60.0
+# How many of the latest steps of the clock are considered in a search by time.
+STEPS_MAX: Final = 500
 POLL_S: Final = 0.05
 COPY_S_MAX: Final = 5.0
 # How far back it is looked for what led to an event, and for the setting that is meant.
@@ -182,11 +184,27 @@ class Audit:
         else:
             # The log's times have whole milliseconds: an event's own time finds it.
             until_us = _moment({"moment": moment}, "moment") + 1_000
-            query = AuditQuery(before_sequence=SEQUENCE_MAX, until_us=until_us, limit=1)
+            end = await self._end_of_period(until_us, writer.now_us())
+            query = AuditQuery(before_sequence=end, until_us=until_us, limit=1)
         found = await self._replica.audit(query)
         if not found:
             raise InvalidValue("moment", f"{moment}, before the pool began")
         return found[0].position
+
+    async def _end_of_period(self, moment_us: int, now_us: int) -> int:
+        """Return the sequence that ends the last period in which the clock showed this time.
+
+        Periods are separated by steps of the clock. If no period has the time, the whole log counts.
+        """
+        query = AuditQuery(event_type="ClockStepped", before_sequence=SEQUENCE_MAX, limit=STEPS_MAX)
+        end, end_us = SEQUENCE_MAX, now_us + 1_000
+        for step in reversed(await self._find(query)):
+            start_us = _moment(step, "time")
+            if start_us < moment_us <= end_us:
+                return end
+            by_us = msgspec.json.decode(step["detail"])["by_us"]
+            end, end_us = int(step["sequence"]), start_us - by_us + 2_000
+        return end if moment_us <= end_us else SEQUENCE_MAX
 
     async def copied(self, position: int) -> None:
         """Wait, at most COPY_S_MAX, until the copy has the record at `position`."""

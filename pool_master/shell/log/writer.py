@@ -25,13 +25,15 @@ import structlog
 from pool_master.core.api.limits import assert_within_limits
 from pool_master.core.apply.begun_task import Accepted
 from pool_master.core.apply.transaction import Transaction
+from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.codec import event_to_plain
-from pool_master.core.log.context import SLOWED, Context
+from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind, Event, Recorded
 from pool_master.core.log.hash_chain import Break, Tail, UnsealedRecord, follow, seal
 from pool_master.core.rules.defects import alert_of_defect, text_of
 from pool_master.core.state.pool import Pool
 from pool_master.shell.log.allowances import Allowances
+from pool_master.shell.log.pool_clock import PoolClock
 from pool_master.shell.log.stream import EventLog, LogConflict, LogUnavailable
 from pool_master.shell.process.metrics import Metrics
 from shared.process.background import shielded
@@ -164,7 +166,6 @@ class Writer:
         self.listeners: list[Callable[[Commit], None]] = []
         self.defects = Defects(self._tell)
         self._log = event_log
-        self._wall_clock_us = wall_clock_us
         self._authority = authority
         self.is_current = is_current
         self._on_unconfirmed = on_unconfirmed
@@ -175,24 +176,45 @@ class Writer:
         self._allowances = Allowances()
         self._unconfirmed: UnconfirmedAppend | None = None
         self._inbox: asyncio.Queue[Proposal] = asyncio.Queue(INBOX_PROPOSALS_MAX)
-        self._applied_at = loop_time() if applied_at is None else applied_at
+        applied_at = loop_time() if applied_at is None else applied_at
+        self._clock = PoolClock(wall_clock_us, pool, applied_at)
+        self._is_step_queued = False
+        self.is_clock_compared = True
         self.is_open = True
 
     def now_us(self) -> int:
-        """Return the time for the next event (µs since 1970): the wall clock, but never before the last event.
+        """Return the pool's time (µs since 1970). A step of the wall clock takes effect with the next batch."""
+        now_us = self._clock.now_us()
+        if self._clock.has_stepped and not self._is_step_queued:
+            self._is_step_queued = True
+            with contextlib.suppress(XenApiError):  # Any other batch records the step, too.
+                self.enqueue(self._empty_proposal())
+        return now_us
 
-        If the last event is from a clock that was ahead, time continues from there a little slower. If it stopped until the
-        wall clock had caught up, everything that waits for a certain time would be delayed, and what lasts long seem short.
+    async def follow_clock(self) -> None:
+        """Record a step of the wall clock, if there was one.
+
+        Raises:
+            XenApiError: this writer ended first, or its inbox is full.
         """
-        elapsed_s = asyncio.get_running_loop().time() - self._applied_at
-        slowed_us = self.pool.time_us + int(elapsed_s * 1_000_000 * SLOWED)
-        return max(self._wall_clock_us(), slowed_us)
+        self._clock.now_us()
+        if self._clock.has_stepped:
+            await self.submit(self._empty_proposal())
+
+    def _empty_proposal(self) -> Proposal:
+        return Proposal(lambda _pool: [], Actor(ActorKind.MASTER, self.pool.master), "", "clock")
 
     def context(self, command_id: str, label: str, actor: Actor | None = None) -> Context:
         """Return the context of a command now; without an `actor` it is the leader's own."""
         actor = actor or Actor(ActorKind.MASTER, self.pool.master)
         now = moment_from_us(self.now_us())
-        return Context(command_id=command_id, now=now, actor=actor, label=label)
+        return Context(
+            command_id=command_id,
+            now=now,
+            actor=actor,
+            label=label,
+            is_clock_compared=self.is_clock_compared,
+        )
 
     async def room_for(self, count: int) -> None:
         """Wait until the inbox can take `count` proposals, and as many from others, or this writer has ended."""
@@ -277,7 +299,8 @@ class Writer:
         _resolve(decided, refused)
 
     def _decide(self, batch: list[Proposal]) -> _Decisions:
-        transaction = Transaction(self.pool, term=self.term, now_us=self.now_us())
+        transaction = Transaction(self.pool, term=self.term, now_us=self._clock.now_us())
+        self._record_step(transaction, self._clock.take_first_step())
         decisions, room = _Decisions(transaction), RECORD_BYTES_MAX
         for number, proposal in enumerate(batch):
             if len(transaction.recorded) >= BATCH_EVENTS_MAX:
@@ -301,7 +324,19 @@ class Writer:
                 cause=proposal.cause,
             )
             decisions.decided.append((proposal, own))
+        # A waiting proposal holds a time from before the step, so it must be decided first.
+        if self._inbox.empty():
+            self._is_step_queued = False
+            self._record_step(transaction, self._clock.take_step())
         return decisions
+
+    def _record_step(self, transaction: Transaction, step: ClockStepped | None) -> None:
+        if step is not None:
+            log.warning("writer.clock_stepped", by_s=step.by_us / 1_000_000)
+            transaction.now_us = self._clock.now_us()
+            actor = Actor(ActorKind.MASTER, transaction.pool.master)
+            identity = f"clock/{self.term}/{transaction.pool.sequence}"
+            transaction.record([step], actor=actor, command_id=identity, cause="clock")
 
     def _put_back(self, proposals: list[Proposal]) -> None:
         waiting = [self._inbox.get_nowait() for _ in range(self._inbox.qsize())]
@@ -366,7 +401,6 @@ class Writer:
         return self.tail.position > before
 
     def _apply(self, data: bytes, transaction: Transaction) -> None:
-        self._applied_at = asyncio.get_running_loop().time()
         followed = follow(self.tail, self.tail.position + 1, data)
         assert isinstance(followed, tuple), followed
         self.tail = followed[0]

@@ -18,6 +18,7 @@ from pool_master.core.api.reach import assert_granted, permissions_granted
 from pool_master.core.api.session import Session
 from pool_master.core.api.subject import decide_set_password
 from pool_master.core.log import subject_events as sev
+from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.events import Actor, ActorKind
 from pool_master.core.rules.roles import assert_role
 from pool_master.core.state.pool import Pool
@@ -206,8 +207,23 @@ class Sessions:
             event = recorded.event
             if isinstance(event, sev.SubjectPasswordSet) and event.is_same:
                 continue
+            if isinstance(event, ClockStepped) and event.by_us < 0:
+                self._set_back(timedelta(microseconds=-event.by_us))
             if isinstance(event, ENDING):
                 self._end_of(event.subject, but=recorded.actor.session)
+
+    def _set_back(self, step: timedelta) -> None:
+        """Keep a step of the clock backwards from extending the sessions that began before it."""
+        now = self._now()
+        for held in self._held.values():
+            session, until = held.session, held.session.valid_until
+            if session.validation_time > now:
+                held.session = replace(
+                    session,
+                    validation_time=now,
+                    last_active=min(session.last_active, now),
+                    valid_until=until and until - step,
+                )
 
     def _end_of(self, subject: SubjectRef, *, but: str) -> None:
         self._end(lambda session: subject in session.subjects and session.uuid != but)

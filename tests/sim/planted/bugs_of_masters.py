@@ -36,7 +36,7 @@ from pool_master.shell.hosts import link as host_link
 from pool_master.shell.hosts.failure_detector import FailureDetector
 from pool_master.shell.hosts.link import HostLink
 from pool_master.shell.leader import master, reconcile_loop
-from pool_master.shell.log import follower, writer
+from pool_master.shell.log import follower, pool_clock
 from pool_master.shell.log.follower import Follower
 from pool_master.shell.log.publisher import EventPublisher
 from pool_master.shell.log.stream import JetStreamLog, LogConflict, LogUnavailable
@@ -150,7 +150,12 @@ def takes_the_past_for_a_loss(patch: Patch) -> None:
 
 
 def lets_time_run_backwards(patch: Patch) -> None:
-    patch.setattr(writer, "max", lambda now_us, _then_us: now_us, raising=False)
+    patch.setattr(pool_clock, "max", lambda now_us, _then_us: now_us, raising=False)
+    patch.setattr(pool_clock, "_TOLERANCE_US", math.inf)
+
+
+def stays_ahead_of_a_corrected_clock(patch: Patch) -> None:
+    patch.setattr(pool_clock, "_TOLERANCE_US", math.inf)
 
 
 def takes_snapshots_that_lack_something(patch: Patch) -> None:

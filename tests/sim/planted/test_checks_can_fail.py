@@ -75,6 +75,7 @@ BUGS: Final = (
         seen_by="no defect",
         scenario="master-restarts-at-a-server-that-is-cut-off",
     ),
+    Bug(name="stays_ahead_of_a_corrected_clock", seen_by="step 6 ", scenario="clock-an-hour-ahead"),
     Bug(name="lets_time_run_backwards", seen_by="3 ", first=3, kinds=("clock-jump",)),
     Bug(name="takes_snapshots_that_lack_something", seen_by=("4 ", "no defect"), first=24),
     Bug(

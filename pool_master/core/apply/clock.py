@@ -1,0 +1,188 @@
+"""Applies steps of the wall clock to the times that are stored in the pool's state.
+
+Each stored time is of one of four kinds (ADR 65):
+
+- A timer measures a duration, such as a backoff. It moves with the clock, so that the remaining
+  duration is unchanged.
+- An age bounds the data that a failover loses, and must never be understated (I26). It moves only
+  backwards, because a step forwards can be real time during which the leader was suspended.
+- A schedule mark is the last time for which a schedule ran. It must not stay in the future.
+- A date records what the clock showed. It never changes, and must not be used for ordering.
+"""
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, Final
+
+from msgspec import Struct
+
+from pool_master.core.apply.applies import applies, applies_shapeless
+from pool_master.core.log.clock_events import ClockStatusChanged, ClockStepped
+from pool_master.core.log.events import Recorded
+from pool_master.core.rules.clock import hold_reason
+from pool_master.core.state.backup import Scheduled
+from pool_master.core.state.changed import changed
+from pool_master.core.state.clock import ClockStatus, ClockSteps
+from pool_master.core.state.downtime import Downtime
+from pool_master.core.state.ejection import Ejection
+from pool_master.core.state.evacuation import Away, Evacuation, Setback
+from pool_master.core.state.host import Host, HostMetrics
+from pool_master.core.state.pool import TABLE_OF_CLASS, TABLE_TYPES, Pool, Touched
+from pool_master.core.state.pool_record import PoolRecord
+from pool_master.core.state.replication import Replication, SiteReplication
+from pool_master.core.state.restart import Restart
+from pool_master.core.state.schedule import PowerOrder, SnapshotRun, Vmss
+from pool_master.core.state.storage import Pbd
+from pool_master.core.state.task import Task
+from pool_master.core.state.vm import Vm
+from shared.protocol.codec import moment_from_us, moment_to_us
+from shared.xenapi.vm_keys import REPLICATES
+
+TIMERS: Final[dict[type, tuple[str, ...]]] = {
+    Away: ("left_at", "failed_at"),
+    Downtime: ("since", "alerted_at"),
+    Ejection: ("accepted_us",),
+    Host: ("well_since_us", "lost_by_silence_at", "returns_until"),
+    Pbd: ("scan_due",),
+    PoolRecord: ("ha_restarts_held_until", "ha_paused_until"),
+    Replication: ("not_before",),
+    Restart: ("due_at", "not_before", "tried_at", "waits_until", "locked_since"),
+    Setback: ("failed_at",),
+    SiteReplication: ("not_before", "handover_until"),
+    SnapshotRun: ("advanced_at",),
+    Task: ("created", "finished"),
+    Vm: ("booted_at", "placed_us", "chosen_us"),
+}
+AGES: Final[dict[type, tuple[str, ...]]] = {
+    HostMetrics: ("last_updated",),
+    Replication: ("ordered_at", "moment", "begun_at"),
+    SiteReplication: ("ordered_at", "moment"),
+}
+SCHEDULE_MARKS: Final[dict[type, tuple[str, ...]]] = {
+    PowerOrder: ("due",),
+    Scheduled: ("since", "due"),
+    Vmss: ("due",),
+}
+# A schedule does not run a second time for a time that a step of at most this size repeats.
+REPEAT_GUARD: Final = timedelta(minutes=10)
+_LATEST_US: Final = moment_to_us(datetime.fromisoformat("9000-01-01T00:00Z"))
+_API_TABLES: Final = frozenset(TABLE_OF_CLASS.values())
+
+
+@applies
+def _(pool: Pool, event: ClockStepped, recorded: Recorded) -> Touched:
+    if not pool.pools:
+        return []
+    status, now = pool.record.clock, moment_from_us(recorded.time_us)
+    before = status.steps or ClockSteps(left_at=_add(now, -event.by_us), arrived_at=now)
+    step, touched = _Step(event, before, now), Touched()
+    for name in TABLE_TYPES:
+        table = getattr(pool, name)
+        for key, record in list(table.items()):
+            if (moved := step.move(record)) is record:
+                continue
+            if name in _API_TABLES:
+                touched += pool.put(moved)
+            else:
+                table[key] = moved
+    net_us = before.net_us + event.by_us
+    steps = ClockSteps(
+        left_at=before.left_at,
+        arrived_at=now,
+        net_us=net_us,
+        lowest_us=min(before.lowest_us, net_us),
+        may_be_downtime=event.may_be_downtime,
+    )
+    status = changed(
+        status,
+        steps=steps,
+        alerted_at=step.move_timer(status.alerted_at),
+        step_count=status.step_count + 1,
+    )
+    return touched + _put_status(pool, status)
+
+
+@applies_shapeless
+def _(pool: Pool, event: ClockStatusChanged, _recorded: Recorded) -> Touched:
+    is_new = pool.pools and event.status != pool.record.clock
+    return _put_status(pool, event.status) if is_new else []
+
+
+def _put_status(pool: Pool, status: ClockStatus) -> Touched:
+    return pool.put(changed(pool.record, clock=status, retention_hold=hold_reason(status)))
+
+
+@dataclass(frozen=True, slots=True)
+class _Step:
+    """One step of the clock to `now`; `before` holds the unconfirmed steps that preceded it."""
+
+    event: ClockStepped
+    before: ClockSteps
+    now: datetime
+
+    def move(self, value: Any) -> Any:
+        """Return a record or map with its times adjusted; the same object if none changes."""
+        if isinstance(value, dict):
+            entries = {key: self.move(each) for key, each in value.items()}
+            return value if all(entries[key] is value[key] for key in value) else entries
+        if not isinstance(value, Struct):
+            return value
+        fields = {name: self.move(getattr(value, name)) for name in _NESTED.get(type(value), ())}
+        fields |= self._move_times(value)
+        new = {name: each for name, each in fields.items() if each != getattr(value, name)}
+        return changed(value, **new) if new else value
+
+    def _move_times(self, record: Any) -> dict[str, Any]:
+        kinds = (TIMERS, self.move_timer), (AGES, self._move_age), (SCHEDULE_MARKS, self._move_mark)
+        moved = {
+            name: move(getattr(record, name))
+            for table, move in kinds
+            for name in table.get(type(record), ())
+        }
+        match record:
+            case Vm() if record.is_a_snapshot and REPLICATES in record.config.other_config:
+                moved["snapshot_time"] = self._move_age(record.snapshot_time)
+            case Host(kept_domains=kept):
+                moved["kept_domains"] = {x: (n, self.move_timer(at)) for x, (n, at) in kept.items()}
+            case Replication(is_ending=True):
+                del moved["not_before"]  # The end of a retention period: see recovery/clock.py.
+            case _:
+                pass
+        return moved
+
+    def move_timer(self, value: Any) -> Any:
+        """Return a timer, given as a datetime or in microseconds, after the step."""
+        by_us = 0 if self.event.may_be_downtime else self.event.by_us
+        if isinstance(value, datetime):
+            return _add(value, by_us)
+        return moment_to_us(_add(moment_from_us(value), by_us))
+
+    def _move_age(self, moment: datetime) -> datetime:
+        if self.event.by_us > 0:
+            return moment
+        moved = _add(moment, self.event.by_us)
+        if self.before.net_us <= 0:
+            return moved
+        # The step undoes a step forwards, which did not move the times that preceded it.
+        overshoot_us = min(0, self.before.net_us + self.event.by_us)
+        return max(moved, _add(min(moment, self.before.left_at), overshoot_us))
+
+    def _move_mark(self, due: datetime) -> datetime:
+        if self.event.by_us > 0 and self.before.net_us < 0:
+            # Schedules have run for all times before the clock was set back.
+            return max(due, min(self.before.left_at, self.now))
+        return self.now if due > self.now + REPEAT_GUARD else due
+
+
+_NESTED: Final[dict[type, tuple[str, ...]]] = {
+    Evacuation: ("setbacks",),
+    Host: ("away",),
+    PoolRecord: ("schedules",),
+    Vm: ("replication", "site_replication", "downtime"),
+}
+
+
+def _add(moment: datetime, by_us: int) -> datetime:
+    """Return a later or earlier time. EPOCH means "not set": it is neither moved nor produced."""
+    moment_us = moment_to_us(moment)
+    return moment_from_us(min(max(1, moment_us + by_us), _LATEST_US)) if moment_us else moment

@@ -1,0 +1,21 @@
+"""Events about the pool's wall clock, under the rules of events.py."""
+
+from pool_master.core.schema.event import Event
+from pool_master.core.state.clock import ClockStatus
+
+
+class ClockStepped(Event, frozen=True, kw_only=True):
+    """The leader's wall clock was set forwards or backwards; this event has the new time.
+
+    It is the only event whose time can be earlier than that of its predecessor. `may_be_downtime`
+    means that a new leader found a gap after the last event, which it could not measure.
+    """
+
+    by_us: int
+    may_be_downtime: bool = False
+
+
+class ClockStatusChanged(Event, frozen=True, kw_only=True):
+    """The clocks were compared, the time was accepted, or a retention hold was reported."""
+
+    status: ClockStatus

@@ -1,0 +1,192 @@
+"""Reports doubts about the pool's time, and ends the retention hold that they cause (ADR 65).
+
+Retention is on hold after a step of the leader's clock, and while that clock is not in the majority
+of machines. A step is accepted when the clock returns, when it has run steadily for as long as the
+step was, or when an operator confirms the time. Only a confirmation can shorten a retention period:
+in the other cases, the time that the clock has skipped is added to the periods that are running.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Final
+
+from pool_master.core.log import events as ev
+from pool_master.core.log.clock_events import ClockStatusChanged
+from pool_master.core.log.context import Context
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.clock import CLOCK_TOLERANCE_S, describe_offset, hold_reason
+from pool_master.core.rules.replicator import source_of
+from pool_master.core.schema.datamodel import shell_call
+from pool_master.core.state.alert import alert_raised
+from pool_master.core.state.changed import changed
+from pool_master.core.state.clock import ClockComparison, ClockStatus, ClockSteps
+from pool_master.core.state.pool import Pool
+from pool_master.core.vm.held_replicas import kept_for
+from pool_master.core.vm.replication import shown_time
+from shared.protocol.codec import EPOCH, moment_from_us
+from shared.protocol.settings import REPLICATION_KEEP, REPLICATION_KEEP_LOST
+from shared.xenapi.enums import MessageClass, Role
+from shared.xenapi.errors import OperationNotAllowed
+from shared.xenapi.vm_keys import COPIED, KEPT_UNTIL
+
+HOLD_BEGUN: Final = "POOL_CLOCK_SUSPECT"
+HOLD_ENDED: Final = "POOL_CLOCK_OK"
+MACHINE_WRONG: Final = "HOST_CLOCK_WRONG"
+MACHINE_CORRECTED: Final = "HOST_CLOCK_OK"
+_PRIORITIES: Final = {HOLD_BEGUN: 2, MACHINE_WRONG: 3, HOLD_ENDED: 4, MACHINE_CORRECTED: 4}
+
+REMINDER_INTERVAL: Final = timedelta(days=1)
+# An idle leader writes an event this often, so that a gap in the log means downtime or a step.
+IDLE_EVENT_INTERVAL: Final = timedelta(hours=1)
+
+
+@call(
+    shell_call,
+    name="confirm_time",
+    of="pool",
+    role=Role.POOL_ADMIN,
+    errors=("OPERATION_NOT_ALLOWED",),
+)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConfirmTime:
+    """vmpool's own: confirm that the leader's clock is right after a jump, so that retention resumes.
+
+    The call fails while the leader's clock differs from the clocks of the other machines.
+    """
+
+
+def decide_confirmation(pool: Pool, context: Context) -> list[ev.Event]:
+    """Return the events that accept the leader's time at an operator's request.
+
+    Raises:
+        OperationNotAllowed: the clocks of the machines disagree.
+    """
+    status = pool.record.clock
+    if status.comparison.is_disputed:
+        raise OperationNotAllowed(f"the time cannot be confirmed. {hold_reason(status)}")
+    if status.steps is None:
+        return []
+    periods = _adjust_periods(pool, context.now, timedelta())
+    return [*periods, *_change_status(pool, context, changed(status, steps=None))]
+
+
+def decide_clock(pool: Pool, context: Context) -> list[ev.Event]:
+    """Return the events that accept a step of the clock, and the alerts that are due."""
+    status, steps = pool.record.clock, pool.record.clock.steps
+    if steps is not None and _is_settled(steps, context.now) and _is_undisputed(status, context):
+        skipped = timedelta(microseconds=steps.net_us - steps.lowest_us)
+        periods = _adjust_periods(pool, context.now, skipped)
+        return [*periods, *_change_status(pool, context, changed(status, steps=None))]
+    is_idle = context.now - moment_from_us(pool.time_us) >= IDLE_EVENT_INTERVAL
+    events = _change_status(pool, context, status)
+    return events or ([ClockStatusChanged(status=status)] if is_idle else [])
+
+
+def compare_clocks(offsets_s: Mapping[str, int], previous: ClockComparison) -> ClockComparison:
+    """Return which machines differ from the leader, given how far each is ahead of it.
+
+    A machine that differed before must come twice as close, so that its alert does not flap.
+    """
+    differing = {
+        name: offset_s
+        for name, offset_s in sorted(offsets_s.items())
+        if abs(offset_s) > CLOCK_TOLERANCE_S / (2 if name in previous.offsets_s else 1)
+    }
+    is_disputed = 2 * len(differing) >= len(offsets_s) + 1
+    return ClockComparison(offsets_s=differing, is_disputed=is_disputed)
+
+
+def is_same_result(one: ClockComparison, other: ClockComparison) -> bool:
+    """Return whether two comparisons name the same machines with about the same offsets."""
+    if (one.is_disputed, [*one.offsets_s]) != (other.is_disputed, [*other.offsets_s]):
+        return False
+    return all(abs(x - other.offsets_s[n]) <= CLOCK_TOLERANCE_S for n, x in one.offsets_s.items())
+
+
+def decide_comparison(pool: Pool, context: Context, comparison: ClockComparison) -> list[ev.Event]:
+    """Return the events that record a comparison, with alerts about individual machines."""
+    status = pool.record.clock
+    # During a dispute it is unknown which clock is wrong, and the hold's alert names the machines.
+    old, new = ({} if x.is_disputed else x.offsets_s for x in (status.comparison, comparison))
+    events = _change_status(pool, context, changed(status, comparison=comparison))
+    for name in (x for x in new if x not in old):
+        text = (
+            f"The clock of {name} is {describe_offset(new[name])}, compared with the other"
+            f" machines. Correct it, and check time synchronization with `vmpool doctor` on {name}."
+        )
+        events.append(_alert(pool, context, MACHINE_WRONG, text, about=name))
+    for name in (x for x in old if x not in new):
+        text = f"The clock of {name} is no longer the one that differs from the other machines."
+        events.append(_alert(pool, context, MACHINE_CORRECTED, text, about=name))
+    return events
+
+
+def _is_undisputed(status: ClockStatus, context: Context) -> bool:
+    """Return whether the other machines are known to agree with the leader's clock."""
+    return context.is_clock_compared and not status.comparison.is_disputed
+
+
+def _is_settled(steps: ClockSteps, now: datetime) -> bool:
+    size = timedelta(microseconds=abs(steps.net_us))
+    return size <= timedelta(seconds=CLOCK_TOLERANCE_S) or now - steps.arrived_at >= size
+
+
+def _change_status(pool: Pool, context: Context, status: ClockStatus) -> list[ev.Event]:
+    """Return the event that stores a new status, and the alert about the hold if one is due."""
+    reason, alerts = hold_reason(status), list[ev.Event]()
+    is_reported = status.alerted_at != EPOCH
+    if reason and not (is_reported and context.now - status.alerted_at < REMINDER_INTERVAL):
+        status = changed(status, alerted_at=context.now)
+        alerts.append(_alert(pool, context, HOLD_BEGUN, reason))
+    elif is_reported and not reason:
+        status = changed(status, alerted_at=EPOCH)
+        text = "The leader's clock is considered correct again, and retention has resumed."
+        alerts.append(_alert(pool, context, HOLD_ENDED, text))
+    return [] if status == pool.record.clock else [ClockStatusChanged(status=status), *alerts]
+
+
+def _adjust_periods(pool: Pool, now: datetime, skipped: timedelta) -> Iterator[ev.Event]:
+    """Extend the retention periods of replicas by the skipped time.
+
+    No period ends later than a new one would. That also corrects the periods that began while the
+    clock was ahead.
+    """
+    config = pool.record.other_config
+    longest = timedelta(days=max(REPLICATION_KEEP.of(config), REPLICATION_KEEP_LOST.of(config)))
+
+    def adjust(end: datetime, period: timedelta) -> datetime:
+        return min(end, now + period - skipped) + skipped
+
+    for vm in pool.vms.values():
+        order, marks = vm.replication, vm.config.other_config
+        is_kept = order is not None and order.is_ending and order.not_before != EPOCH
+        if order and is_kept and (end := adjust(order.not_before, longest)) != order.not_before:
+            yield ev.VmReplicationAdvanced(vm=vm.ref, replication=changed(order, not_before=end))
+        if vm.is_a_snapshot and COPIED in marks and (until := _parse(marks.get(KEPT_UNTIL, ""))):
+            period = max(kept_for(pool, source_of(vm)), until - vm.snapshot_time)
+            value = shown_time(adjust(until, period))
+            if value != marks[KEPT_UNTIL]:
+                yield ev.MapKeySet(
+                    object_class="VM", ref=vm.ref, field="other_config", key=KEPT_UNTIL, value=value
+                )
+
+
+def _parse(text: str) -> datetime | None:
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        return None
+    return moment if moment.tzinfo else None
+
+
+def _alert(pool: Pool, context: Context, name: str, text: str, *, about: str = "") -> ev.Event:
+    return alert_raised(
+        f"{context.command_id}/{name}/{about}",
+        name,
+        text,
+        priority=_PRIORITIES[name],
+        cls=MessageClass.POOL,
+        obj_uuid=pool.record.uuid,
+        about=about,
+    )

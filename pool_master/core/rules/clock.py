@@ -1,0 +1,82 @@
+"""Decides whether the pool's time is reliable enough to delete data, or to start and stop VMs."""
+
+from datetime import datetime
+from typing import Final
+
+from pool_master.core.log.context import Context
+from pool_master.core.rules.words import listed
+from pool_master.core.state.clock import ClockComparison, ClockStatus, ClockSteps
+from pool_master.core.state.pool import Pool
+
+# Smaller steps of a clock, and smaller differences between clocks, are ignored.
+CLOCK_TOLERANCE_S: Final = 60
+# Scheduled starts and stops wait while several machines differ from the leader by more than this.
+POWER_SCHEDULE_TOLERANCE_S: Final = 15 * 60
+NAMED_MAX: Final = 5
+_UNITS: Final = (("days", 86_400), ("hours", 3_600), ("minutes", 60))
+
+
+def may_expire(pool: Pool, context: Context) -> bool:
+    """Return whether data may be deleted because its retention period has ended."""
+    return context.is_clock_compared and not pool.record.retention_hold
+
+
+def is_time_in_doubt(pool: Pool, context: Context, due: datetime, *, is_stop: bool) -> bool:
+    """Return whether a scheduled start or stop may only appear to be due because of a wrong clock.
+
+    A start is not delayed after downtime, when VMs are most likely to be waiting for it.
+    """
+    steps, comparison = pool.record.clock.steps, pool.record.clock.comparison
+    far = sum(abs(x) > POWER_SCHEDULE_TOLERANCE_S for x in comparison.offsets_s.values())
+    if (comparison.is_disputed and far > 1) or (is_stop and not context.is_clock_compared):
+        return True
+    if steps is None or (steps.may_be_downtime and not is_stop):
+        return False
+    return due <= steps.arrived_at
+
+
+def occurrence_id(pool: Pool, due: str) -> str:
+    """Return a unique name for a scheduled time, which can recur after the clock was set back."""
+    count = pool.record.clock.step_count
+    return f"{due}/{count}" if count else due
+
+
+def hold_reason(status: ClockStatus) -> str:
+    """Return why retention is suspended and what to do about it; "" if it is not suspended."""
+    if status.comparison.is_disputed:
+        return (
+            f"Retention is suspended because {_describe_dispute(status.comparison)}."
+            " Correct the wrong clock, and check time synchronization with `vmpool doctor`."
+        )
+    if status.steps is not None:
+        return (
+            f"Retention is suspended because {_describe_steps(status.steps)}. If the time is wrong,"
+            " correct the clock. If it is right, run `vmpool pool confirm-time`."
+        )
+    return ""
+
+
+def describe_offset(offset_s: float) -> str:
+    """Return a clock's offset in words, such as "5 hours ahead"."""
+    return f"{describe_duration(offset_s)} {'ahead' if offset_s > 0 else 'behind'}"
+
+
+def describe_duration(duration_s: float) -> str:
+    """Return the absolute value of a duration, rounded to a suitable unit."""
+    size_s = abs(duration_s)
+    unit, unit_s = next((x for x in _UNITS if size_s >= 2 * x[1]), ("seconds", 1))
+    return f"{round(size_s / unit_s)} {unit}"
+
+
+def _describe_dispute(comparison: ClockComparison) -> str:
+    machines = [f"{name} ({describe_offset(x)})" for name, x in comparison.offsets_s.items()]
+    return f"the leader's clock differs from the clocks of {listed(machines, NAMED_MAX)}"
+
+
+def _describe_steps(steps: ClockSteps) -> str:
+    net_s = steps.net_us / 1_000_000
+    if abs(net_s) <= CLOCK_TOLERANCE_S:
+        return "the leader's clock jumped and has just returned"
+    direction = "forwards" if net_s > 0 else "backwards"
+    downtime = ", or the pool was down for that long" if steps.may_be_downtime else ""
+    return f"the leader's clock jumped {direction} by {describe_duration(net_s)}{downtime}"

@@ -1,0 +1,99 @@
+"""Compares the leader's wall clock with the clocks of the hosts and the standby masters (ADR 65).
+
+Hosts send their time with each lease request, and masters with each update of the registry. Version
+0.1.0 sends none, and does not take part. A result is recorded only after two consecutive rounds
+agree, because a reading can be delayed, or date from before a step of all clocks.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Final
+
+from pool_master.core.recovery.clock import compare_clocks, decide_comparison, is_same_result
+from pool_master.core.state.clock import ClockComparison
+from pool_master.shell.log.writer import Proposal, Writer
+from shared.process.event_loop import loop_time
+from shared.process.jobs import periodic
+from shared.xenapi.errors import XenApiError
+
+INTERVAL_S: Final = 5.0
+FIRST_ROUND_DELAY_S: Final = 3.0
+READING_AGE_S_MAX: Final = 10.0
+# A machine that differed and then became silent keeps its vote for this long.
+SILENT_VOTE_S: Final = 3_600.0
+
+# For each machine: the time that it sent (UTC, microseconds), and the loop time of its arrival.
+Readings = Mapping[str, tuple[int, float]]
+
+
+class ClockMonitor:
+    """Records changes in the agreement of the clocks while its writer leads.
+
+    Args:
+        writer: the leader's writer. Its contexts say whether the clocks have been compared.
+        wall_clock_us: returns the leader's UTC time in microseconds.
+        host_readings: the latest readings of the hosts, by uuid.
+        master_readings: returns the latest readings of the other masters, by name.
+    """
+
+    def __init__(
+        self,
+        writer: Writer,
+        wall_clock_us: Callable[[], int],
+        *,
+        host_readings: Readings,
+        master_readings: Callable[[], Readings],
+    ) -> None:
+        self._writer = writer
+        self._wall_clock_us = wall_clock_us
+        self._host_readings = host_readings
+        self._master_readings = master_readings
+        self._candidate: ClockComparison | None = None
+        self._started_at = loop_time()
+        self._heard_at: dict[str, float] = {}
+        writer.is_clock_compared = False
+
+    @periodic(
+        "comparison of clocks",
+        every_s=INTERVAL_S,
+        first_s=FIRST_ROUND_DELAY_S,
+        foreseen=(XenApiError,),
+    )
+    async def compare(self) -> None:
+        """Record a step of the leader's clock, and a new result of the comparison."""
+        await self._writer.follow_clock()
+        recorded = self._writer.pool.record.clock.comparison
+        found = compare_clocks(self._offsets_s(recorded), recorded)
+        candidate, self._candidate = self._candidate, None
+        if not is_same_result(found, recorded):
+            if candidate is None or candidate.is_disputed != found.is_disputed:
+                self._candidate = found
+                return
+            identity = f"clocks/{self._writer.term}/{self._writer.tail.position}"
+            context = self._writer.context(identity, "comparison of clocks")
+            await self._writer.submit(
+                Proposal.of(context, lambda pool: decide_comparison(pool, context, found))
+            )
+        self._writer.is_clock_compared = True
+
+    def _offsets_s(self, recorded: ClockComparison) -> dict[str, int]:
+        """Return how far each other machine is ahead. A host and a master of one name count once."""
+        now, wall_us = loop_time(), self._wall_clock_us()
+        offsets_s = {
+            name: round((time_us - wall_us) / 1_000_000 + now - arrived_at)
+            for name, (time_us, arrived_at) in self._readings()
+            if time_us and now - arrived_at <= READING_AGE_S_MAX
+        }
+        names: Iterable[str] = (*recorded.offsets_s, *offsets_s)
+        heard_at = self._heard_at | dict.fromkeys(offsets_s, now)
+        self._heard_at = {name: heard_at.get(name, self._started_at) for name in names}
+        for name, offset_s in recorded.offsets_s.items():
+            if now - self._heard_at[name] < SILENT_VOTE_S:
+                offsets_s.setdefault(name, offset_s)
+        offsets_s.pop(self._writer.pool.master, None)
+        return offsets_s
+
+    def _readings(self) -> Iterator[tuple[str, tuple[int, float]]]:
+        for host in self._writer.pool.hosts.values():
+            if reading := self._host_readings.get(host.uuid):
+                yield host.name_label, reading
+        yield from self._master_readings().items()

@@ -1,0 +1,79 @@
+"""The pool's time: the leader's wall clock, without discontinuities between `ClockStepped` events.
+
+A wall clock can be set at any moment. If decisions read it directly, one of them could see the new
+time before the state has been adjusted to it, and expire a month of replicas. So each reading is
+checked against the monotonic clock. After a step, the pool's time continues on the old scale until
+the writer takes the step and records it in the log (ADR 65).
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from pool_master.core.log.clock_events import ClockStepped
+from pool_master.core.log.context import SLOWED
+from pool_master.core.rules.clock import CLOCK_TOLERANCE_S
+from pool_master.core.state.pool import Pool
+from shared.process.event_loop import loop_time
+
+_TOLERANCE_US: Final = CLOCK_TOLERANCE_S * 1_000_000
+# A new leader attributes a gap of up to this length after the last event to downtime.
+DOWNTIME_US_MAX: Final = 25 * 3_600 * 1_000_000
+
+
+class PoolClock:
+    """The time source of one writer.
+
+    Args:
+        wall_clock_us: returns the machine's UTC time in microseconds.
+        pool: the state at the end of the log.
+        applied_at: when the last event was applied, by the event loop's clock.
+    """
+
+    def __init__(self, wall_clock_us: Callable[[], int], pool: Pool, applied_at: float) -> None:
+        self._wall_clock_us = wall_clock_us
+        self._time_us, self._read_at = pool.time_us, applied_at
+        self.has_stepped = False
+        self._first_step = self._take_over(pool)
+
+    def _take_over(self, pool: Pool) -> ClockStepped | None:
+        """Continue from the end of the log; return the step that this requires, if any."""
+        wall_us, now = self._wall_clock_us(), loop_time()
+        by_us = wall_us - self._time_us - int((now - self._read_at) * 1_000_000)
+        if abs(by_us) <= _TOLERANCE_US:
+            return None
+        self._time_us, self._read_at = wall_us, now
+        if not pool.pools:
+            return None
+        steps = pool.record.clock.steps
+        is_behind = steps is not None and steps.net_us < 0
+        if 0 < by_us <= DOWNTIME_US_MAX and not is_behind:
+            return None
+        return ClockStepped(by_us=by_us, may_be_downtime=by_us > 0)
+
+    def now_us(self) -> int:
+        """Return the pool's time in microseconds since 1970; it decreases only in `take_step`.
+
+        After a small step backwards the time runs slightly slower until the wall clock has caught
+        up. If it stopped instead, timeouts would be delayed and long durations would appear short.
+        """
+        wall_us, now = self._wall_clock_us(), loop_time()
+        elapsed_us = round((now - self._read_at) * 1_000_000)
+        steady_us = self._time_us + elapsed_us
+        self.has_stepped = abs(wall_us - steady_us) > _TOLERANCE_US
+        slowed_us = self._time_us + round(elapsed_us * SLOWED)
+        self._time_us = steady_us if self.has_stepped else max(wall_us, slowed_us)
+        self._read_at = now
+        return self._time_us
+
+    def take_first_step(self) -> ClockStepped | None:
+        """Return the step that must precede the writer's first event, once."""
+        step, self._first_step = self._first_step, None
+        return step
+
+    def take_step(self) -> ClockStepped | None:
+        """Switch to the wall clock if it has stepped, and return the event that must be recorded."""
+        steady_us = self.now_us()
+        if not self.has_stepped:
+            return None
+        self._time_us, self.has_stepped = self._wall_clock_us(), False
+        return ClockStepped(by_us=self._time_us - steady_us)
