@@ -1,6 +1,6 @@
 """Messages between master and host about storage; the rules in messages.py apply."""
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from msgspec import Struct, field
 
@@ -90,12 +90,19 @@ class DiskObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
     content: str = ""
 
 
+SKIPPED_MAX: Final = 100
+
+
 class StorageObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The properties of an SR; `disks` are those that the command concerned, or all of them after a scan."""
+    """The properties of an SR; `disks` are those that the command concerned, or all of them after a scan.
+
+    `skipped` names images that a scan has found but not read, at most SKIPPED_MAX of them.
+    """
 
     physical_size: int
     physical_utilisation: int
     disks: tuple[DiskObservation, ...] = ()
+    skipped: tuple[str, ...] = ()
 
 
 class ConfiguredStorage(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -18,6 +18,7 @@ from typing import Final
 
 import anyio
 import structlog
+from msgspec import structs
 
 from host_agent.shell.images.chains import (
     SR_MARKER,
@@ -50,6 +51,7 @@ from shared.protocol.disk_places import boot_image
 from shared.protocol.names import ImageFormat, checked, is_folder, is_image_format, is_image_name
 from shared.protocol.sr_places import FILE, FOLDERS, place_of, share_of
 from shared.protocol.storage import (
+    SKIPPED_MAX,
     DiskObservation,
     DiskOrder,
     StorageConfig,
@@ -110,18 +112,22 @@ class FileStorage:
     async def scan(self, storage: StorageConfig) -> StorageObservation:
         """Return all image files, without those that nothing may open, or can read."""
 
-        def look() -> list[DiskObservation]:
+        def look() -> tuple[list[DiskObservation], list[str]]:
             folder = _check(storage)
-            disks = []
-            for name in _names(folder)[:DISKS_MAX]:
+            names, disks, skipped = _names(folder), [], []
+            for name in names[:DISKS_MAX]:
                 try:
                     disks.append(_observe(folder / name))
                 except (OSError, SrBackendFailure) as error:
                     _check(storage)  # If nothing in it can be read, no image is missing.
                     log.warning("scan.image_passed_over", sr=storage.sr_uuid, why=str(error))
-            return disks
+                    if os.path.lexists(folder / name):  # Else it was deleted during the scan.
+                        skipped.append(name)
+            return disks, [*skipped, *names[DISKS_MAX:]]
 
-        return await _observation(storage, *await anyio.to_thread.run_sync(look))
+        disks, skipped = await anyio.to_thread.run_sync(look)
+        seen = await _observation(storage, *disks)
+        return structs.replace(seen, skipped=tuple(skipped[:SKIPPED_MAX]))
 
     async def make(self, orders: tuple[DiskOrder, ...], work: Work) -> StorageObservation:
         """Create the files, one after another."""

@@ -25,6 +25,8 @@ from shared.protocol.storage import (
 from shared.xenapi.errors import SrBackendFailure, XenApiError
 
 ISOS_MAX: Final = 1_000
+# Shorter than the time that an inventory waits for all libraries.
+LIST_TIMEOUT_S: Final = 4.0
 # Soft: a guest whose installer's server is gone gets an error, instead of a drive that never answers.
 # Without a cache of folders, what another host has just brought or deleted is seen so. A share that is exported for reading
 # only is mounted, too.
@@ -37,7 +39,7 @@ class IsoLibraries:
     def __init__(self) -> None:
         self._plugged: dict[str, StorageConfig] = {}
         # A server that does not answer must hold one thread, not one more with every inventory.
-        self._looks = anyio.CapacityLimiter(1)
+        self._busy: set[str] = set()
 
     async def attach(self, storage: StorageConfig, *, is_new: bool) -> StorageObservation:
         """Return what is in the library; the folder of a new one is created.
@@ -60,22 +62,28 @@ class IsoLibraries:
             await anyio.to_thread.run_sync(unmount, folder)
 
     async def look(self) -> tuple[ConfiguredStorage, ...]:
-        """Return the libraries that are there, with their files; can be cancelled while a server does not answer."""
-        if not (plugged := [*self._plugged.values()]):
-            return ()
-        return await anyio.to_thread.run_sync(
-            _content_of, plugged, abandon_on_cancel=True, limiter=self._looks
-        )
+        """Return the libraries that respond in time, with their files. Each is listed in its own thread."""
+        found: dict[str, ConfiguredStorage] = {}
 
+        def list_files(storage: StorageConfig) -> None:
+            self._busy.add(storage.sr_uuid)
+            try:
+                with suppress(XenApiError, OSError):
+                    location = storage.device_config.get(LOCATION, "")
+                    disks = open_library(storage).disks
+                    found[storage.sr_uuid] = ConfiguredStorage(
+                        type=ISO, location=location, disks=disks
+                    )
+            finally:
+                self._busy.discard(storage.sr_uuid)
 
-def _content_of(libraries: list[StorageConfig]) -> tuple[ConfiguredStorage, ...]:
-    found = []
-    for storage in libraries:
-        with suppress(XenApiError, OSError):
-            disks = open_library(storage).disks
-            location = storage.device_config.get(LOCATION, "")
-            found.append(ConfiguredStorage(type=ISO, location=location, disks=disks))
-    return tuple(found)
+        idle = [each for uuid, each in self._plugged.items() if uuid not in self._busy]
+        in_thread = partial(anyio.to_thread.run_sync, abandon_on_cancel=True)
+        with anyio.move_on_after(LIST_TIMEOUT_S):
+            async with anyio.create_task_group() as group:
+                for storage in idle:
+                    group.start_soon(in_thread, list_files, storage)
+        return tuple(found[each.sr_uuid] for each in idle if each.sr_uuid in found)
 
 
 def open_library(storage: StorageConfig, *, is_new: bool = False) -> StorageObservation:

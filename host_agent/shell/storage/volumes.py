@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
+from msgspec import structs
 from msgspec.structs import replace
 
 from host_agent.core.domains.storage_pool_xml import (
@@ -48,6 +49,7 @@ from host_agent.shell.storage.lvm import enlarge
 from shared.protocol.space_reserve import reserve_bytes
 from shared.protocol.sr_places import LVM, RBD, RBD_PREFIX, place_of, rbd_access
 from shared.protocol.storage import (
+    SKIPPED_MAX,
     DiskObservation,
     DiskOrder,
     StorageConfig,
@@ -135,7 +137,16 @@ class PoolStorage:
         def scan(pool: Pool) -> StorageObservation:
             seen = _sizes(pool)
             _check(pool, storage)
-            return _with(seen, [pool.look(name) for name in disks_among(pool.names())])
+            volumes, skipped = [], []
+            for name in disks_among(pool.names()):
+                try:
+                    volumes.append(pool.look(name))
+                except PoolBusy:
+                    raise
+                except SrBackendFailure:
+                    _check(pool, storage)  # If the whole pool has failed, no volume is missing.
+                    skipped.append(name)
+            return structs.replace(_with(seen, volumes), skipped=tuple(skipped[:SKIPPED_MAX]))
 
         return await self._call(storage, scan)
 

@@ -5,6 +5,7 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.alerts import last_alert
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.responsiveness import reachable_hosts
 from pool_master.core.rules.sr_types import (
@@ -15,6 +16,7 @@ from pool_master.core.rules.sr_types import (
 )
 from pool_master.core.rules.storage_operations import sr_operation_error
 from pool_master.core.rules.unknown_disks import found, is_outdated, rebased
+from pool_master.core.rules.words import listed
 from pool_master.core.schema.datamodel import (
     StringMap,
     command,
@@ -22,6 +24,7 @@ from pool_master.core.schema.datamodel import (
     query,
 )
 from pool_master.core.state import arguments as args
+from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, StorageOperationRecord, StorageTask
@@ -39,7 +42,7 @@ from pool_master.core.storage.suspend_images import images_left, is_unwritten
 from shared.protocol.messages import HostAction
 from shared.protocol.sr_places import LVM
 from shared.protocol.storage import DetachStorage, ScanStorage, StorageObservation
-from shared.xenapi.enums import Role, StorageOperation
+from shared.xenapi.enums import MessageClass, Role, StorageOperation
 from shared.xenapi.errors import (
     HostOffline,
 )
@@ -195,6 +198,10 @@ FORGET: Final = StorageSaga(
 
 # --- an SR is scanned
 
+SCAN_INCOMPLETE: Final = "SR_SCAN_INCOMPLETE"
+SKIPPED_NAMED_MAX: Final = 10
+NAME_CHARACTERS_MAX: Final = 255
+
 
 def list_disks(pool: Pool, operation: StorageOperationRecord) -> HostAction | None:
     """Return what the host does to list the disks of an SR."""
@@ -217,8 +224,29 @@ def _scanned(
         *rebased(pool, operation.sr, seen, new),
         done(operation),
         *images_left(pool, operation.identity),
-        *unused_after_scan(pool, operation, seen),
+        # A skipped image may be built on any other one.
+        *([] if seen.skipped else unused_after_scan(pool, operation, seen)),
+        *_skipped_alert(pool, operation, seen),
     ]
+
+
+def _skipped_alert(
+    pool: Pool, operation: StorageOperationRecord, seen: StorageObservation
+) -> list[ev.Event]:
+    """Return the alert that names the images which a scan has skipped, unless the last such alert names the same."""
+    skipped = [name for name in seen.skipped if not is_outdated(operation, name)]
+    if not skipped or (sr := pool.srs.get(operation.sr)) is None:
+        return []
+    names = listed([name[:NAME_CHARACTERS_MAX] for name in skipped], SKIPPED_NAMED_MAX)
+    body = (
+        f"The scan of the SR {sr.name_label} could not read {names}. It has scanned the other images, and"
+        " deleted no unused base image. Repair or remove these images, and scan the SR again."
+    )
+    last = last_alert(pool, SCAN_INCOMPLETE, sr.uuid)
+    if last is not None and last.body == body:
+        return []
+    identity, cls = f"{operation.identity}/skipped", MessageClass.SR
+    return [alert_raised(identity, SCAN_INCOMPLETE, body, priority=3, cls=cls, obj_uuid=sr.uuid)]
 
 
 def _disks_measured(

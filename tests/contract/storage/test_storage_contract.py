@@ -165,6 +165,7 @@ async def test_an_image_that_cannot_be_read_hides_no_other_one(tmp_path: Path) -
         await anyio.run_process(["mount", "--bind", f"/proc/{os.getpid()}/mem", str(bad)])
         try:
             assert await names_in(storage, sr) == [there]
+            assert (await storage.scan(sr)).skipped == (bad.name,)
         finally:
             await anyio.run_process(["umount", str(bad)])
 

@@ -1,9 +1,12 @@
 """ISO libraries: what in a folder is an installer."""
 
+import threading
 from pathlib import Path
 
+import anyio
 import pytest
 
+from host_agent.shell.storage import isos
 from host_agent.shell.storage.isos import IsoLibraries, open_library
 from host_agent.shell.storage.shares import is_mounted, mount, unmount
 from shared.protocol.names import checked, is_share
@@ -90,3 +93,28 @@ async def test_a_library_in_a_share_that_is_mounted_is_a_folder_like_others(
         assert [disk.location for disk in found.disks] == ["debian.iso"]
     finally:
         unmount(mounted)
+
+
+async def test_a_library_that_does_not_respond_hides_no_other_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    libraries, responds = IsoLibraries(), threading.Event()
+    for name in ("hung", "good"):
+        config = {"location": str(tmp_path / name)}
+        library = StorageConfig(sr_uuid=name, type="iso", device_config=config)
+        await libraries.attach(library, is_new=True)
+
+    def list_slowly(folder: Path) -> tuple[()]:
+        if folder.name == "hung":
+            responds.wait(60)
+        return ()
+
+    monkeypatch.setattr(isos, "isos_in", list_slowly)
+    monkeypatch.setattr(isos, "LIST_TIMEOUT_S", 0.2)
+    try:
+        with anyio.fail_after(30):
+            while not (seen := await libraries.look()):
+                pass
+        assert [each.location for each in seen] == [str(tmp_path / "good")]
+    finally:
+        responds.set()

@@ -11,8 +11,10 @@ from pool_master.core.reconciler.storage.scans import decide_scans, is_scan_due
 from pool_master.core.rules.disks import may_be_built_on
 from pool_master.core.state.changed import changed
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
+from shared.protocol.messages import CommandSucceeded
 from shared.protocol.storage import DiskObservation
 from shared.xenapi.refs import VdiRef
+from tests.support.controllers import alerts
 from tests.support.facts import GIB, HOST, a_pool, task
 from tests.support.spec import Example, given
 from tests.support.storage import (
@@ -21,11 +23,13 @@ from tests.support.storage import (
     VDI,
     a_disk,
     an_sr,
+    disk_seen,
     host_did,
     host_failed,
     lost_at_work,
     pbd_ref,
     record,
+    storage_seen,
     vdi_created,
 )
 
@@ -137,3 +141,21 @@ def test_another_host_s_scan_does_not_say_what_the_lost_one_has_built() -> None:
     there = [disk(vdi.location) for vdi in example.pool.vdis.values()]
     example = host_did(example, 1, *there).then_so()
     assert kinds(example) == []
+
+
+@pytest.mark.parametrize("skipped", [(), ("damaged.qcow2",)])
+def test_a_scan_names_the_images_that_it_skips_and_deletes_no_base(
+    skipped: tuple[str, ...],
+) -> None:
+    example = given(*a_pool(1), *an_sr(1), changed(vdi_created(), managed=False))
+    seen = changed(storage_seen(disk_seen(example.pool.vdis[VDI].location)), skipped=skipped)
+    for _ in range(2 if skipped else 1):
+        example.when_called("SR.scan", SR).then_so()
+        (scan,) = example.pool.in_flight(StorageOperationRecord).values()
+        answer = CommandSucceeded(
+            command_id=scan.command_id, task=scan.task, vm_uuid="", incarnation=0, storage=seen
+        )
+        example.when_host_says(answer).then_so()
+    assert kinds(example) == ([] if skipped else [StorageTask.DESTROY])
+    named = ["damaged.qcow2" in body for body in alerts(example, "SR_SCAN_INCOMPLETE")]
+    assert named == ([True] if skipped else [])
