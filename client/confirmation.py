@@ -1,4 +1,4 @@
-"""Asks for confirmation before an edit that deletes restore points."""
+"""Asks for confirmation before a command deletes restore points, or uses an older one than expected."""
 
 from typing import Any, Final
 

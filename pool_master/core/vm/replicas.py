@@ -261,8 +261,13 @@ def failover_due(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
             continue
         if is_stopped_replica(vm, replica) or _loss(pool, vm, replica, context) > _loss_max(vm):
             return _left_to_people(pool, vm, replica, own)
-        with suppress(XenApiError):
+        try:
             return fail_over(pool, own, replica)
+        except NoHostsAvailable:
+            continue
+        except XenApiError:
+            # The replica is reachable, and probably only busy: an older one would lose more data.
+            return []
     return []
 
 
@@ -335,6 +340,8 @@ def _said(pool: Pool, vm: Vm, replica: Vm, context: Context) -> AlertRaised:
         f"{vm.config.name_label} restarts on {hosts} from {moment:%Y-%m-%d %H:%M:%S} UTC; at most its last {loss} are lost."
         f" If its host returns, they are in the snapshot {_name_of_lost(pool, vm, context)}"
     )
+    if (newest := replicas_of(pool, vm)[0]).ref != replica.ref:
+        body += f". The newer replica {newest.config.name_label} was not used"
     return _alert(vm, "VM_FAILED_OVER", body, context)
 
 

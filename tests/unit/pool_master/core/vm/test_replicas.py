@@ -15,6 +15,7 @@ from pool_master.core.reconciler.commands import plan
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.disks import layers_of
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
+from pool_master.core.vm.replicas import failover_due
 from pool_master.shell.log.changes import Changes
 from pool_master.shell.transfers.access import TransferCaller
 from shared.protocol.codec import EPOCH
@@ -300,3 +301,22 @@ def test_the_plan_counts_only_on_the_replica_that_a_failover_would_use() -> None
     for name, target in (("on n2", COPY), ("on n3", copy)):
         example.when_called("VM.add_replica", snapshot, name, {disk: target}).then_so()
     assert guest_of(example.pool, example.vm()).may_boot_on == {HOST, HOST_2}
+
+
+def test_a_busy_replica_does_not_make_the_pool_fail_over_to_an_older_one() -> None:
+    example, _older = replicated()
+    newer_disk = VdiRef(derive_ref("newer", "VDI"))
+    example.and_given(ev.VmHalted(vm=VM, reason="shut down"), vdi_created(newer_disk, sr=THERE))
+    example.after(60).when_called("VM.snapshot", VM, "later", []).then_so()
+    host_did(example, example._commands).then_so()
+    (later,) = [x.ref for x in example.pool.vms.values() if x.config.name_label == "later"]
+    (vbd,) = example.pool.linked("VM.VBDs", later)
+    disks = {example.pool.vbds[VbdRef(vbd)].config.VDI: newer_disk}
+    example.when_called("VM.add_replica", later, "newer", disks).then_so()
+    example.when_called("VDI.clone", newer_disk, {}).then_so()
+    cloning = example._commands
+    example.and_given(LOST)
+    assert failover_due(example.pool, example.vm(), example.next_context("failover")) == []
+    host_did(example, cloning, host=2).then_so()
+    events = failover_due(example.pool, example.vm(), example.next_context("failover"))
+    assert sev.VdisExchanged(vdi=VDI, other=newer_disk) in events
