@@ -60,6 +60,29 @@ class Archive:
             end = max(end, segment.last)
         return end
 
+    def check(self) -> None:
+        """Check that the files have no gaps between them, and match their checksums.
+
+        Raises:
+            ArchiveDamaged: it names every file that is damaged or follows a gap.
+        """
+        problems, end = [], 0
+        for segment in self.segments():
+            if segment.first > end + 1:
+                problems.append(f"the records {end + 1} to {segment.first - 1} are missing")
+            end = max(end, segment.last)
+            try:
+                with _failures_raised(segment.path), zipfile.ZipFile(segment.path) as file:
+                    for name in file.namelist():
+                        file.read(name)
+            except ArchiveDamaged as error:
+                problems.append(str(error))
+        if problems:
+            raise ArchiveDamaged(
+                f"the log's archive is damaged: {'; '.join(problems)}."
+                " Copy these files from another master's archive"
+            )
+
     def read(self, *, after: int, limit: int) -> list[tuple[int, bytes]]:
         """Return records after this position, in order: at least one if the archive has the next, and at most `limit`.
 

@@ -12,6 +12,7 @@ from io import BytesIO
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from pool_master.shell.archive.segments import Archive
 from pool_master.shell.log.backup_format import (
     ARCHIVE,
     FILES,
@@ -37,6 +38,8 @@ async def write_backup(
         made = datetime.now(UTC).isoformat(timespec="seconds")
         # Listed after the log was copied, so none is missing: a record leaves the log only when it is in the archive.
         old = sorted(copy.with_name(ARCHIVE).glob("*.zip"))
+        # A backup with a damaged archive cannot be restored, and must not replace an earlier one.
+        await asyncio.to_thread(Archive(copy.with_name(ARCHIVE)).check)
         manifest = Manifest(FORMAT, pool, master, made, records, events)
         await asyncio.to_thread(_write, Path(work) / "backup", manifest, [log, *old], files)
         (Path(work) / "backup").replace(target)
