@@ -53,6 +53,7 @@ def adopt(
         found = client.call("host.get_unknown_domains", ref)
         wanted = _chosen(found, vm or [])
         rows = [_candidate(uuid, found[uuid]) for uuid in wanted]
+        expected = {row.uuid for row in rows if vm or not row.obstacles}
         if not dry_run:
             rows = [_adopted(client, terminal, ref, row, found[row.uuid]) for row in rows]
     if terminal.is_json:
@@ -61,8 +62,8 @@ def adopt(
         terminal.say("The pool created all domains of this host.")
     else:
         _print(terminal, rows, is_done=not dry_run)
-    if vm and not dry_run and not all(row.vm for row in rows):
-        raise Failed("not all of these domains were adopted")
+    if not dry_run and (failed := [x.name for x in rows if x.uuid in expected and not x.vm]):
+        raise Failed(f"not all of these domains were adopted: {', '.join(failed)}")
 
 
 def _chosen(found: dict[str, Any], names: Iterable[str]) -> list[str]:

@@ -8,6 +8,7 @@ import typer
 from rich.text import Text
 
 from cli.commands.host import ask_leader
+from client.batch import Batch
 from client.errors import Misused
 from client.lookup import find
 from client.options import JsonFlag, VmNames, pool_of
@@ -257,23 +258,32 @@ def protect(
         raise typer.BadParameter(f"one of {', '.join(PRIORITIES)}", param_hint="--priority")
     terminal = Terminal(is_json=as_json)
     with pool_of(context) as client:
-        refs = [find(client, "VM", vm) for vm in dict.fromkeys(vms)]
-        is_on = _pool(client)[1]["ha_enabled"]
-        for ref in refs:
-            if order is not None:
-                client.call("VM.set_order", ref, order)
-            if start_delay is not None:
-                client.call("VM.set_start_delay", ref, start_delay)
-            is_edit = order is not None or start_delay is not None
-            kept = client.call("VM.get_ha_restart_priority", ref) if is_edit else ""
-            wanted = priority or kept or "restart"
-            client.call("VM.set_ha_restart_priority", ref, PRIORITIES[wanted])
-            record = client.call("VM.get_record", ref)
-            names = ("ha_restart_priority", "ha_always_run", "order", "start_delay")
-            terminal.show({"ref": ref, **{name: record[name] for name in names}})
-            news = "is not restarted" if wanted == "off" else f"has priority {wanted}"
-            later = "" if is_on else "; high availability is off: `vmpool pool enable-ha`"
-            terminal.say(f"{record['name_label']} {news}{later}.")
+        found = {find(client, "VM", name): name for name in vms}
+        batch = Batch(client, terminal, len(found))
+        numbers = {"order": order, "start_delay": start_delay}
+        given = {name: value for name, value in numbers.items() if value is not None}
+        for ref, name in found.items():
+            with batch.item(name):
+                _protect(client, terminal, ref, priority, given)
+        batch.finish()
+
+
+def _protect(
+    client: PoolClient, terminal: Terminal, vm: str, priority: str | None, numbers: dict[str, int]
+) -> None:
+    """Set a VM's priority and the given `numbers`, by the names of their fields."""
+    for name, value in numbers.items():
+        client.call(f"VM.set_{name}", vm, value)
+    kept = client.call("VM.get_ha_restart_priority", vm) if numbers else ""
+    wanted = priority or kept or "restart"
+    client.call("VM.set_ha_restart_priority", vm, PRIORITIES[wanted])
+    record = client.call("VM.get_record", vm)
+    names = ("ha_restart_priority", "ha_always_run", "order", "start_delay")
+    terminal.show({"ref": vm, **{name: record[name] for name in names}})
+    news = "is not restarted" if wanted == "off" else f"has priority {wanted}"
+    is_on = _pool(client)[1]["ha_enabled"]
+    later = "" if is_on else "; high availability is off: `vmpool pool enable-ha`"
+    terminal.say(f"{record['name_label']} {news}{later}.")
 
 
 def _pool(client: PoolClient) -> tuple[str, dict[str, Any]]:

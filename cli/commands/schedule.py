@@ -4,6 +4,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from client.batch import Batch
 from client.confirmation import confirm_edit
 from client.errors import Misused
 from client.lookup import find
@@ -163,10 +164,13 @@ def remove(context: typer.Context, vms: Vms, *, as_json: JsonFlag = False) -> No
 
 
 def _assign(client: PoolClient, vms: list[str], schedule: str) -> list[str]:
-    refs = [find(client, "VM", vm) for vm in vms]
-    for ref in refs:
-        client.call("VM.set_snapshot_schedule", ref, schedule)
-    return refs
+    found = {find(client, "VM", name): name for name in vms}
+    batch = Batch(client, Terminal(), len(found))
+    for ref, name in found.items():
+        with batch.item(name):
+            client.call("VM.set_snapshot_schedule", ref, schedule)
+    batch.finish()
+    return [*found]
 
 
 @app.command()

@@ -147,7 +147,10 @@ def _configuration(folders: list[Path], redaction: Redaction) -> Iterator[Part]:
         for path in sorted(folder.rglob("*")):
             is_one = path.suffix in CONFIGURATIONS and path.is_file() and not is_secret_file(path)
             if is_one and path.stat().st_size <= FILE_BYTES_MAX:
-                yield f"configuration{path.absolute()}", redaction.text(path.read_text())
+                yield (
+                    f"configuration{path.absolute()}",
+                    redaction.text(_read_end(path, FILE_BYTES_MAX)),
+                )
 
 
 def _logs(folders: list[Path], redaction: Redaction) -> Iterator[Part]:
@@ -156,10 +159,18 @@ def _logs(folders: list[Path], redaction: Redaction) -> Iterator[Part]:
         yield f"logs/{unit}.journal", redaction.text(_output(argv)[-LOG_BYTES_MAX:])
     for folder in (Path("/var/log/vmpool"), *(folder / "logs" for folder in folders)):
         for path in sorted(folder.glob("*.log")):
-            with path.open("rb") as log:
-                log.seek(max(0, path.stat().st_size - LOG_BYTES_MAX))
-                text = log.read(LOG_BYTES_MAX).decode(errors="replace")
-            yield f"logs{path.absolute()}", redaction.text(text)
+            yield f"logs{path.absolute()}", redaction.text(_read_end(path, LOG_BYTES_MAX))
+
+
+def _read_end(path: Path, bytes_max: int) -> str:
+    """Return the end of a file. For an unreadable file, print a warning and return the reason instead."""
+    try:
+        with path.open("rb") as file:
+            file.seek(max(0, path.stat().st_size - bytes_max))
+            return file.read(bytes_max).decode(errors="replace")
+    except OSError as error:
+        Terminal().remark(f"not in it: {path}: {error.strerror}", "yellow")
+        return f"[this file could not be read: {error.strerror}]\n"
 
 
 def _doctor(redaction: Redaction) -> Iterator[Part]:

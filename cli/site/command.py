@@ -13,12 +13,13 @@ from cli.site.failover import ANSWER_S_MAX, Failover, failover_from
 from cli.site.test_failover import boot_replica
 from cli.site.wanted import in_order_of_start
 from cli.site.work import LOOK_S, work_off
-from client.errors import Misused, NotFound
+from client.batch import Batch
+from client.errors import CliError, Misused, NotFound
 from client.lookup import find
 from client.options import JsonFlag, options_of, pool_of
 from client.output.progress import carry_out
 from client.output.render import Terminal
-from client.pool_client import PoolClient, logged_in
+from client.pool_client import logged_in
 from client.reports import Attempts
 from client.settings import GlobalOptions, target_of
 from shared.xenapi.vm_keys import REPLICA_OF
@@ -59,15 +60,21 @@ def failover(
     terminal = Terminal(is_json=as_json)
     with pool_of(context) as client, ExitStack() as stack:
         attempts, started = Attempts(client, terminal, NOT_FAILED_OVER), []
-        found = named(client, vms or [], tag or [], every_one=every_one)
-        others: dict[str, Failover] = {}
+        found = named(attempts, vms or [], tag or [], every_one=every_one)
+        sources: dict[str, Failover | CliError] = {}
         for ref, record in in_order_of_start(found):
             name, source = record["name_label"], record["other_config"][REPLICA_OF]
-            if source not in others:
-                way = failover_from(client, terminal, source, is_lost=is_lost)
-                others[source] = stack.enter_context(way)
+            if source not in sources:
+                # A pool that does not respond is tried once, and fails only its own VMs.
+                try:
+                    way = failover_from(client, terminal, source, is_lost=is_lost)
+                    sources[source] = stack.enter_context(way)
+                except CliError as error:
+                    sources[source] = error
             with attempts.each(name, record["uuid"]):
-                moment = others[source].of(ref, made)
+                if isinstance(connected := sources[source], CliError):
+                    raise connected
+                moment = connected.of(ref, made)
                 terminal.remark(f"{name} goes on as of {moment}")
                 carry_out(client, terminal, "VM.start", ref, False, False, doing=f"Starting {name}")
                 started.append({"uuid": record["uuid"], "name_label": name, "moment": moment})
@@ -96,7 +103,7 @@ def try_failover(
     signs = Signs(expected=expect, port=port, seconds_max=timeout)
     with pool_of(context) as client:
         attempts, booted = Attempts(client, terminal, TEST_FAILED), []
-        for ref, record in named(client, vms or [], tag or [], every_one=every_one):
+        for ref, record in named(attempts, vms or [], tag or [], every_one=every_one):
             with attempts.each(record["name_label"], record["uuid"]):
                 booted.append(boot_replica(client, terminal, ref, signs, made))
         terminal.show(booted)
@@ -165,23 +172,29 @@ def add(
 
 
 def named(
-    client: PoolClient, names: list[str], tags: list[str], *, every_one: bool
+    attempts: Attempts, names: list[str], tags: list[str], *, every_one: bool
 ) -> list[tuple[str, dict[str, Any]]]:
-    """Return the replicas that are meant, with their references.
+    """Return the replicas that are meant, with their references. A wrong name among several is a failed attempt.
 
     Raises:
         Misused: nothing is named.
-        NotFound: one is no replica, or there is none.
+        NotFound: the only name is no replica's, or there is none.
     """
     if not (names or tags or every_one):
         raise Misused("name VMs, or --tag, or --all")
-    named = {find(client, "VM", name) for name in names}
+    client = attempts.client
+    batch = Batch(client, attempts.terminal, len(names) + len(tags) + every_one, attempts.failed)
+    named = {}
+    for name in names:
+        with batch.item(name):
+            named[find(client, "VM", name)] = name
     found = []
     for ref, record in client.call("VM.get_all_records").items():
         is_copy = REPLICA_OF in record["other_config"] and not record["is_a_snapshot"]
         if ref in named and not is_copy:
-            raise NotFound(f"{record['name_label']} is no replica of another pool's VM")
-        if ref in named or (is_copy and (every_one or {*tags} & {*record["tags"]})):
+            with batch.item(named[ref]):
+                raise NotFound(f"{record['name_label']} is no replica of another pool's VM")
+        elif is_copy and (ref in named or every_one or {*tags} & {*record["tags"]}):
             found.append((ref, record))
     if not found:
         raise NotFound("there are no such replicas")

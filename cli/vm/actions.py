@@ -6,13 +6,12 @@ from typing import Any
 from rich.text import Text
 
 from cli.disks.lookup import disks_of
-from client.errors import Failed, Refused
+from client.batch import Batch
 from client.interfaces import counterpart
 from client.output import views as view
-from client.output.advice import explain
 from client.output.progress import attend, carry_out, print_task, start_task
 from client.output.render import Terminal, styled
-from client.pool_client import NULL, PoolClient, add_names, name_of
+from client.pool_client import NULL, PoolClient, name_of
 
 
 def act(
@@ -26,34 +25,20 @@ def act(
 
 
 def act_on_all(
-    client: PoolClient,
-    calls: Sequence[tuple[Any, ...]],
-    doing: str,
-    *,
-    is_waiting: bool,
-    as_json: bool,
+    batch: Batch, calls: Sequence[tuple[Any, ...]], doing: str, *, is_waiting: bool
 ) -> None:
-    """Run a long operation on several VMs at once; one that fails keeps none of the others from theirs.
-
-    Raises:
-        Failed: at least one failed; why has been printed.
-    """
-    terminal, failed = Terminal(is_json=as_json), 0
-    tasks = [start_task(client, *asked) for asked in calls]
-    for task, (method, ref, *_) in zip(tasks, calls, strict=True):
+    """Run a long operation on several VMs concurrently. The batch collects the failures."""
+    client, terminal, started = batch.client, batch.terminal, []
+    for method, ref, *parameters in calls:
+        with batch.item(name := name_of(client, ref)):
+            started.append((start_task(client, method, ref, *parameters), method, ref, name))
+    for task, method, ref, name in started:
         if not is_waiting:
             print_task(client, terminal, task)
             continue
-        name = name_of(client, ref)
-        try:
+        with batch.item(name):
             ended = attend(client, terminal, method, task, doing=f"{doing} {name}")
             show_state(client, ref, terminal, seconds=ended.seconds)
-        except Refused as refusal:
-            add_names(client, refusal)
-            terminal.remark(f"{name}: {explain(refusal)}", "red")
-            failed += 1
-    if failed:
-        raise Failed(f"{failed} of {len(calls)} VMs did not do it, for the reasons above")
 
 
 def show_state(client: PoolClient, ref: str, terminal: Terminal, *, seconds: float | None) -> None:

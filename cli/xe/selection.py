@@ -5,6 +5,7 @@ fails for one does not keep the others from being done.
 """
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 
 from cli.xe.arguments import Arguments
 from cli.xe.params import matching
@@ -12,8 +13,8 @@ from cli.xe.values import ValueFormatter
 from cli.xe.xe_classes import XE_CLASSES, XeClass
 from client.errors import Failed, Misused, NotFound, Refused
 from client.lookup import find
-from client.output.advice import explain
-from client.pool_client import PoolClient, add_names
+from client.pool_client import PoolClient
+from client.reports import why
 
 
 def select(
@@ -85,9 +86,10 @@ def for_each(
     for ref in refs:
         try:
             do(ref)
-        except Refused as refusal:
-            add_names(client, refusal)
-            uuid = client.call(f"{xe_class.model.name}.get_uuid", ref)
-            failed.append(f"{uuid}: {explain(refusal)}")
+        except (Refused, Failed, NotFound) as error:
+            name = ref  # The object may have been destroyed meanwhile.
+            with suppress(Refused):
+                name = client.call(f"{xe_class.model.name}.get_uuid", ref)
+            failed.append(f"{name}: {why(client, error)}")
     if failed:
         raise Failed(f"{len(failed)} of {len(refs)} failed: {'; '.join(failed)}")

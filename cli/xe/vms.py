@@ -10,7 +10,7 @@ from cli.disks.lookup import own_disks
 from cli.xe.arguments import Arguments
 from cli.xe.messages import perform
 from cli.xe.params import object_of
-from cli.xe.selection import select_vms
+from cli.xe.selection import for_each, select_vms
 from cli.xe.xe_classes import XE_CLASSES
 from client.errors import Failed, Misused, NotFound, undone_by
 from client.lookup import find
@@ -113,12 +113,18 @@ def _uninstall(client: PoolClient, terminal: Terminal, refs: list[str], *, is_fo
                 put(f"VDI: {disk['uuid']} ({disk['name_label']})")
     if not is_forced and not _is_confirmed():
         raise Failed("nothing is destroyed: answer yes, or add force=true")
-    for ref, vm in vms.items():
-        if vm["power_state"] != "Halted":
-            perform(client, terminal, "VM.hard_shutdown", ref)
-        client.call("VM.destroy", ref)
-        for vdi in disks[ref]:
-            perform(client, terminal, "VDI.destroy", vdi)
+
+    def destroy(owner: str) -> None:
+        # The VM first: if it cannot be destroyed, its snapshots remain too.
+        for ref in (owner, *(x for x, vm in vms.items() if vm.get("snapshot_of") == owner)):
+            if vms[ref]["power_state"] != "Halted":
+                perform(client, terminal, "VM.hard_shutdown", ref)
+            client.call("VM.destroy", ref)
+            for vdi in disks[ref]:
+                perform(client, terminal, "VDI.destroy", vdi)
+
+    owners = [ref for ref, vm in vms.items() if vm.get("snapshot_of") not in vms]
+    for_each(client, XE_CLASSES["vm"], owners, destroy)
     if terminal.is_json:
         terminal.show({"destroyed": [vm["uuid"] for vm in vms.values()]})
     else:

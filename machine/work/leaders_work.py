@@ -127,6 +127,13 @@ class LeadersWork:
 
     async def _try(self, work: Work) -> str:
         """Let a process do it; return why it has failed for good, if the process cannot have said so."""
+        try:
+            return await self._run_process(work)
+        except (OSError, UnicodeError) as error:
+            # For example, an unreadable file of secrets. The other entries continue.
+            return f"its process could not be started: {error}"
+
+    async def _run_process(self, work: Work) -> str:
         environment = dict(os.environ)
         if isinstance(work, TargetWork):
             environment |= variables_in(self.secrets) if self.secrets else {}

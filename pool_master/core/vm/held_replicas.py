@@ -8,6 +8,7 @@ these, and none before its time (I31): the account with which they are brought d
 import re
 from collections.abc import Iterator
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Annotated, Final
 
 from pool_master.core.apply.transaction import Draft
@@ -17,6 +18,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.alerts import last_alert
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.clock import may_expire
+from pool_master.core.rules.defects import despite_defects
 from pool_master.core.rules.disks import disks_of, vdi_in
 from pool_master.core.rules.remaking import Way, remade, time_gone_back
 from pool_master.core.rules.replicas import replica_room_error
@@ -244,8 +246,9 @@ def decide_old_replicas(pool: Pool, context: Context) -> list[ev.Event]:
     for vm in vms_where(pool, source_of):
         if vm.is_a_snapshot:
             continue
-        for replica in _outdated(pool, vm, context.now) if may_expire(pool, context) else ():
-            events += _ended(pool, replica)
+        if may_expire(pool, context):
+            prune = partial(_pruned, pool, vm, context.now)
+            events += despite_defects(pool, f"old replicas of {vm.config.name_label}", prune)
         for vbd in disks_of(pool, vm):
             sr = vdi_in(pool, vbd).config.SR
             if sr not in full and (error := replica_room_error(pool, sr)):
@@ -253,6 +256,10 @@ def decide_old_replicas(pool: Pool, context: Context) -> list[ev.Event]:
     return events + [
         alert for sr, why in full.items() for alert in _refused(pool, sr, why, context)
     ]
+
+
+def _pruned(pool: Pool, vm: Vm, now: datetime) -> list[ev.Event]:
+    return [event for replica in _outdated(pool, vm, now) for event in _ended(pool, replica)]
 
 
 def _outdated(pool: Pool, vm: Vm, now: datetime) -> list[Vm]:

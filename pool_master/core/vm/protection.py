@@ -5,12 +5,14 @@ Rule: whether a replica that the pool orders is late is decided here alone, and 
 
 from collections.abc import Iterator
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Final, NamedTuple
 
 from pool_master.core.apply.backup import ref_of_backups
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.defects import despite_defects
 from pool_master.core.rules.replicas import is_unchanged
 from pool_master.core.schema.datamodel import STRING, map_of, query, set_of
 from pool_master.core.state.alert import alert_raised
@@ -103,31 +105,42 @@ def pool_of(order: Order) -> str:
 
 def decide_late_copies(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the alerts about VMs whose replicas are too old to protect them, once for each."""
+    return [
+        event
+        for vm in vms_where(pool, orders_of)
+        for event in despite_defects(
+            pool,
+            f"age of the replicas of {vm.config.name_label}",
+            partial(_late, pool, vm, context),
+        )
+    ]
+
+
+def _late(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
     events: list[ev.Event] = []
-    for vm in vms_where(pool, orders_of):
-        for order in orders_of(vm):
-            if not _is_late(order, context.now) or is_unchanged(pool, vm, order):
-                continue
-            late = changed(order, is_late=True)
-            if isinstance(late, Replication):
-                events.append(ev.VmReplicationAdvanced(vm=vm.ref, replication=late))
-            else:
-                events.append(ev.VmSiteReplicationAdvanced(vm=vm.ref, replication=late))
-            place = place_of(pool, order)
-            when = f"is as of {shown_time(order.moment)}" if order.moment != EPOCH else "is none"
-            text = f"The last replica of {vm.config.name_label} {place} {when}, so it protects the VM no more"
-            reason = order.problem or getattr(order, "progress", "")
-            events.append(
-                alert_raised(
-                    f"{context.command_id}/{vm.ref}/late {place}",
-                    COPY_LATE,
-                    f"{text}: {reason}" if reason else text,
-                    priority=3,
-                    cls=MessageClass.VM,
-                    obj_uuid=vm.uuid,
-                    about=pool_of(order),
-                )
+    for order in orders_of(vm):
+        if not _is_late(order, context.now) or is_unchanged(pool, vm, order):
+            continue
+        late = changed(order, is_late=True)
+        if isinstance(late, Replication):
+            events.append(ev.VmReplicationAdvanced(vm=vm.ref, replication=late))
+        else:
+            events.append(ev.VmSiteReplicationAdvanced(vm=vm.ref, replication=late))
+        place = place_of(pool, order)
+        when = f"is as of {shown_time(order.moment)}" if order.moment != EPOCH else "is none"
+        text = f"The last replica of {vm.config.name_label} {place} {when}, so it protects the VM no more"
+        reason = order.problem or getattr(order, "progress", "")
+        events.append(
+            alert_raised(
+                f"{context.command_id}/{vm.ref}/late {place}",
+                COPY_LATE,
+                f"{text}: {reason}" if reason else text,
+                priority=3,
+                cls=MessageClass.VM,
+                obj_uuid=vm.uuid,
+                about=pool_of(order),
             )
+        )
     return events
 
 

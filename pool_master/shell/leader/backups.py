@@ -36,19 +36,20 @@ async def look_after_backups(writer: Writer, told: Told) -> None:
     """Begin the backups that are due, and tell people which are late, or are made again."""
     for name, scheduled in writer.pool.record.schedules.items():
         now = moment_from_us(writer.now_us())
-        if scheduled.settings.time:
-            await _begin(writer, name, scheduled.settings, now)
-            late = late_backups(writer.pool, name, now)
-            day, known = told.get(name, (now.date(), set()))
-            if late and not (day == now.date() and known.issuperset(late)):
-                await _tell(writer, name, last_due(scheduled.settings, now), late)
-                told[name] = now.date(), {*late}
-        if made := made_again(writer.pool, name, now):
-            text = f"{backups_of(name)}: they are made again, the last at {made}."
-            command_id = f"{BACKED_UP}/{name}/{made}"
-            await raise_alert(
-                writer, BACKED_UP, command_id, text, about=name, priority=AGAIN_PRIORITY
-            )
+        with writer.defects.within(backups_of(name)):
+            if scheduled.settings.time:
+                await _begin(writer, name, scheduled.settings, now)
+                late = late_backups(writer.pool, name, now)
+                day, known = told.get(name, (now.date(), set()))
+                if late and not (day == now.date() and known.issuperset(late)):
+                    await _tell(writer, name, last_due(scheduled.settings, now), late)
+                    told[name] = now.date(), {*late}
+            if made := made_again(writer.pool, name, now):
+                text = f"{backups_of(name)}: they are made again, the last at {made}."
+                command_id = f"{BACKED_UP}/{name}/{made}"
+                await raise_alert(
+                    writer, BACKED_UP, command_id, text, about=name, priority=AGAIN_PRIORITY
+                )
 
 
 async def _tell(writer: Writer, name: str, due: datetime, late: list[str]) -> None:

@@ -567,3 +567,13 @@ def test_an_edit_of_a_vm_keeps_its_other_values(pool: RunningPool) -> None:
             client.configure("VM", vm, "ready-port", "70000")
         assert client.call("VM.get_other_config", vm)["ready-port"] == "22"
     vmpool(pool, "vm", "destroy", "edited", "--yes")
+
+
+def test_a_vm_that_cannot_join_a_schedule_is_named_and_the_others_join(pool: RunningPool) -> None:
+    made(pool, "pattern", "--template")
+    made(pool, "member")
+    vmpool(pool, "schedule", "create", "shared", "--time", "02:00")
+    errors = vmpool(pool, "schedule", "add", "shared", "pattern", "member", code=1).stderr
+    assert errors.strip().endswith("1 of 2 VMs failed, for the reasons above: pattern")
+    assert [row["VMs"] for row in told(pool, "schedule", "list")] == [["member"]]
+    vmpool(pool, "schedule", "destroy", "shared")

@@ -152,3 +152,11 @@ async def test_what_is_cancelled_is_not_begun_and_ends_only_after_its_process(po
     assert pool.ended["first"] == ("", ["TASK_CANCELLED", "first"])
     assert not pool.has("late begun")
     assert pool.alerts == []
+
+
+async def test_work_that_cannot_be_started_fails_alone(pool: Pool, tmp_path: Path) -> None:
+    pool.leaders.secrets = tmp_path
+    async with pool.served(a_work("first"), a_work("second")):
+        await pool.until(lambda: not pool.queue)
+    assert [*pool.ended] in (["first", "second"], ["second", "first"])
+    assert all("could not be started" in alert for alert in pool.alerts)

@@ -1,6 +1,7 @@
 // High availability: whether it is on, what it protects, and how many hosts may fail.
 
 import { useRef } from "preact/hooks";
+import { explain } from "../api/errors";
 import { past } from "../api/live";
 import type { Pool, Vm } from "../api/records";
 import { attempt, runTask } from "../api/tasks";
@@ -110,7 +111,10 @@ function timeoutOf({ ha_configuration: { timeout = "" } }: Pool): number {
 }
 
 async function protectAll(vms: Vm[]): Promise<void> {
-  for (const vm of vms) await call("VM.set_ha_restart_priority", vm.ref, "restart");
+  const failures: string[] = [];
+  for (const vm of vms) await call("VM.set_ha_restart_priority", vm.ref, "restart").catch((error) => failures.push(`${vm.name_label}: ${explain(error)}`));
+  const detail = <ul>{failures.map((failure) => <li key={failure}>{failure}</li>)}</ul>;
+  if (failures.length > 0) await ask({ title: "Unprotected VMs", detail, verb: "Close", isNotice: true });
 }
 
 /** Whoever turns it off sees which VMs would stay off. */

@@ -426,3 +426,20 @@ def test_help_says_what_a_verb_does_and_lists_those_with_a_word() -> None:
     assert "template=" in xe.help_on(["vm-install"])[0]
     assert "Start the specified VM" in xe.help_on(["vm-start"])[0]
     assert {"snapshot-list", "snapshot-disk-list"} <= set(xe.help_on(["snapshot", "list"]))
+
+
+def test_a_vm_without_a_cd_keeps_no_other_from_ejecting(pool: FakePool) -> None:
+    pool.tables["VM"] = dict(reversed(pool.tables["VM"].items()))
+    with pytest.raises(Failed, match=f"1 of 2 failed: {U2}"):
+        xe.run(pool, "vm-cd-eject", ["--multiple"])
+    assert pool.asked == [("VBD.eject", CD)]
+
+
+def test_a_vm_that_cannot_be_uninstalled_keeps_its_snapshots_and_stops_no_other(
+    pool: FakePool,
+) -> None:
+    pool.tables["VM"][SNAPSHOT]["snapshot_of"] = WEB
+    pool.refusals[WEB] = ["OPERATION_BLOCKED", WEB, "no"]
+    with pytest.raises(Failed, match=f"1 of 2 failed: {U1}"):
+        xe.run(pool, "vm-uninstall", ["--multiple", "force=true"])
+    assert pool.asked == [("VM.hard_shutdown", WEB), ("VM.destroy", DB)]
