@@ -22,7 +22,7 @@ function whenTaken({ name_label, snapshot_time }: Vm): string {
 const calledFor = ({ name_label }: Vm): string => (name_label.startsWith("backup for store ") ? "Kept for the next backup" : name_label);
 
 export function Snapshots({ vm }: { vm: Vm }) {
-  const snapshots = vm.snapshots.flatMap((ref) => records.vm.value.get(ref) ?? []).sort((one, other) => other.snapshot_time.localeCompare(one.snapshot_time));
+  const snapshots = vm.snapshots.flatMap((ref) => records.vm.value.get(ref) ?? []).reverse();
 
   function take(values: Values, form: HTMLFormElement) {
     void takeSnapshot(vm, values.text("name") || undefined);
