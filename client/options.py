@@ -56,6 +56,12 @@ def _host_names(ctx: typer.Context, incomplete: str) -> list[str]:
 
 
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]
+TimeZoneOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="ZONE", help="Time zone of the schedule, as Europe/Berlin; initially the pool's."
+    ),
+]
 YesFlag = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 NoWaitFlag = Annotated[
     bool, typer.Option("--no-wait", help="Do not wait for the end: print the task.")

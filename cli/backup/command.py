@@ -51,6 +51,7 @@ from client.output.render import Terminal, table
 from client.output.sizes import format_size, parse_end
 from client.reports import COPIED, NOT_PROVEN, Attempts, report
 from shared.protocol.retention import Retention
+from shared.protocol.time_zones import format_time
 from shared.xenapi.vm_keys import BACKUP_FAILED
 
 if TYPE_CHECKING:
@@ -207,8 +208,8 @@ def _row(target: BackupTarget, backup: Backup) -> dict[str, Any]:
         "made": backup.made,
         "size": sum(disk.size for disk in backup.disks),
         "stored": target.bytes_used(backup),
-        "booted": _minute(backup.proof.at) if backup.proof else "",
-        "failed": _minute(backup.failed) if backup.failed else "",
+        "booted": format_time(backup.proof.at) if backup.proof else "",
+        "failed": format_time(backup.failed) if backup.failed else "",
         "folder": str(target.path(backup)) if isinstance(target, Store) else target.name,
     }
 
@@ -235,10 +236,6 @@ def _print_entries(terminal: Terminal, entries: "list[Entry]") -> None:
         size = "" if entry.kind == "folder" else format_size(entry.size)
         listed.add_row(Text(name), size, entry.changed, Text(entry.about))
     terminal.out.print(listed)
-
-
-def _minute(moment: datetime) -> str:
-    return f"{moment:%Y-%m-%d %H:%M}"
 
 
 @app.command("restore")

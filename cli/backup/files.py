@@ -25,6 +25,7 @@ from client.errors import Failed
 from client.pool_client import PoolClient
 from client.transfers import upload
 from host_agent.shell.images.nbd import opened_image
+from shared.protocol.time_zones import format_time
 from shared.xenapi.errors import SrBackendFailure
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.work import TargetWork
@@ -49,9 +50,7 @@ class Entry(Struct, frozen=True, kw_only=True):
     @property
     def changed(self) -> str:
         """When it was modified, for people."""
-        return (
-            f"{datetime.fromtimestamp(self.modified, UTC):%Y-%m-%d %H:%M}" if self.modified else ""
-        )
+        return format_time(datetime.fromtimestamp(self.modified, UTC)) if self.modified else ""
 
 
 def list_files(target: BackupTarget, backup: Backup, *, path: str) -> list[Entry]:

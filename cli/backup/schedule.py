@@ -16,11 +16,12 @@ from cli.backup.targets import target_named
 from client.confirmation import confirm, confirm_edit
 from client.errors import Misused, NotFound
 from client.lookup import find
-from client.options import JsonFlag, YesFlag, pool_of
+from client.options import JsonFlag, TimeZoneOption, YesFlag, pool_of
 from client.output.render import Terminal
 from client.pool_client import PoolClient
 from shared.protocol.names import is_share
 from shared.protocol.retention import Retention
+from shared.protocol.time_zones import UTC_NAME
 from shared.xenapi.vm_keys import BACKUP_SECRETS
 
 Settings = dict[str, str]
@@ -43,7 +44,9 @@ TargetOption = Annotated[
 ]
 TimeOption = Annotated[
     str | None,
-    typer.Option(metavar="HH:MM", help="Time of day, in UTC. Empty: only on demand."),
+    typer.Option(
+        metavar="HH:MM", help="Time of day, in the schedule's zone. Empty: only on demand."
+    ),
 ]
 HoursOption = Annotated[
     int | None,
@@ -70,6 +73,7 @@ def schedule(
     *,
     to: TargetOption = None,
     time: TimeOption = None,
+    time_zone: TimeZoneOption = None,
     every: HoursOption = None,
     vm: OnlyVms = None,
     tag: OnlyTags = None,
@@ -94,6 +98,7 @@ def schedule(
         options = {
             "target": None if to is None else _target(client, to),
             "time": time,
+            "time_zone": time_zone,
             "every_hours": every,
             "VMs": "" if all_vms else _uuids(client, vm),
             "tags": "" if all_vms else ",".join(filter(None, tag)) if tag else None,
@@ -208,6 +213,7 @@ def _show(terminal: Terminal, schedules: dict[str, Settings]) -> None:
     for name, settings in schedules.items():
         terminal.say(f"{name or 'without a name'}:")
         for key, value in settings.items():
-            terminal.say(f"  {key}: {value}")
+            zone = f" {settings.get('time_zone', UTC_NAME)}" if key == "time" and value else ""
+            terminal.say(f"  {key}: {value}{zone}")
     if not schedules:
         terminal.remark("the pool has no backup schedule: create one with --to")

@@ -4,16 +4,19 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from cli.commands.time_zones import move_all
 from client.batch import Batch
 from client.confirmation import confirm_edit
 from client.errors import Misused
 from client.lookup import find
-from client.options import JsonFlag, YesFlag, pool_of
+from client.options import JsonFlag, TimeZoneOption, YesFlag, pool_of
 from client.output.progress import carry_out
 from client.output.render import Terminal, table
 from client.pool_client import PoolClient
-from shared.protocol.recurrence import DAYS, EVERY_DAY, read_recurrence
+from shared.protocol.recurrence import DAYS, EVERY_DAY, read_recurrence, split_zone
+from shared.protocol.schedule_settings import zone_of
 from shared.protocol.settings import START_AT, STOP_AT
+from shared.protocol.time_zones import UTC_NAME, zone_error
 from shared.xenapi.refs import NULL
 
 app = typer.Typer(
@@ -23,20 +26,23 @@ app = typer.Typer(
 
 Name = Annotated[str, typer.Argument(metavar="SCHEDULE", help="Name, uuid or reference.")]
 Vms = Annotated[list[str], typer.Argument(metavar="VM…", help="Names, uuids or references.")]
-TIME_HELP: Final = "When, in UTC: :15 each hour, 02:00 each day, or 'Sat,Sun 02:00'."
+TIME_HELP: Final = (
+    "When, in the schedule's zone: :15 each hour, 02:00 each day, or 'Sat,Sun 02:00'."
+)
 KEEP_HELP: Final = "How many of its snapshots each VM keeps, 1 to 10."
 MEMORY_HELP: Final = "With the memory of running VMs: checkpoints."
 
 
 @app.command("list")
 def list_schedules(context: typer.Context, *, as_json: JsonFlag = False) -> None:
-    """List all scheduled snapshots, starts and stops; times are in UTC."""
+    """List all scheduled snapshots, starts and stops, each with its time zone."""
     terminal = Terminal(is_json=as_json)
     with pool_of(context) as client:
         vms = client.call("VM.get_all_records")
         rows = [_row(ref, x, vms) for ref, x in client.call("VMSS.get_all_records").items()]
     rows += [
-        {"ref": ref, "name_label": "", "what": what, "when": when, "VMs": [vm["name_label"]]}
+        {"ref": ref, "name_label": "", "what": what, "VMs": [vm["name_label"]]}
+        | {"when": split_zone(when)[0], "time_zone": zone_of(when)}
         for ref, vm in vms.items()
         for what, setting in (("start", START_AT), ("stop", STOP_AT))
         if (when := vm["other_config"].get(setting.key)) and not vm["is_a_template"]
@@ -44,9 +50,9 @@ def list_schedules(context: typer.Context, *, as_json: JsonFlag = False) -> None
     if terminal.is_json:
         terminal.show(rows)
         return
-    made = table("WHAT", "WHEN (UTC)", "VMS", "SCHEDULE", "KEEPS")
+    made = table("WHAT", "WHEN", "VMS", "SCHEDULE", "KEEPS")
     for row in sorted(rows, key=lambda row: (row["name_label"], row["VMs"])):
-        when = row["when"] if row.get("enabled", True) else f"{row['when']} (disabled)"
+        when = _when(row) if row.get("enabled", True) else f"{_when(row)} (disabled)"
         keeps = str(row.get("retained_snapshots", ""))
         made.add_row(row["what"], when, ", ".join(row["VMs"]), row["name_label"], keeps)
     terminal.out.print(made)
@@ -63,12 +69,24 @@ def _row(ref: str, record: dict[str, Any], vms: dict[str, Any]) -> dict[str, Any
     return {"ref": ref, **record, "what": record["type"], "when": when, "VMs": names}
 
 
+def _when(row: dict[str, Any]) -> str:
+    return f"{row['when']} {row.get('time_zone', UTC_NAME)}"
+
+
+def _validate_zone(name: str | None) -> None:
+    """Raise Misused for a wrong --time-zone, before any other option takes effect."""
+    if name is not None and (error := zone_error(name)):
+        raise Misused(f"--time-zone: {error}")
+
+
 def _times(text: str) -> tuple[str, dict[str, str]]:
     """Return the frequency and the schedule of a VMSS that runs at these times.
 
     Raises:
         Misused: it names none.
     """
+    if split_zone(text)[1]:
+        raise Misused(f"--time cannot be {text}. {TIME_HELP} The zone is set with --time-zone.")
     is_hourly = text.startswith(":")
     try:
         times = read_recurrence(f"00{text}" if is_hourly else text)
@@ -90,12 +108,14 @@ def create(
     name: Annotated[str, typer.Argument(help="Name of the schedule, and of its snapshots.")],
     *,
     time: Annotated[str, typer.Option(help=TIME_HELP)],
+    time_zone: TimeZoneOption = None,
     keep: Annotated[int, typer.Option(help=KEEP_HELP)] = 7,
     memory: Annotated[bool, typer.Option("--memory", help=MEMORY_HELP)] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Create a schedule of snapshots."""
     terminal, (frequency, schedule) = Terminal(is_json=as_json), _times(time)
+    _validate_zone(time_zone)
     record = {
         "name_label": name,
         "type": "checkpoint" if memory else "snapshot",
@@ -105,8 +125,12 @@ def create(
     }
     with pool_of(context) as client:
         ref = client.call("VMSS.create", record)
-    terminal.show({"ref": ref, **record})
+        if time_zone is not None:
+            client.call("VMSS.set_time_zone", ref, time_zone)
+        row = _row(ref, client.call("VMSS.get_record", ref), {})
+    terminal.show({"ref": ref, **record, "time_zone": row.get("time_zone", UTC_NAME)})
     terminal.say(f"{name} is created: `vmpool schedule add {name} VM` adds VMs to it.")
+    terminal.say(f"It runs at {_when(row)}.")
 
 
 @app.command("set")
@@ -115,6 +139,7 @@ def set_schedule(
     schedule: Name,
     *,
     time: Annotated[str | None, typer.Option(help=TIME_HELP)] = None,
+    time_zone: TimeZoneOption = None,
     keep: Annotated[int | None, typer.Option(help=KEEP_HELP)] = None,
     memory: Annotated[bool | None, typer.Option("--memory/--no-memory", help=MEMORY_HELP)] = None,
     enabled: Annotated[
@@ -125,6 +150,7 @@ def set_schedule(
 ) -> None:
     """Change a schedule of snapshots; settings that are not given stay."""
     terminal, times = Terminal(is_json=as_json), None if time is None else _times(time)
+    _validate_zone(time_zone)
     with pool_of(context) as client:
         ref = find(client, "VMSS", schedule)
         if keep is not None:
@@ -133,6 +159,8 @@ def set_schedule(
         if times is not None:
             client.call("VMSS.set_frequency", ref, times[0])
             client.call("VMSS.set_schedule", ref, times[1])
+        if time_zone is not None:
+            client.call("VMSS.set_time_zone", ref, time_zone)
         if memory is not None:
             client.call("VMSS.set_type", ref, "checkpoint" if memory else "snapshot")
         if enabled is not None:
@@ -141,7 +169,7 @@ def set_schedule(
     terminal.show(row)
     state = "" if row["enabled"] else "; it is disabled"
     kept = row["retained_snapshots"]
-    terminal.say(f"{row['name_label']}: {row['what']}s at {row['when']} UTC, keeps {kept}{state}.")
+    terminal.say(f"{row['name_label']}: {row['what']}s at {_when(row)}, keeps {kept}{state}.")
 
 
 @app.command()
@@ -194,3 +222,6 @@ def destroy(context: typer.Context, schedule: Name, *, as_json: JsonFlag = False
         client.call("VMSS.destroy", ref)
     terminal.show({"ref": ref, "destroyed": True})
     terminal.say(f"{schedule} is destroyed; its snapshots are kept.")
+
+
+app.command("move-all")(move_all)

@@ -4,8 +4,15 @@ from typing import Annotated
 
 import typer
 
+from cli.commands.time_zones import report_other_zones
 from client.lookup import find
-from client.object_settings import SettingWords, change_settings, read_words, show_settings
+from client.object_settings import (
+    TIME_ZONE,
+    SettingWords,
+    change_settings,
+    read_words,
+    show_settings,
+)
 from client.options import JsonFlag, pool_of
 from client.output.render import Terminal
 
@@ -14,11 +21,13 @@ def set_pool(
     context: typer.Context, settings: SettingWords = None, *, as_json: JsonFlag = False
 ) -> None:
     """Change settings of the pool, or show them all."""
-    wanted = read_words("pool", settings or ())
+    wanted, terminal = read_words("pool", settings or ()), Terminal(is_json=as_json)
     with pool_of(context) as client:
         (pool,) = client.call("pool.get_all")
         change_settings(client, "pool", pool, wanted)
-        show_settings(client, Terminal(is_json=as_json), "pool", pool, wanted)
+        show_settings(client, terminal, "pool", pool, wanted)
+        if TIME_ZONE.key in wanted:
+            report_other_zones(client, terminal)
 
 
 def set_network(

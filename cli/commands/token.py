@@ -13,6 +13,7 @@ from client.options import JsonFlag, pool_of
 from client.output.render import Terminal
 from client.output.sizes import parse_end
 from shared.protocol.settings import SITE_KEEP
+from shared.protocol.time_zones import format_time
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import role_ref
 
@@ -63,7 +64,7 @@ def create(
         terminal.show({"name": name, "role": role, "expires": end.isoformat(), "token": token})
         return
     print(token)
-    terminal.remark(f"{name} is {role} until {end:%Y-%m-%d %H:%M} UTC. It cannot be shown again.")
+    terminal.remark(f"{name} is {role} until {format_time(end)}. It cannot be shown again.")
 
 
 @app.command()

@@ -2,6 +2,7 @@
 
 import getpass
 import sys
+from datetime import datetime
 from typing import Annotated, Any, Final
 
 import typer
@@ -10,6 +11,7 @@ from client.errors import Misused, NotFound, Refused, undone_by
 from client.options import JsonFlag, pool_of
 from client.output.render import Terminal, is_interactive, table
 from client.pool_client import PoolClient
+from shared.protocol.time_zones import format_time
 from shared.xenapi.enums import SCOPED_ROLES, Role
 from shared.xenapi.refs import role_ref
 from shared.xenapi.vm_keys import IN_GROUP
@@ -264,5 +266,4 @@ def _row(client: PoolClient, record: dict[str, Any]) -> dict[str, Any]:
 
 def _moment(wire: Any) -> str:
     """Return XenAPI's 20240420T12:00:00Z as people write it."""
-    text = str(wire)
-    return f"{text[:4]}-{text[4:6]}-{text[6:8]} {text[9:14]} UTC"
+    return format_time(datetime.fromisoformat(str(wire)))

@@ -17,6 +17,7 @@ from client.output.sizes import format_size, parse_moment
 from client.output.views import lost_hosts
 from client.pool_client import NULL, PoolClient, logged_in
 from client.settings import target_of
+from shared.protocol.time_zones import format_date
 
 GROWN_SINCE: Final = "1w"
 
@@ -93,7 +94,7 @@ def usage(
     if terminal.is_json:
         terminal.show(rows)
         return
-    sized = ("TOTAL", "DISKS", "SNAPSHOTS", f"SINCE {moment.astimezone():%Y-%m-%d}")
+    sized = ("TOTAL", "DISKS", "SNAPSHOTS", f"SINCE {format_date(moment)}")
     made = table("NAME", *sized, "SR", right=sized)
     for row in rows:
         disks, snapshots = int(row["disks"]), int(row["snapshots"])

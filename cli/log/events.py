@@ -29,6 +29,7 @@ from client.patience import is_away
 from client.pool_client import PoolClient
 from pool_master.shell.log.sentences import NOISE, sentence_of
 from shared.process.controls import in_one_line
+from shared.protocol.time_zones import format_log_time
 
 WAIT_S: Final = 25
 PAUSE_S_MIN: Final = 0.2
@@ -159,14 +160,13 @@ class Printer:
     def _write(self, event: LogEvent) -> None:
         self._names.learn(event)
         sentence = sentence_of(event, self._names)
-        moment = sentence.moment.astimezone()
-        day = moment.strftime("%A %d %B %Y, times in %Z")
+        day, clock = format_log_time(sentence.moment.astimezone())
         if day != self._day:
             self._day = day
             self.terminal.out.print(Text(day, style="bold"))
         why = f"  {sentence.why}" if sentence.why and sentence.why != sentence.what else ""
         line = Text.assemble(
-            (moment.strftime("%H:%M:%S.") + f"{moment.microsecond // 1000:03}", "dim"),
+            (clock, "dim"),
             "  ",
             (f"{in_one_line(sentence.who):<12.24}", "cyan"),
             (f" from {sentence.where}" if sentence.where else "", "dim"),

@@ -56,7 +56,7 @@ def support_bundle(
 
     Run it as root on a master, or on the host that has the trouble.
     """
-    target = file or Path(f"vmpool-support-{time.strftime('%Y%m%d-%H%M%S')}.tar.gz")
+    target = file or Path(f"vmpool-support-{time.strftime('%Y%m%d-%H%M%SZ', time.gmtime())}.tar.gz")
     data = data_folder(options_of(context).data)
     folders = [folder for folder in dict.fromkeys((data, MACHINE_FOLDER)) if folder.is_dir()]
     redaction, missing = Redaction(folders), list[str]()

@@ -15,6 +15,7 @@ from cli.site.copying import SiteReplica, hold, replicas_of
 from cli.vm.site_orders import MOVES
 from client.errors import CliError, Failed
 from client.output.progress import carry_out
+from shared.protocol.time_zones import format_time
 from shared.xenapi.vm_keys import MAKING
 
 STARTS: Final = ("start", "start_on")
@@ -78,7 +79,7 @@ def _keep_own(replica: SiteReplica, name: str) -> None:
     here, vm = replica.here, replica.vm
     if here.call("VM.get_power_state", vm) != "Halted":
         raise Failed(f"{name} runs here, too: shut it down where it is not to go on")
-    label = f"{name} until {time_of(here):%Y-%m-%d %H:%M:%S}"
+    label = f"{name} until {format_time(time_of(here), seconds=True)}"
     carry_out(here, replica.terminal, "VM.snapshot", vm, label, [], doing=f"Keeping {label}")
     for snapshot in snapshots_of(here, vm):
         if snapshot["name_label"].endswith(MAKING):

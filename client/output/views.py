@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from shared.protocol.ha_timeout import timeout_of
+from shared.protocol.time_zones import format_time
 
 NULL: Final = "OpaqueRef:NULL"
 UNFINISHED: Final = ("pending", "cancelling")
@@ -213,7 +214,7 @@ def pause_text(pool: Mapping[str, Any]) -> str:
     until = str(getattr(pool["ha_paused_until"], "value", pool["ha_paused_until"]))
     if until.startswith("1970"):
         return ""
-    shown = f"{datetime.fromisoformat(until):%Y-%m-%d %H:%M} UTC"
+    shown = format_time(datetime.fromisoformat(until))
     return f"It is paused until {shown}: no VM starts elsewhere if its host fails. `vmpool ha resume` ends that."
 
 

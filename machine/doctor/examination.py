@@ -9,7 +9,6 @@ import ctypes
 import os
 import shutil
 import socket
-import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
@@ -54,6 +53,7 @@ from shared.process.certificates import CA_WARNING_PERIOD, lacking_in
 from shared.process.programs import failure_of
 from shared.process.settings import ConfigError
 from shared.protocol.messages import HostNetwork
+from shared.protocol.time_zones import format_date, format_time
 
 FOLDER: Final = ROOT / ETC
 CONNECT_S_MAX: Final = 3.0
@@ -222,7 +222,7 @@ def certificate(file: str, now: datetime) -> Iterator[Finding]:
         yield Finding("wrong", refused, f"have {file} made anew with that")
     is_late = end - now < ENDS_SOON
     advice = "`vmpool pool run` should have renewed it: look at `journalctl -u vmpool-machine`"
-    text = f"the certificate {'ended' if end < now else 'ends'} on {end:%Y-%m-%d}"
+    text = f"the certificate {'ended' if end < now else 'ends'} on {format_date(end)}"
     yield Finding("wrong", text, advice) if is_late else Finding("ok", text)
 
 
@@ -237,7 +237,7 @@ def ca_certificate(file: str, now: datetime) -> Iterator[Finding]:
         return
     end = max(each.not_valid_after_utc for each in held)
     if end - now < CA_WARNING_PERIOD:
-        text = f"the CA certificate {'expired' if end < now else 'expires'} on {end:%Y-%m-%d}"
+        text = f"the CA certificate {'expired' if end < now else 'expires'} on {format_date(end)}"
         advice = "check `journalctl -u vmpool-machine` here and on the masters, which renew it"
         yield Finding("wrong", text, advice)
 
@@ -268,7 +268,7 @@ def _clock() -> Iterator[Finding]:
     if is_set:
         yield Finding("ok", "the clock is set by others")
     else:
-        now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
+        now = format_time(datetime.now(UTC), seconds=True)
         advice = "install chrony or turn on systemd-timesyncd: certificates and the log's times depend on it"
         yield Finding("wrong", f"nothing sets the clock; it shows {now}", advice)
 

@@ -1,8 +1,10 @@
 """Whose certificates clients accept; and why one is refused, in words for whoever has to put that right."""
 
 import ssl
-import time
+from datetime import UTC, datetime
 from typing import Final
+
+from shared.protocol.time_zones import format_time
 
 # X509_V_ERR_CERT_NOT_YET_VALID and CERT_HAS_EXPIRED.
 OUT_OF_DATE: Final = (9, 10)
@@ -30,8 +32,8 @@ def why_refused(error: ssl.SSLCertVerificationError) -> str:
     """Return why, with what is behind it where that is known."""
     why = f"the certificate is refused: {error.verify_message}"
     if error.verify_code in OUT_OF_DATE:
-        now = time.strftime("%Y-%m-%d %H:%M", time.gmtime())
-        return f"{why} by this machine's clock, which shows {now} UTC"
+        now = format_time(datetime.now(UTC))  # noqa: TID251 - the clock that OpenSSL has used
+        return f"{why} by this machine's clock, which shows {now}"
     if error.verify_code in STRICT:
         return (
             f"{why}. Python 3.13 and newer insist on that: have a certificate made anew that has it"

@@ -267,7 +267,7 @@ SUMMARY_AT: Final = Setting(
     key="mail-summary-at",
     values=TIME,
     default=None,
-    doc="when a daily summary is sent, optionally followed by a time zone: hosts, VMs, full storage, and the alerts of the day; else never",
+    doc="when a daily summary is sent (a zone may follow): hosts, VMs, full storage, and the day's alerts; else never",
 )
 
 

@@ -1,4 +1,4 @@
-"""Time zones by IANA name, and the formatter for every time that is shown to a user.
+"""Time zones by IANA name, and the formatters for every time that is shown to a user.
 
 The pool's state stores only zone names and UTC moments. The zone database is consulted to decide
 when a schedule is due and to format text, never to apply an event, so replaying the log does not
@@ -28,6 +28,11 @@ class UnknownTimeZone(ValueError):
         self.name = name
 
 
+def is_zone_name(text: str) -> bool:
+    """Return whether the text has the form of an IANA name; the zone need not exist."""
+    return _NAME.fullmatch(text) is not None
+
+
 @lru_cache(maxsize=64)
 def load_zone(name: str) -> tzinfo:
     """Return the zone with this IANA name. UTC is available without a zone database.
@@ -37,7 +42,7 @@ def load_zone(name: str) -> tzinfo:
     """
     if name == UTC_NAME:
         return UTC
-    if not _NAME.fullmatch(name):
+    if not is_zone_name(name):
         raise UnknownTimeZone(name)
     try:
         return ZoneInfo(name)
@@ -69,10 +74,26 @@ def format_time(moment: datetime, zone: str = UTC_NAME, *, seconds: bool = False
     """Format a moment with its date and zone, as in "2026-03-29 03:00 CEST"."""
     local = moment.astimezone(zone_or_utc(zone))
     clock = f"{local:%H:%M:%S}" if seconds else f"{local:%H:%M}"
-    return f"{local:%Y-%m-%d} {clock} {zone_label(local)}"
+    return f"{local:%Y-%m-%d} {clock} {_zone_label(local)}"
 
 
-def zone_label(moment: datetime) -> str:
+def format_date(moment: datetime) -> str:
+    """Format the day of a moment, as in "2026-03-29 UTC"."""
+    return f"{moment.astimezone(UTC):%Y-%m-%d} {UTC_NAME}"
+
+
+def format_clock(moment: datetime) -> str:
+    """Format a moment whose day is evident from the context, as in "01:00:00 UTC"."""
+    return f"{moment.astimezone(UTC):%H:%M:%S} {UTC_NAME}"
+
+
+def format_log_time(local: datetime) -> tuple[str, str]:
+    """Return a heading with the moment's day and zone, and the time for a line below it."""
+    heading = f"{local:%A %d %B %Y}, times in {_zone_label(local)}"
+    return heading, f"{local:%H:%M:%S}.{local.microsecond // 1000:03}"
+
+
+def _zone_label(moment: datetime) -> str:
     """Return the abbreviation of a moment's zone, or its offset ("UTC+03") if it has none."""
     name = moment.tzname() or ""
     return f"UTC{name}" if name.startswith(("+", "-")) else name

@@ -1,5 +1,8 @@
 """Schedules and what a VM needs, by `vmpool`, `xe` and the page; snapshots of a real guest."""
 
+from contextlib import ExitStack
+from datetime import datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -26,7 +29,7 @@ def test_of_a_running_guest_only_the_last_snapshots_and_their_disks_are_left(
         vmpool(pool, "schedule", "create", "often", "--time", "Sat,Sun 02:30", "--keep", "2")
         vmpool(pool, "schedule", "set", "often", kind, "--disable")
         vmpool(pool, "schedule", "add", "often", "busy")
-        assert "Sat,Sun 02:30 (disabled)" in vmpool(pool, "schedule", "list").stdout
+        assert "Sat,Sun 02:30 UTC (disabled)" in vmpool(pool, "schedule", "list").stdout
         for _ in range(4):
             vmpool(pool, "schedule", "run", "often")
         assert len(xenapi.VM.get_snapshots(vm)) == len(xenapi.VDI.get_snapshots(disk)) == 2
@@ -72,6 +75,39 @@ def test_a_vm_keeps_what_it_needs_when_a_circle_is_refused(
     assert xenapi.VM.get_other_config(middle)["needs"] == back
 
 
+def test_the_pools_zone_applies_to_new_schedules_and_old_ones_are_moved_on_request(
+    pool: RunningPool, xenapi: Any, make_vm: MakeVm, tmp_path: Path
+) -> None:
+    old, new = make_vm("old times"), make_vm("new times")
+    assert "not a known time zone" in refusal(pool, "pool", "set", "time-zone=Tokio", code=2)
+    with ExitStack() as cleanup:
+        vmpool(pool, "vm", "set", "old times", "stop-at=19:00")
+        vmpool(pool, "schedule", "create", "early", "--time", "02:30")
+        cleanup.callback(vmpool, pool, "schedule", "destroy", "early")
+        vmpool(pool, "backup", "schedule", "zoned", "--to", str(tmp_path), "--time", "")
+        cleanup.callback(vmpool, pool, "backup", "schedule", "zoned", "--off")
+        cleanup.callback(vmpool, pool, "pool", "set", "time-zone=")
+        report = " ".join(vmpool(pool, "pool", "set", "time-zone=Asia/Tokyo").stderr.split())
+        for name in ("backup schedule zoned", "schedule early", "stop-at=19:00 of old times"):
+            assert f"{name} stays in UTC" in report
+        (host, *_) = xenapi.host.get_all()
+        clocks = (xenapi.host.get_servertime(host), xenapi.host.get_server_localtime(host))
+        utc, local = (datetime.fromisoformat(str(each)) for each in clocks)
+        assert round((local - utc) / timedelta(hours=1)) == 9
+
+        vmpool(pool, "vm", "set", "old times", "stop-at=Mon-Fri 19:00")
+        vmpool(pool, "vm", "set", "new times", "stop-at=19:00")
+        assert xenapi.VM.get_other_config(old)["stop-at"] == "Mon-Fri 19:00 UTC"
+        assert xenapi.VM.get_other_config(new)["stop-at"] == "19:00 Asia/Tokyo"
+        assert "03:00 UTC" in vmpool(pool, "schedule", "set", "early", "--time", "03:00").stdout
+
+        assert "--yes" in vmpool(pool, "schedule", "move-all", code=1).stderr
+        vmpool(pool, "schedule", "move-all", "--yes")
+        assert {row["time_zone"] for row in told(pool, "schedule", "list")} == {"Asia/Tokyo"}
+        assert told(pool, "backup", "schedule")["zoned"]["time_zone"] == "Asia/Tokyo"
+        vmpool(pool, "backup", "schedule", "zoned", "--time-zone", "UTC")
+
+
 @needs_browser
 def test_the_page_makes_a_schedule_and_gives_it_to_a_vm(
     page: Any, xenapi: Any, make_vm: MakeVm
@@ -81,16 +117,17 @@ def test_the_page_makes_a_schedule_and_gives_it_to_a_vm(
     card = region(page, "Snapshot schedules")
     card.get_by_role("button", name="Add a schedule…").click()
     card.get_by_label("Name").fill("workdays")
-    card.get_by_label("Time, UTC").fill("21:05")
+    card.get_by_label("Time", exact=True).fill("21:05")
     for day in ("Wed", "Thu", "Fri", "Sat", "Sun"):
         card.get_by_label(day).uncheck()
     card.get_by_role("button", name="Save").click()
     card.get_by_text("Monday, Tuesday at 21:05 UTC, keeps 7").wait_for()
     card.get_by_role("button", name="Change…").click()
+    card.get_by_label("Time zone").fill("Europe/Berlin")
     card.get_by_label("Each hour").check()
     card.get_by_label("Enabled").uncheck()
     card.get_by_role("button", name="Save").click()
-    card.get_by_text("each hour at :05, keeps 7; disabled").wait_for()
+    card.get_by_text("each hour at :05 Europe/Berlin, keeps 7; disabled").wait_for()
 
     page.get_by_role("link", name="office").first.click()
     page.get_by_role("button", name="Schedule", exact=True).click()

@@ -4,7 +4,8 @@ import type { ComponentChildren, ComponentType } from "preact";
 import { useEffect, useRef } from "preact/hooks";
 import { followDevices, past } from "./api/live";
 import { shownTime } from "./history/moment";
-import { formatInstant, go, linkTo, place } from "./pool/view";
+import { go, linkTo, place } from "./pool/view";
+import { formatInstant } from "./time";
 
 export interface Tab<Of> {
   label: string;

@@ -14,6 +14,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import EPOCH
+from shared.protocol.time_zones import format_time
 
 NAMED_MAX: Final = 10
 # What takes room from protected VMs, or needs more of it.
@@ -48,7 +49,7 @@ def _protection(record: PoolRecord) -> Iterator[Reason]:
         return
     yield Reason("High availability is on", "", clues(ref, "HaEnabled"))
     if record.ha_paused_until != EPOCH:
-        advice = f"It goes on by itself at {record.ha_paused_until:%Y-%m-%d %H:%M} UTC."
+        advice = f"It goes on by itself at {format_time(record.ha_paused_until)}."
         yield Reason("High availability is paused", advice, clues(ref, "HaPaused"))
 
 

@@ -36,6 +36,7 @@ from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import moment_from_us
 from shared.protocol.messages import VTPM_STATE
+from shared.protocol.time_zones import format_time
 from shared.xenapi.enums import MessageClass, PowerState
 from shared.xenapi.errors import PifConfigurationError, SrBackendFailure, UnsafeImage
 from shared.xenapi.refs import REF_PREFIX, HostRef, MessageRef, PifRef, VmRef
@@ -382,7 +383,7 @@ def _paused_ha(pool: Pool, event: HaPaused) -> Raised:
     record = pool.pools.get(event.pool)
     if record is None:
         return None
-    until = f"{moment_from_us(event.until_us):%Y-%m-%d %H:%M} UTC"
+    until = format_time(moment_from_us(event.until_us))
     if event.until_us == 0:
         name, text = "HA_PAUSE_ENDED", "High availability guards all protected VMs again."
     elif event.is_ending:

@@ -101,7 +101,10 @@ class GetServertime:
 )
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GetServerLocaltime(GetServertime):
-    """Return the same: the time zone of hosts is not known."""
+    """Return the wall-clock time in the pool's time zone. The date ends in Z, but is not in UTC.
+
+    Clients compare it with get_servertime to find the UTC offset of new snapshot schedules.
+    """
 
 
 DataSourceRequest = GetVmDataSources | QueryVmDataSource | GetHostDataSources | QueryHostDataSource

@@ -40,6 +40,7 @@ from pool_master.core.state.downtime import Downtime
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
+from shared.protocol.time_zones import format_time
 from shared.xenapi.enums import MessageClass
 
 DOWN: Final = "HA_PROTECTED_VM_DOWN"
@@ -117,7 +118,7 @@ def _cause_to_report(
 
 
 def _report(vm: Vm, downtime: Downtime, cause: Cause, context: Context) -> list[Event]:
-    text = f"has been down since {downtime.since:%Y-%m-%d %H:%M:%S} UTC. {cause.text}"
+    text = f"has been down since {format_time(downtime.since, seconds=True)}. {cause.text}"
     if cause.awaited:
         text += " `vmpool why VM` gives the names."
     reported = changed(

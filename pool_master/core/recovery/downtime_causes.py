@@ -26,6 +26,7 @@ from pool_master.core.rules.words import listed
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.restart import Restart
 from pool_master.core.state.vm import Vm
+from shared.protocol.time_zones import format_clock, format_time
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import HostNotLive
 
@@ -141,7 +142,7 @@ def _operation_causes(pool: Pool, vm: Vm, now: datetime) -> Iterator[Cause]:
 def _start_causes(pool: Pool, vm: Vm, now: datetime) -> Iterator[Cause]:
     """Yield the cause if a start of the halted VM would be refused, or is not attempted."""
     if now < (until := pool.record.ha_restarts_held_until):
-        text = f"pool.ha_prevent_restarts_for holds all restarts until {until:%Y-%m-%d %H:%M} UTC."
+        text = f"pool.ha_prevent_restarts_for holds all restarts until {format_time(until)}."
         yield Cause("restarts held", text)
     if VmOperation.START in vm.config.blocked_operations:
         why = vm.config.blocked_operations[VmOperation.START][:DETAIL_CHARACTERS_MAX]
@@ -167,7 +168,7 @@ def _failure_causes(pool: Pool, restart: Restart, now: datetime) -> Iterator[Cau
         )
         yield Cause("start failed", f"{text} Remove the cause, and start it.")
     if now < restart.not_before:
-        text = f"Its restart is delayed until {restart.not_before:%H:%M:%S} UTC: {restart.reason}."
+        text = f"Its restart is delayed until {format_clock(restart.not_before)}: {restart.reason}."
         yield Cause("delayed", text, is_transient=True)
 
 

@@ -28,8 +28,8 @@ from shared.xenapi.refs import (
 class BackupSchedule(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """When which VMs are backed up where. Without `time` only on demand; without `tags` and `VMs` (uuids) all.
 
-    `time` is HH:MM in `time_zone`, from which on backups are made every `every_hours`. Of so many hours, days, weeks and months the
-    last backup is kept. Each time a copy of `verify` VMs is booted. No other schedule has the same `target`.
+    `time` is HH:MM in `time_zone`, from which on backups are made every `every_hours`. Of so many hours, days, weeks and
+    months the last backup is kept. Each time a copy of `verify` VMs is booted. No other schedule has the same `target`.
     """
 
     target: str

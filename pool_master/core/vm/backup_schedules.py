@@ -60,7 +60,7 @@ def set_backup_schedule(
 
     A pool has any number of schedules, each with a name; one may have none. target is a folder that every master has
     mounted, an NFS share as SERVER:/PATH, the uuid of a shared SR that is one of these, or s3:https://SERVER/BUCKET. There,
-    each schedule with a name has a folder that is called like it. time is HH:MM in time_zone, from which on VMs are backed up
+    each schedule with a name has a folder that is called like it. time is HH:MM in time_zone, from which VMs are backed up
     each day, or every_hours; without it only on demand. tags and VMs (uuids) are lists with commas; without both, all VMs
     are backed up. keep_hourly, keep_daily, keep_weekly and keep_monthly say of how many hours, days, weeks and months the
     last backup is kept, and verify of how many VMs a copy is booted each time. Without time_zone, an existing schedule

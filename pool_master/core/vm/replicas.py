@@ -51,6 +51,7 @@ from pool_master.core.vm.snapshots import vifs_as_they_are
 from shared.protocol.codec import EPOCH, moment_to_us
 from shared.protocol.ranges import MAX_LOSS_RANGE
 from shared.protocol.settings import REPLICATION_KEEP_LOST
+from shared.protocol.time_zones import format_time
 from shared.xenapi.enums import MessageClass, PowerState, Role, VdiOperation
 from shared.xenapi.errors import (
     NoHostsAvailable,
@@ -335,9 +336,12 @@ def _left_to_people(pool: Pool, vm: Vm, replica: Vm, context: Context) -> list[e
 def _said(pool: Pool, vm: Vm, replica: Vm, context: Context) -> AlertRaised:
     srs = [vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, replica)]
     hosts = ", ".join(pool.hosts[host].name_label for host in hosts_reaching(pool, srs))
-    loss, moment = _span(_loss(pool, vm, replica, context)), replica.snapshot_time
+    loss, moment = (
+        _span(_loss(pool, vm, replica, context)),
+        format_time(replica.snapshot_time, seconds=True),
+    )
     body = (
-        f"{vm.config.name_label} restarts on {hosts} from {moment:%Y-%m-%d %H:%M:%S} UTC; at most its last {loss} are lost."
+        f"{vm.config.name_label} restarts on {hosts} from {moment}; at most its last {loss} are lost."
         f" If its host returns, they are in the snapshot {_name_of_lost(pool, vm, context)}"
     )
     if (newest := replicas_of(pool, vm)[0]).ref != replica.ref:
@@ -362,7 +366,7 @@ def _alert(vm: Vm, name: str, body: str, context: Context, about: str = "") -> A
 
 
 def _name_of_lost(pool: Pool, vm: Vm, context: Context) -> str:
-    return f"{vm.config.name_label} until {_end(pool, vm, context):%Y-%m-%d %H:%M:%S}"
+    return f"{vm.config.name_label} until {format_time(_end(pool, vm, context), seconds=True)}"
 
 
 def _handed_over(pool: Pool, snapshot: Vm, vbds: list[Vbd], context: Context) -> list[ev.Event]:

@@ -4,13 +4,35 @@ Every schedule stores its own zone, which is the pool's zone at the time of its 
 the pool's zone therefore never moves an existing schedule (ADR 67).
 """
 
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from itertools import islice
+from typing import Final
+
 from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.rules.alerts import last_alert
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.needs_graph import is_guest
+from pool_master.core.rules.words import listed
 from pool_master.core.schema.datamodel import command
+from pool_master.core.state.alert import alert_raised
+from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
-from shared.protocol.time_zones import zone_error
-from shared.xenapi.enums import Role
+from pool_master.core.state.selection import vms_where
+from pool_master.core.state.vm import Vm
+from shared.protocol.schedule_settings import SCHEDULE_KEYS, zone_of
+from shared.protocol.settings import SUMMARY_AT
+from shared.protocol.time_zones import is_zone_name, zone_error, zone_or_utc
+from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import ValueNotSupported
+
+UNKNOWN_ZONE: Final = "TIME_ZONE_UNKNOWN"
+PRIORITY: Final = 3
+ALERT_INTERVAL: Final = timedelta(days=1)
+# An imported VM can name any zone, so the number of alerts needs a limit.
+ALERTS_MAX: Final = 10
+NAMES_MAX: Final = 10
 
 
 @call(command, role=Role.POOL_OPERATOR, of="pool")
@@ -29,3 +51,58 @@ def validate_zone(name: str) -> None:
     """Raise ValueNotSupported unless the name is a time zone that this master knows."""
     if error := zone_error(name):
         raise ValueNotSupported("time_zone", name, error)
+
+
+def local_time(pool: Pool, now: datetime) -> datetime:
+    """Return the wall-clock time in the pool's zone, labelled as UTC like every XenAPI date."""
+    return now.astimezone(zone_or_utc(pool.record.time_zone)).replace(tzinfo=UTC)
+
+
+def decide_unknown_zones(pool: Pool, context: Context) -> list[ev.Event]:
+    """Return a daily alert for each time zone that a schedule uses and this master does not know."""
+    users: dict[str, list[str]] = {}
+    for zone, schedule in _schedule_zones(pool):
+        users.setdefault(zone, []).append(schedule)
+    uuid, events = pool.record.uuid, list[ev.Event]()
+    for zone in islice(filter(zone_error, users), ALERTS_MAX):
+        last = last_alert(pool, UNKNOWN_ZONE, uuid, zone)
+        if last is not None and abs(context.now - last.timestamp) < ALERT_INTERVAL:
+            continue
+        text = (
+            f"The leading master does not know the time zone {zone}, which is used by"
+            f" {listed(users[zone], NAMES_MAX)}. In this zone, backups and snapshots run at their"
+            " times in UTC, and scheduled starts, stops and summaries are skipped. Update the"
+            " tzdata package on all masters, or choose another zone."
+        )
+        identity, about = f"{context.command_id}/{zone}", MessageClass.POOL
+        events.append(
+            alert_raised(
+                identity,
+                UNKNOWN_ZONE,
+                text,
+                priority=PRIORITY,
+                cls=about,
+                obj_uuid=uuid,
+                about=zone,
+            )
+        )
+    return events
+
+
+def _schedule_zones(pool: Pool) -> Iterator[tuple[str, str]]:
+    """Yield the zone and a description of every schedule."""
+    for name, scheduled in pool.record.schedules.items():
+        yield scheduled.settings.time_zone, f"the backup schedule {name}".rstrip()
+    for vmss in pool.snapshot_schedules.values():
+        yield vmss.config.time_zone, f"the snapshot schedule {vmss.config.name_label}"
+    if text := pool.record.other_config.get(SUMMARY_AT.key):
+        yield zone_of(text), SUMMARY_AT.key
+    for vm in vms_where(pool, _has_power_schedule):
+        for key in SCHEDULE_KEYS["VM"]:
+            zone = zone_of(vm.config.other_config.get(key, ""))
+            if is_zone_name(zone):
+                yield zone, f"{key} of {vm.config.name_label}"
+
+
+def _has_power_schedule(vm: Vm) -> bool:
+    return is_guest(vm) and any(key in vm.config.other_config for key in SCHEDULE_KEYS["VM"])

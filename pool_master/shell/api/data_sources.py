@@ -5,6 +5,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from pool_master.core.hosts.data_sources import (
+    GetServerLocaltime,
     GetServertime,
     MeasurementRequest,
     QueryHostDataSource,
@@ -18,6 +19,7 @@ from pool_master.core.hosts.membership import GetServerCertificate
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
+from pool_master.core.vm.time_zones import local_time
 from pool_master.shell.hosts.measurements import HostMeasurements
 from shared.protocol.certificate import CertificateShown, ShowCertificate
 from shared.protocol.measurements import LookForPort, PortSeen, ReadMeasurements
@@ -53,7 +55,7 @@ async def answer_measurement_call(
     """
     if isinstance(request, GetServertime):
         host_of(pool, request.host)
-        return now
+        return local_time(pool, now) if isinstance(request, GetServerLocaltime) else now
     host, vm = measured(pool, request)
     if isinstance(request, QueryVmDataSource) and (port := PORT.fullmatch(request.data_source)):
         if int(port[1]) > PORT_MAX:

@@ -16,6 +16,7 @@ from pool_master.shell.leader.log_check import raise_alert
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.jobs import periodic
 from shared.protocol.codec import moment_from_us
+from shared.protocol.time_zones import format_time
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.vm_keys import BACKED_UP, BACKUP_LATE, MADE, backups_of
 
@@ -54,7 +55,7 @@ async def look_after_backups(writer: Writer, told: Told) -> None:
 
 async def _tell(writer: Writer, name: str, due: datetime, late: list[str]) -> None:
     text = (
-        f"{backups_of(name)}: none was made since {due:%Y-%m-%d %H:%M} UTC, when they were due,"
+        f"{backups_of(name)}: none was made since {format_time(due)}, when they were due,"
         f" of {listed(late, NAMED_MAX)}. The tasks say whether it is"
         " still under way, the message VM_BACKUP_FAILED why it was not possible."
     )

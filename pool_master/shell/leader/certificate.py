@@ -18,6 +18,7 @@ from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.certificates import CA_WARNING_PERIOD
 from shared.process.jobs import periodic
 from shared.protocol.certificate import HostsAuthority
+from shared.protocol.time_zones import format_time
 from shared.xenapi.errors import XenApiError
 
 CA_EXPIRING: Final = "POOL_CA_CERTIFICATE_EXPIRING"
@@ -59,11 +60,11 @@ async def report_expiry(
     now = writer.context("certificate expiry", "check").now
 
     async def report(name: str, subject: str, expiry: datetime, advice: str) -> None:
-        about = f"{expiry:%Y-%m-%d}"
+        about = expiry.date().isoformat()
         if last_alert(writer.pool, name, writer.pool.record.uuid, about) is None:
-            text = f"{subject} expires on {expiry:%Y-%m-%d %H:%M} UTC. {advice}"
+            text = f"{subject} expires on {format_time(expiry)}. {advice}"
             # A dismissed alert returns on the next day.
-            await raise_alert(writer, name, f"{name}/{about}/{now:%F}", text, about=about)
+            await raise_alert(writer, name, f"{name}/{about}/{now.date()}", text, about=about)
 
     if pem := authority().certificate:
         expiry = max(x.not_valid_after_utc for x in x509.load_pem_x509_certificates(pem.encode()))

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from shared.messaging.nkeys import Nkey, NotAnNkey, is_signed
 from shared.process.files import write_whole
+from shared.protocol.time_zones import format_time
 
 CHECKPOINTS: Final = "checkpoints.jsonl"
 # About three weeks of three busy masters. Beyond it every second line goes: the later ones vouch for what those said.
@@ -58,7 +59,7 @@ class Checkpoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def __str__(self) -> str:
         """Return who signed it, and when."""
-        return f"{self.master} on {self.time:%Y-%m-%d at %H:%M:%S} UTC (key {self.key})"
+        return f"{self.master} on {format_time(self.time, seconds=True)} (key {self.key})"
 
 
 def signed(checkpoint: Checkpoint, key: Nkey) -> Checkpoint:

@@ -77,7 +77,7 @@ async def test_a_history_that_was_replaced_as_a_whole_is_found() -> None:
     (finding,) = report.findings
     assert (finding.position, finding.sequence) == (5, 5 * EVENTS_EACH)
     assert "history was replaced" in finding.what
-    assert f"master1 on 2026-12-01 at 12:00:00 UTC (key {KEY.public})" in finding.what
+    assert f"master1 on 2026-12-01 12:00:00 UTC (key {KEY.public})" in finding.what
     assert report.runbook is Runbook.HISTORY_REPLACED
 
 

@@ -43,3 +43,10 @@ def test_a_wrongly_dated_backup_displaces_no_other() -> None:
         assert retention.among([wrong, *days], now) == [0, 1, 2, 3]
         assert retention.among([days[0], wrong, *days[1:]], now) == [0, 1, 2, 3]
         assert retention.among([*days[:3], wrong, *days[3:]], now) == [0, 1, 2]
+
+
+def test_days_and_hours_are_counted_in_the_offset_of_each_moment() -> None:
+    times = ("25T02:30+01:00", "25T02:30+02:00", "25T00:30+02:00", "24T23:30+02:00")
+    moments = [datetime.fromisoformat(f"2026-10-{each}") for each in times]
+    assert Retention(daily=2).among(moments) == [0, 3]
+    assert Retention(hourly=2).among(moments) == [0, 1]

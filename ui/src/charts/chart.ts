@@ -1,13 +1,12 @@
 // Draws one chart with uPlot, in the page's colours.
 
 import uPlot from "uplot";
+import { formatAxis } from "../time";
 
 const HEIGHT_PX = 110;
 const AXIS_PX = 64;
 /** Bytes are counted by 1,024, and shares by halves: only so do their scales have round numbers. */
 const STEPS = Array.from({ length: 50 }, (_, power) => 2 ** (power - 1));
-const DAY_S = 86_400;
-const MONTH_S = 30 * DAY_S;
 const COLOURS = ["--accent", "--good"];
 
 export type Values = (number | null)[];
@@ -49,7 +48,7 @@ export function draw(frame: HTMLElement, chart: Chart, times: number[]): Drawing
         y: { range: (_, __, most) => [0, chart.most || nextPower(Math.max(chart.least ?? 1, most))] },
       },
       axes: [
-        { ...axis, size: 22, space: 70, values: (_, values, __, ___, step) => values.map((value) => momentAt(value, step)) },
+        { ...axis, size: 22, space: 85, values: (_, values, __, ___, step) => formatAxis(values, step) },
         { ...axis, size: AXIS_PX, space: 34, incrs: STEPS, values: (_, values) => values.map(chart.format) },
       ],
       series: [
@@ -82,12 +81,5 @@ export function draw(frame: HTMLElement, chart: Chart, times: number[]): Drawing
 
 /** So that the highest line of the scale has a round number, too. */
 const nextPower = (value: number) => 2 ** Math.ceil(Math.log2(value));
-
-/** As exactly as the next moment on the scale differs from it. */
-function momentAt(seconds: number, step: number): string {
-  const moment = new Date(1_000 * seconds);
-  if (step < DAY_S) return moment.toLocaleTimeString([], { timeStyle: "short" });
-  return moment.toLocaleDateString([], step < MONTH_S ? { month: "short", day: "numeric" } : { month: "short" });
-}
 
 const dataOf = (chart: Chart, times: number[]): uPlot.AlignedData => [times, ...chart.lines.map((line) => line.values)];

@@ -3,6 +3,7 @@
 import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { Said } from "../said";
+import { formatClockSeconds, formatDay, formatDayHeading } from "../time";
 import { endOf, eventsAfter, eventsBefore, NO_END, sentenceOf, whoDid, worthTelling, type Filter, type LogEvent } from "./log";
 import { may, refusal } from "../api/role";
 import { lookBack } from "./moment";
@@ -48,20 +49,20 @@ export function Story({ wanted }: { wanted: Filter }) {
 /** Events in the order in which they are given, with the day where it changes. */
 export function Events({ events }: { events: LogEvent[] }) {
   if (events.length === 0) return <p class="detail">Nothing yet.</p>;
-  let day = new Date().toDateString();
+  let day = formatDay(new Date());
   return (
     <ol class="story">
       {withOutcomes(together(events)).map((events) => {
         const event = events.find(isOrder) ?? events[0]!;
         const last = Math.max(...events.map(({ sequence }) => Number(sequence)));
         const time = new Date(event.time);
-        const isNewDay = time.toDateString() !== day;
-        day = time.toDateString();
+        const isNewDay = formatDay(time) !== day;
+        day = formatDay(time);
         return (
           <li key={event.sequence} data-sequences={events.map((event) => event.sequence).join(" ")}>
-            {isNewDay && <h4>{time.toLocaleDateString([], { dateStyle: "full" })}</h4>}
+            {isNewDay && <h4>{formatDayHeading(time)}</h4>}
             <button class="moment" disabled={!may("session.look_back")} title={refusal("session.look_back") || "Show the pool as it was after that"} onClick={() => lookBack(String(last))}>
-              <time dateTime={event.time}>{time.toLocaleTimeString([], { timeStyle: "medium" })}</time>
+              <time dateTime={event.time}>{formatClockSeconds(time)}</time>
             </button>
             <span class="who">{whoDid(event)}</span>
             <span title={event.cause}>

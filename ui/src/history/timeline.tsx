@@ -5,7 +5,7 @@ import { useMemo } from "preact/hooks";
 import { past } from "../api/live";
 import { useAnswer } from "../answer";
 import { ask } from "../ask";
-import { formatInstant } from "../pool/view";
+import { formatInstant } from "../time";
 import { changesSince } from "./changes-since";
 import { eventsAfter, eventsBefore, NO_END, sentenceOf, whoDid, worthTelling, type LogEvent } from "./log";
 import { backToNow, isLookingBack, lastEvent, lookBack, shownTime } from "./moment";

@@ -6,7 +6,8 @@ import { may } from "../api/role";
 import { callAt } from "../api/xenapi";
 import { useAnswer } from "../answer";
 import { statusesKey, withoutCountdown } from "../pool/unresponsive";
-import { nameOf, place, whenWas } from "../pool/view";
+import { nameOf, place } from "../pool/view";
+import { whenWas } from "../time";
 import type { LogEvent } from "./log";
 import { Events } from "./story";
 

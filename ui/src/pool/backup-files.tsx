@@ -6,7 +6,8 @@ import { explainCode } from "../api/errors";
 import type { VmBackup } from "../api/records";
 import { currentSession, server } from "../api/xenapi";
 import { useDialog } from "../ask";
-import { formatBytes, formatMoment } from "./view";
+import { formatMoment } from "../time";
+import { formatBytes } from "./view";
 
 interface Entry {
   name: string;

@@ -13,11 +13,13 @@ import { confirmEdit, previewEdit } from "../confirm-edit";
 import { Choice } from "../form";
 import { AskWhy } from "../history/why";
 import { NumberField } from "../number-field";
+import { formatMoment, zoneOffset } from "../time";
 import { BackupFiles } from "./backup-files";
 import { BACKUP_WORK, TaskRow } from "./activity";
 import { backupsOf, dayOfBackup } from "./columns";
 import { isNamed, query } from "./search";
-import { byName, compare, formatMoment, guests, linkTo, pool, timeOf } from "./view";
+import { TimeZoneField } from "./time-zone";
+import { byName, compare, guests, linkTo, pool, timeOf } from "./view";
 
 /** More rows than anybody reads; the search finds the others. */
 const ROWS_MAX = 80;
@@ -95,29 +97,14 @@ function CopiedElsewhere() {
   return last ? <p class="detail">{last.body} That was on {formatMoment(timeOf(last.timestamp))}.</p> : null;
 }
 
-function inWords({ target, time, every_hours, tags, VMs, keep_hourly, keep_daily, keep_weekly, keep_monthly }: Schedule): string {
+function inWords({ target, time, time_zone = "UTC", every_hours, tags, VMs, keep_hourly, keep_daily, keep_weekly, keep_monthly }: Schedule): string {
   const some = [tags && `with the tag ${tags!.replaceAll(",", " or ")}`, VMs && `${VMs.split(",").length} chosen ones`].filter(Boolean);
   const which = some.length ? `VMs: ${some.join(", ")}` : "all VMs";
   const kept = [[keep_hourly, "hour"], [keep_daily, "day"], [keep_weekly, "week"], [keep_monthly, "month"]].filter(([count]) => Number(count));
   const hours = Number(every_hours);
   const often = hours < 24 ? `Every ${hours === 1 ? "hour" : `${hours} hours`}, as at` : "Every day at";
-  const when = time ? `${often} ${toLocal(time)}` : "Only on demand";
+  const when = time ? `${often} ${time} ${time_zone}` : "Only on demand";
   return `${when}, to ${target}: ${which}. The last backups of ${kept.map(([count, unit]) => `${count} ${unit}${count === "1" ? "" : "s"}`).join(", ")} are kept.`;
-}
-
-/** The pool's times of day are in UTC. */
-function toLocal(time: string): string {
-  const moment = new Date();
-  const [hours = 0, minutes = 0] = time.split(":").map(Number);
-  moment.setUTCHours(hours, minutes);
-  return moment.toTimeString().slice(0, 5);
-}
-
-function toUtc(time: string): string {
-  const moment = new Date();
-  const [hours = 0, minutes = 0] = time.split(":").map(Number);
-  moment.setHours(hours, minutes);
-  return moment.toISOString().slice(11, 16);
 }
 
 /** Of a new schedule, which is not called anything yet. */
@@ -145,7 +132,7 @@ function Form({ name, held, isFirst }: { name: string; held: Schedule; isFirst?:
       await ask({ title: `The schedule ${called} exists`, detail: "Choose another name, or change that schedule.", verb: "Close", isNotice: true });
       return;
     }
-    const shown: Schedule = { VMs: "", ...given, target: place, time: given.time ? toUtc(given.time) : "" };
+    const shown: Schedule = { VMs: "", ...given, target: place };
     // An empty map would remove the schedule, so the target is always sent.
     const changes = Object.fromEntries(Object.entries(shown).filter(([key, value]) => value !== opened[key]));
     const wanted = { target: held.target, ...changes };
@@ -218,8 +205,9 @@ function Form({ name, held, isFirst }: { name: string; held: Schedule; isFirst?:
         </label>
         <label>
           At
-          <input name="time" type="time" defaultValue={held.time ? toLocal(held.time) : held.target ? "" : "02:00"} />
+          <input name="time" type="time" defaultValue={held.time ?? "02:00"} />
         </label>
+        <TimeZoneField zone={held.time_zone} />
         <label>
           Only VMs with the tag
           <input name="tags" list="tags" placeholder="all VMs" defaultValue={held.tags} />
@@ -282,12 +270,14 @@ function lateBy(vm: Vm | undefined, kept: Made[]): Ref | undefined {
 }
 
 /** When backups were due that must have been made by now, as a backup would be called: the pool has a quarter of the time for them. */
-function lastDue({ time, every_hours }: Schedule): string {
+function lastDue({ time, time_zone = "UTC", every_hours }: Schedule): string {
   const period = Number(every_hours) * HOUR_MS;
-  const now = Date.now() - Math.max(HOUR_MS, period / 4);
+  // Around a change of daylight saving time, the offsets are chosen so that no backup is called late too early.
+  const offsets = [Date.now() - 48 * HOUR_MS, Date.now()].map((moment) => zoneOffset(time_zone, moment));
+  const now = Date.now() - Math.max(HOUR_MS, period / 4) + Math.min(...offsets);
   const [hours, minutes] = time!.split(":").map(Number);
   const first = new Date(now - 24 * HOUR_MS).setUTCHours(hours!, minutes!, 0, 0) - 24 * HOUR_MS;
-  return new Date(now - ((now - first) % period)).toISOString().slice(0, 19).replaceAll(":", "-");
+  return new Date(now - ((now - first) % period) - Math.max(...offsets)).toISOString().slice(0, 19).replaceAll(":", "-");
 }
 
 /** It is given no more than it shows, so that it is drawn again only when that has changed. */

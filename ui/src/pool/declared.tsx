@@ -3,9 +3,11 @@
 import { useSignal } from "@preact/signals";
 import { past } from "../api/live";
 import { attempt, configure } from "../api/tasks";
+import { call } from "../api/xenapi";
 import { Changeable } from "../changeable";
 import { Form, type Values } from "../form";
 import { Facts } from "../panel";
+import { namingZone } from "../time";
 import declared from "./declared.json";
 import { pool } from "./view";
 
@@ -15,17 +17,27 @@ type Setting = (typeof declared)[number];
 export const OF_MAIL = declared.filter(({ key }) => key.includes("mail"));
 const OTHERS = declared.filter((setting) => !OF_MAIL.includes(setting));
 
+const SUMMARY_AT = "mail-summary-at";
+
+function shownValue(key: string): string {
+  const value = pool.value?.other_config[key] ?? "";
+  return key === SUMMARY_AT ? namingZone(value) : value;
+}
+
 /** Change what a form says otherwise than the pool; an empty field sets the default. */
 export async function saveSettings(wanted: Values, settings: Setting[]): Promise<void> {
-  const { ref, other_config } = pool.value!;
+  const { ref } = pool.value!;
   for (const { key } of settings) {
     const value = wanted.text(key).trim();
-    if (wanted.has(key) && value !== (other_config[key] ?? "")) await configure("pool", ref, key, value);
+    if (!wanted.has(key) || value === shownValue(key)) continue;
+    if (key !== SUMMARY_AT || !value) await configure("pool", ref, key, value);
+    // Replaced in one call: a key that is removed and added again would lose its time zone.
+    else await call("pool.set_other_config", ref, { ...(await call<object>("pool.get_other_config", ref)), [key]: value });
   }
 }
 
 export function SettingField({ setting: { key, takes, choices, default: usual, meaning } }: { setting: Setting }) {
-  const value = pool.value?.other_config[key] ?? "";
+  const value = shownValue(key);
   return (
     <label class="wide">
       {key}

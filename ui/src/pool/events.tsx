@@ -7,8 +7,6 @@ import type { Filter, LogEvent } from "../history/log";
 import { Story } from "../history/story";
 import { DismissAll, LatestAlerts } from "./messages";
 
-const DAY_MS = 86_400_000;
-
 export function Activity() {
   return (
     <div class="hosts settings-cards">
@@ -29,7 +27,7 @@ function wantedOf(actor: string, day: string): Filter {
   const wanted: Filter = actor ? { actor } : {};
   if (!day) return wanted;
   const begin = new Date(`${day}T00:00`); // here, not in UTC
-  return { ...wanted, since: begin.toISOString(), until: new Date(begin.getTime() + DAY_MS - 1).toISOString() };
+  return { ...wanted, since: begin.toISOString(), until: new Date(`${day}T23:59:59.999`).toISOString() };
 }
 
 function People() {

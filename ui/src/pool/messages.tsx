@@ -5,9 +5,10 @@ import type { Alert } from "../api/records";
 import { may, refusal } from "../api/role";
 import { run } from "../api/tasks";
 import { Said } from "../said";
+import { formatInstant, whenWas } from "../time";
 import { isAlert, isOpen, isOver } from "./alert-state";
 import { cureOf } from "./cures";
-import { formatInstant, timeOf, whenWas } from "./view";
+import { timeOf } from "./view";
 
 const SHOWN_MAX = 20;
 

@@ -12,8 +12,9 @@ import { ask } from "../ask";
 import { Why } from "../history/why";
 import { opensFirst } from "../opens-first";
 import { AllCopies } from "../vm/copies";
+import { formatMoment } from "../time";
 import { Affected } from "./affected";
-import { formatMoment, guests, hosts, pool, timeOf } from "./view";
+import { guests, hosts, pool, timeOf } from "./view";
 
 const PAUSE_S = 3_600;
 const QUORUM_POLL_INTERVAL_MS = 10_000;

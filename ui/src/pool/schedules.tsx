@@ -13,6 +13,7 @@ import { Changeable } from "../changeable";
 import { confirmEdit } from "../confirm-edit";
 import { Choice, Field, Form, type Values } from "../form";
 import { NumberField } from "../number-field";
+import { TimeZoneField } from "./time-zone";
 import { guests, namesIn } from "./view";
 
 const DAYS = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
@@ -24,8 +25,8 @@ const daysOf = ({ frequency, schedule }: Vmss) => (frequency === "weekly" ? (sch
 /** When it takes snapshots, and how many it keeps. */
 export function inWords(vmss: Vmss): string {
   const days = vmss.frequency === "weekly" ? daysOf(vmss).join(", ") : "each day";
-  const when = vmss.frequency === "hourly" ? `each hour at ${timeOf(vmss).slice(2)}` : `${days} at ${timeOf(vmss)} UTC`;
-  return `${when}${vmss.type === "checkpoint" ? ", with memory" : ""}, keeps ${vmss.retained_snapshots}${vmss.enabled ? "" : "; disabled"}`;
+  const when = vmss.frequency === "hourly" ? `each hour at ${timeOf(vmss).slice(2)}` : `${days} at ${timeOf(vmss)}`;
+  return `${when} ${vmss.time_zone}${vmss.type === "checkpoint" ? ", with memory" : ""}, keeps ${vmss.retained_snapshots}${vmss.enabled ? "" : "; disabled"}`;
 }
 
 export function Schedules() {
@@ -74,6 +75,8 @@ function recordOf(form: FormData) {
   const days = form.getAll("day");
   const frequency = form.has("hourly") ? "hourly" : days.length === DAYS.length ? "daily" : "weekly";
   return {
+    // Saved first, so that an unknown zone changes nothing.
+    time_zone: String(form.get("time_zone")),
     name_label: form.get("name"),
     retained_snapshots: Number(form.get("keep")),
     type: form.has("memory") ? "checkpoint" : "snapshot",
@@ -86,13 +89,22 @@ function recordOf(form: FormData) {
 /** Whether a form and a schedule have the same value for a key; the form pads hours and minutes with a zero. */
 const isSame = (shown: string | undefined, held = "0"): boolean => shown === held.padStart(2, "0");
 
+/** A new schedule has the pool's zone, and is then moved if the form names another. */
+async function create({ time_zone, ...record }: ReturnType<typeof recordOf>): Promise<void> {
+  const ref = await call<string>("VMSS.create", record);
+  await call("VMSS.set_time_zone", ref, time_zone).catch(async (error) => {
+    await call("VMSS.destroy", ref);
+    throw error;
+  });
+}
+
 function ScheduleForm({ held, end, children }: { held?: Vmss; end: () => void; children: ComponentChildren }) {
   const isHourly = useSignal(held?.frequency === "hourly");
   // The schedule when the form was opened: only fields that differ from it are saved.
   const { value: opened } = useSignal(held);
 
   async function save(record: ReturnType<typeof recordOf>) {
-    if (!opened) return void (await runTask("VMSS.create", record).then(end));
+    if (!opened) return void (await create(record).then(end));
     const isTimeKept = record.frequency === opened.frequency && Object.entries(record.schedule!).every(([key, value]) => isSame(value, opened.schedule[key as keyof Vmss["schedule"]]));
     const changes = Object.entries(record).filter(([field, value]) => (field === "schedule" ? !isTimeKept : String(value) !== String(opened[field as keyof Vmss])));
     const isKeepChanged = changes.some(([field]) => field === "retained_snapshots");
@@ -110,7 +122,8 @@ function ScheduleForm({ held, end, children }: { held?: Vmss; end: () => void; c
     <Form class="settings" aria-label="Snapshot schedule" onSend={submit}>
       <div class="fields">
         <Field label="Name" name="name" required defaultValue={held?.name_label} />
-        <Field label="Time, UTC" type="time" name="time" required defaultValue={held ? timeOf(held) : "02:00"} />
+        <Field label="Time" type="time" name="time" required defaultValue={held ? timeOf(held) : "02:00"} />
+        <TimeZoneField zone={held?.time_zone} />
         <NumberField label="Snapshots kept" name="keep" value={Number(held?.retained_snapshots ?? 7)} least={1} most={RETAINED_MAX} step="1" />
       </div>
       <Choice name="hourly" checked={isHourly.value} onChange={(event) => (isHourly.value = event.currentTarget.checked)}>Each hour, at that minute</Choice>

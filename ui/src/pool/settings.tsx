@@ -11,6 +11,7 @@ import { useAnswer } from "../answer";
 import { Why } from "../history/why";
 import { Alerts } from "./alerts";
 import { Declared } from "./declared";
+import { TimeZone } from "./time-zone";
 import { removeVoter } from "../host/removal";
 import { rename } from "../rename";
 import { Protection } from "./protection";
@@ -30,6 +31,7 @@ export function PoolSettings() {
       <div class="stack">
         <Protection />
         <Software masters={masters} />
+        <TimeZone />
         <Declared />
       </div>
       <div class="stack">

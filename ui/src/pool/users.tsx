@@ -13,6 +13,7 @@ import { Changeable } from "../changeable";
 import { ask } from "../ask";
 import { Field, Form, Options, Select, type Option, type Values } from "../form";
 import { opensFirst } from "../opens-first";
+import { formatMoment } from "../time";
 import { SCOPED_ROLES, ScopeFields, scopeIn, scopeText } from "./scope";
 import { timeOf } from "./view";
 
@@ -60,7 +61,7 @@ export function Users() {
 }
 
 function kindOf(subject: Subject): string {
-  if (subject.is_token) return `token, until ${timeOf(subject.valid_until).toLocaleDateString()}`;
+  if (subject.is_token) return `token, until ${formatMoment(timeOf(subject.valid_until))}`;
   return subject.is_group ? "group" : "";
 }
 

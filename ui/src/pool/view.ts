@@ -187,20 +187,6 @@ export function namesIn(things: { name_label: string }[], most = 8): string {
   return names.length > most + 1 ? `${names.slice(0, most).join(", ")} and ${names.length - most} more` : names.join(", ");
 }
 
-let clock: Intl.DateTimeFormat | undefined;
-
-/** A day and the time on it. The first call takes the browser a while. */
-export const formatMoment = (moment: Date): string => (clock ??= new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "short" })).format(moment);
-
-/** The same to the second, for the past: much may have happened within a minute. */
-export const formatInstant = (moment: Date): string => moment.toLocaleString([], { dateStyle: "medium", timeStyle: "medium" });
-
-/** The time of day, or of another day its date. */
-export const whenWas = (time: Date): string =>
-  time.toDateString() === new Date().toDateString()
-    ? time.toLocaleTimeString([], { timeStyle: "short" })
-    : time.toLocaleDateString([], { month: "short", day: "numeric" });
-
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 
 export function formatBytes(bytes: number): string {

@@ -6,12 +6,14 @@ import { may } from "../api/role";
 import { call, NULL_REF } from "../api/xenapi";
 import { Choice, EditForm, Field, Select, type Option, type Values } from "../form";
 import { inWords } from "../pool/schedules";
+import { poolZone } from "../pool/time-zone";
 import { guests, namesIn } from "../pool/view";
+import { namingZone, zoneOf } from "../time";
 
 /** Settings of shared/protocol/settings.py that are typed in: key, label, example. */
 const TIMES = [
-  ["start-at", "Start at, UTC", "never; or such as Mon-Fri 07:00"],
-  ["stop-at", "Shut down at, UTC", "never; or such as 19:00"],
+  ["start-at", "Start at", "never; or such as Mon-Fri 07:00"],
+  ["stop-at", "Shut down at", "never; or such as 19:00"],
 ] as const;
 const ANSWER = [
   ["ready-port", "It answers at port", "by its guest agent"],
@@ -29,8 +31,8 @@ export function scheduleFacts(vm: Vm) {
   const vmss = records.vmss.value.get(vm.snapshot_schedule);
   const { "start-at": start, "stop-at": stop } = vm.other_config;
   return {
-    Starts: start && `${start} UTC`,
-    "Shuts down": stop && `${stop} UTC`,
+    Starts: namingZone(start),
+    "Shuts down": namingZone(stop),
     "Snapshot schedule": vmss && `${vmss.name_label}: ${inWords(vmss)}`,
     Needs: namesIn(neededBy(vm)),
   };
@@ -50,6 +52,11 @@ export function Schedule({ vm, onEnd }: { vm: Vm; onEnd: () => void }) {
     if (form.has("vmss") && text("vmss") !== vm.snapshot_schedule) await call("VM.set_snapshot_schedule", vm.ref, text("vmss"));
   }
 
+  // The zone of a time that is entered without one, as in shared/protocol/schedule_settings.py.
+  const zoneFor = (key: string) => {
+    const stored = [key, "start-at", "stop-at"].map((each) => vm.other_config[each]).find(Boolean);
+    return stored ? zoneOf(stored) : poolZone();
+  };
   const field = ([key, label, example]: readonly [string, string, string]) => (
     <Field key={key} label={label} name={key} defaultValue={vm.other_config[key]} placeholder={example} />
   );
@@ -58,7 +65,8 @@ export function Schedule({ vm, onEnd }: { vm: Vm; onEnd: () => void }) {
 
   return (
     <EditForm label={`Schedule of ${vm.name_label}`} save={save} onEnd={onEnd}>
-      <div class="fields">{TIMES.map(field)}</div>
+      <div class="fields">{TIMES.map(([key, label, example]) => field([key, `${label}, ${zoneFor(key)}`, example]))}</div>
+      <p class="detail">For another time zone, add its name: 07:00 {poolZone() === "UTC" ? "Europe/Berlin" : poolZone()}.</p>
       <Select label="Snapshot schedule" name="vmss" disabled={!may("VM.set_snapshot_schedule")} initial={vm.snapshot_schedule} options={[[NULL_REF, "none"], ...schedules]} />
       <p class="detail">When the pool starts VMs, each waits until those that it needs answer. It stops them in reverse.</p>
       {needed.map(({ uuid, name_label }) => (

@@ -6,7 +6,8 @@ import type { Vm } from "../api/records";
 import { attempt } from "../api/tasks";
 import { Allowed } from "../allowed";
 import { ask } from "../ask";
-import { counted, formatMoment } from "../pool/view";
+import { counted } from "../pool/view";
+import { formatMoment } from "../time";
 import { replicasHere, REPLICA_OF, want, WANTED } from "./site-orders";
 
 const inWords = (moment: string) => formatMoment(new Date(moment));

@@ -5,7 +5,8 @@ import type { Ref, Vm } from "../api/records";
 import { attempt, report, run, runTask } from "../api/tasks";
 import { ask } from "../ask";
 import { Form, type Values } from "../form";
-import { formatInstant, formatMoment, timeOf } from "../pool/view";
+import { timeOf } from "../pool/view";
+import { formatDay, formatInstant, formatMoment } from "../time";
 import { deleteVm } from "./changes";
 import { OperationButton } from "./operation-button";
 
@@ -15,7 +16,7 @@ export const takeSnapshot = (vm: Vm, name = formatInstant(new Date())) => run(`S
 /** "" for one that is called by its time. */
 function whenTaken({ name_label, snapshot_time }: Vm): string {
   const time = timeOf(snapshot_time);
-  return name_label.includes(time.toLocaleDateString([], { dateStyle: "medium" })) ? "" : formatMoment(time);
+  return name_label.includes(formatDay(time)) ? "" : formatMoment(time);
 }
 
 /** With the one that it keeps, the pool compares the VM at its next backup. */

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-DFXIQQVM.js";import"./chunk-HHFAD43R.js";import"./chunk-FB2G22IZ.js";import"./chunk-ZPG3HBCB.js";import"./chunk-VEGDSVYE.js";import"./chunk-WUIUJESI.js";import"./chunk-ESV5QRLS.js";import"./chunk-X2PC4OTE.js";import"./chunk-ITJODTFQ.js";export{a as CreateVm,c as images,b as isos};
