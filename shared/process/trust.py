@@ -1,15 +1,11 @@
 """Whose certificates clients accept; and why one is refused, in words for whoever has to put that right."""
 
 import ssl
-from datetime import UTC, datetime
+import time
 from typing import Final
-
-from shared.protocol.time_zones import format_time
 
 # X509_V_ERR_CERT_NOT_YET_VALID and CERT_HAS_EXPIRED.
 OUT_OF_DATE: Final = (9, 10)
-# X509_V_ERR_CERT_HAS_EXPIRED and DEPTH_ZERO_SELF_SIGNED_CERT: a renewed CA certificate may fix these.
-RENEWABLE: Final = (10, 18)
 # What OpenSSL refuses only if it is to be strict: X509_V_ERR_INVALID_CA to X509_V_ERR_EC_KEY_EXPLICIT_PARAMS.
 STRICT: Final = range(79, 95)
 
@@ -32,7 +28,7 @@ def why_refused(error: ssl.SSLCertVerificationError) -> str:
     """Return why, with what is behind it where that is known."""
     why = f"the certificate is refused: {error.verify_message}"
     if error.verify_code in OUT_OF_DATE:
-        now = format_time(datetime.now(UTC))  # noqa: TID251 - the clock that OpenSSL has used
+        now = time.strftime("%Y-%m-%dT%H:%MZ", time.gmtime())
         return f"{why} by this machine's clock, which shows {now}"
     if error.verify_code in STRICT:
         return (
