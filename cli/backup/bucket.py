@@ -24,7 +24,7 @@ from msgspec import Struct
 from cli.backup.copy import NoRepository, add_copy, restic
 from cli.backup.description import SEQUENCE_MAX, Backup, Disk, Proof, is_made, is_name, unproven_of
 from cli.backup.listing import Item, Listing, Problem, listing_of
-from cli.backup.space import claim_directory
+from cli.backup.space import NoSpace, claim_directory
 from cli.backup.store import Busy, FolderWriter, Incomplete, Store
 from cli.disks.contents import shown
 from cli.engine.run import Mode
@@ -210,18 +210,27 @@ class Bucket:
             add_copy(self.name, store.folder, *options, on_moved=on_moved)
         self._copies[backup.vm, backup.made] = _Copy("", tags)
 
-    def using(self, backup: Backup, use: Callable[[Store, Backup], T]) -> T:
-        """Return what `use` makes of a backup, which is fetched for that; keep what it notes of its proof."""
+    def using(self, backup: Backup, use: Callable[[Store, Backup], T], *, force: bool = False) -> T:
+        """Return what `use` makes of a backup, which is fetched for that; keep what it notes of its proof.
+
+        With `force`, a backup with checksums is used even if restic could fetch only a part of it.
+        """
         copy = self._copies[backup.vm, backup.made]
         with self.staged() as store:
             root, needed = store.claims_directory, self.bytes_used(backup)
-            with claim_directory(root, store.path(backup), needed=needed) as claim:
-                target = ("--target", str(store.folder))
-                restic(self.name, "restore", copy.id, "--no-lock", *target, check=claim.check)
+            try:
+                with claim_directory(root, store.path(backup), needed=needed) as claim:
+                    target = ("--target", str(store.folder))
+                    restic(self.name, "restore", copy.id, "--no-lock", *target, check=claim.check)
+            except NoSpace:
+                raise
+            except Failed:
+                if not (force and any(x.has_checksums for x in store.backups(backup.vm))):
+                    raise
             fetched = store.listing(backup.vm).items
             if [item.made for item in fetched] != [backup.made]:
                 raise Failed(f"the restic snapshot {copy.id[:8]} in {self.name} lacks its backup")
-            whole = fetched[0].readable()
+            whole = fetched[0].readable(force=force)
             try:
                 return use(store, whole)
             finally:
@@ -275,8 +284,8 @@ class BucketWriter(FolderWriter):
     mode = Mode.FULL
 
     def __init__(self, client: PoolClient, terminal: Terminal, bucket: Bucket) -> None:
-        super().__init__(client, bucket.identity, bucket.staged())
-        self._terminal, self._bucket = terminal, bucket
+        super().__init__(client, terminal, bucket.identity, bucket.staged())
+        self._bucket = bucket
 
     def _last_sequence(self, vm: str, _earlier: Sequence[Item]) -> int:
         return super()._last_sequence(vm, self._bucket.listing(vm).items)

@@ -1,6 +1,7 @@
 """`vmpool backup`: backups of VMs, by the pool itself, or from here in a folder or on S3."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -37,7 +38,7 @@ from cli.backup.jobs import (
     outdated,
     prove_each,
 )
-from cli.backup.restore import restore
+from cli.backup.restore import PartialRestore, restore
 from cli.backup.schedule import schedule
 from cli.backup.store import Store
 from cli.backup.targets import BackupTarget, target_named
@@ -49,6 +50,7 @@ from client.lookup import find
 from client.options import JsonFlag, pool_of
 from client.output.render import Terminal, table
 from client.output.sizes import format_size, parse_end
+from client.pool_client import PoolClient
 from client.reports import COPIED, NOT_PROVEN, Attempts, report
 from shared.protocol.retention import Retention
 from shared.protocol.time_zones import format_time
@@ -95,6 +97,16 @@ MadeOption = Annotated[
     ),
 ]
 
+NetworkOption = Annotated[
+    str, typer.Option(metavar="NAME", help="Network for its interfaces; else those it had.")
+]
+ForceFlag = Annotated[
+    bool,
+    typer.Option(
+        "--force",
+        help="If the backup is damaged, restore the readable data, list the bad ranges, and exit with 1.",
+    ),
+]
 ExpectOption = Annotated[
     str,
     typer.Option(
@@ -248,9 +260,8 @@ def restore_vm(
     schedule_name: ScheduleOption = "",
     name: Annotated[str, typer.Option(help="Name of the new VM.")] = "",
     sr: SrOption = "",
-    network: Annotated[
-        str, typer.Option(metavar="NAME", help="Network for its interfaces; else those it had.")
-    ] = "",
+    network: NetworkOption = "",
+    force: ForceFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Make a halted VM of a backup, and print its uuid: the same machine again if the old one is gone."""
@@ -259,9 +270,9 @@ def restore_vm(
         with pool_of(context) as client:
             how = {"made": made, "name": name, "sr": sr, "network": network}
             how["schedule_name"] = schedule_name
-            restore_in_pool(client, terminal, vm, **how)
+            restore_in_pool(client, terminal, vm, force=force, **how)
         return
-    backup = chosen_backup(source, vm, made)
+    backup = chosen_backup(source, vm, made, force=force)
     with pool_of(context) as client:
         storage = find(client, "SR", sr) if sr else ""
         lan = find(client, "network", network) if network else ""
@@ -272,11 +283,29 @@ def restore_vm(
                     f"{backup.name} was suspended, and a backup has no memory: it starts as after a power failure",
                     "yellow",
                 )
-            return restore(client, terminal, store, backup, name=name, sr=storage, network=lan)
+            return restore(
+                client, terminal, store, backup, name=name, sr=storage, network=lan, force=force
+            )
 
-        with source.reading(), interruptible("nothing was restored"):
-            ref = source.using(backup, make)
+        with (
+            source.reading(),
+            interruptible("nothing was restored"),
+            _partial_shown(client, terminal),
+        ):
+            ref = source.using(backup, make, force=force)
         show_new_vm(client, terminal, ref)
+
+
+@contextmanager
+def _partial_shown(client: PoolClient, terminal: Terminal) -> Iterator[None]:
+    """Print the VM of a forced restore before its error, as JSON with all bad ranges."""
+    try:
+        yield
+    except PartialRestore as error:
+        uuid = client.call("VM.get_uuid", error.vm)
+        terminal.show({"ref": error.vm, "uuid": uuid, "bad_ranges": error.bad_ranges})
+        terminal.say(uuid)
+        raise
 
 
 @app.command("serve")

@@ -12,7 +12,10 @@ from client.lookup import pool_uuid
 from client.pool_client import NULL, PoolClient
 from shared.xenapi.vm_keys import MADE
 
+DESCRIPTION: Final = "backup.json"
 FORMAT: Final = 1
+# Version 0.1.0 reads this format too, and preserves the number when it rewrites a description.
+FORMAT_WITH_CHECKSUMS: Final = 2
 # The pool gets sequence numbers as XML-RPC integers.
 SEQUENCE_MAX: Final = 2**31 - 1
 _NAME: Final = re.compile(r"\w[\w-]{0,99}", re.ASCII)
@@ -70,6 +73,11 @@ class Backup(Struct, frozen=True, kw_only=True):
         _moment_of(self.made)
 
     @property
+    def has_checksums(self) -> bool:
+        """Whether checksums were recorded when the backup was written."""
+        return self.format >= FORMAT_WITH_CHECKSUMS
+
+    @property
     def moment(self) -> datetime:
         """When it was made."""
         return _moment_of(self.made)
@@ -101,6 +109,7 @@ def backup_of(client: PoolClient, snapshot: Snapshot, made: str, sequence: int) 
         vbds.append({**disk.vbd, "VDI": vdi})
     vbds += [{**vbd, "VDI": NULL, "empty": True} for vbd in snapshot.drives]
     return Backup(
+        format=FORMAT_WITH_CHECKSUMS,
         vm=snapshot.vm["uuid"],
         name=snapshot.vm["name_label"],
         made=made,

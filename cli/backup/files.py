@@ -7,7 +7,7 @@ import asyncio
 import os
 import tempfile
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, TypeVar
@@ -15,16 +15,15 @@ from typing import IO, TypeVar
 import msgspec
 from msgspec import Struct
 
+from cli.backup.checked_nbd import serve_checked
 from cli.backup.description import Backup, Disk
 from cli.backup.file_reader import TRUNCATED
 from cli.backup.helper_vms import BackupId, read_path
-from cli.backup.images import place_of
 from cli.backup.store import Store
 from cli.backup.targets import BackupTarget
 from client.errors import Failed
 from client.pool_client import PoolClient
 from client.transfers import upload
-from host_agent.shell.images.nbd import opened_image
 from shared.protocol.time_zones import format_time
 from shared.xenapi.errors import SrBackendFailure
 from shared.xenapi.paths import BACKUP_FILES_PATH
@@ -126,7 +125,7 @@ def serve(
         Failed: one cannot be read.
     """
 
-    async def wait(sockets: list[str]) -> None:
+    async def wait(sockets: list[str], _is_damaged: Callable[[], bool]) -> None:
         for disk, socket in zip(disks_of(backup), sockets, strict=True):
             tell(disk, f"nbd+unix:///?socket={socket}")
         await asyncio.sleep(seconds)
@@ -140,22 +139,33 @@ def backup_id(target: BackupTarget, backup: Backup) -> BackupId:
     return BackupId(target=target.name, vm=backup.vm, made=backup.made)
 
 
-def with_disks(store: Store, backup: Backup, use: Callable[[list[str]], Awaitable[T]]) -> T:
-    """Return what `use` makes of the sockets at which the disks can be read meanwhile."""
-    places = [place_of(store.image(backup, disk)) for disk in disks_of(backup)]
+def with_disks(
+    store: Store, backup: Backup, use: Callable[[list[str], Callable[[], bool]], Awaitable[T]]
+) -> T:
+    """Return what `use` makes of the sockets at which the disks can be read meanwhile.
+
+    Every read is verified. The second argument of `use` returns whether a read has found damage.
+
+    Raises:
+        DamagedBackup: The backup is damaged, so the result of `use` must not be trusted.
+    """
+    disks = [store.checked_disk(backup, disk) for disk in disks_of(backup)]
 
     async def read() -> T:
-        async with AsyncExitStack() as stack:
-            images = [
-                await stack.enter_async_context(opened_image(place, writes=False))
-                for place in places
-            ]
-            return await use([image.path for image in images])
+        async with AsyncExitStack() as servers:
+            paths = [await servers.enter_async_context(serve_checked(*each)) for each in opened]
+            return await use(paths, lambda: any(disk.bad for disk in disks))
 
     try:
-        return asyncio.run(read())
+        with ExitStack() as stack:
+            opened = [(disk, *stack.enter_context(disk.open())) for disk in disks]
+            return asyncio.run(read())
     except SrBackendFailure as error:
         raise Failed(f"a disk of {backup.name} cannot be read: {error.parameters[-1]}") from error
+    finally:
+        # A client may have ignored a read error, or may have failed because of one.
+        for disk in disks:
+            disk.raise_if_damaged()
 
 
 def disks_of(backup: Backup) -> list[Disk]:

@@ -8,6 +8,7 @@ It exits when any of the following happens:
 - Its socket file is removed: another backup needs the slot, or the local master has stopped leading.
 - An image has changed since it was opened. The client then starts a new process.
 - The client disconnects during a request, or the helper VM fails.
+- A read does not match the backup's checksums.
 """
 
 import asyncio
@@ -99,11 +100,14 @@ class _Server:
     ) -> None:
         versions = _image_versions(store, backup)
 
-        async def serve(disks: list[str]) -> None:
+        async def serve(disks: list[str], is_damaged: Callable[[], bool]) -> None:
             pending = request
             async with _running_reader((*self._reader, *disks)) as channel:
                 while True:
-                    self._reply(await _forward(channel, *pending))
+                    reply = await _forward(channel, *pending)
+                    if is_damaged():
+                        return  # `with_disks` raises an error, which becomes the reply.
+                    self._reply(reply)
                     client = await self._next_client(is_prune_waiting)
                     if client is None or _image_versions(store, backup) != versions:
                         return

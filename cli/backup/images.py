@@ -1,20 +1,24 @@
 """The images of backups: qcow2 files, of which each holds what its disk has written since the one on which it is built.
 
 Rules: an image names the one below it by a path that is relative to its folder, so that all can be moved together; QEMU's
-own tools read and change images, and only they.
+own tools change images and read their data, and only they.
 """
 
 import os
 import shutil
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from cli.backup.checksums import DamagedFile, describe_error
+from cli.backup.file_io import open_regular
+from cli.backup.qcow2_tables import open_tables
 from client.errors import Failed
+from client.output.sizes import format_size
 from host_agent.shell.ports.storage import ImagePlace
-from shared.xenapi.errors import SrBackendFailure, SrFull
+from shared.xenapi.errors import SrBackendFailure, SrFull, XenApiError
 
 QEMU_IMG: Final = "qemu-img"
 _LEAKS: Final = "3"  # the exit code of its check
@@ -23,22 +27,34 @@ _HEAD: Final = struct.Struct(">4sI64xQ")
 _MAGIC: Final = b"QFI\xfb"
 _DATA_FILE: Final = 0x4
 CHAIN_MAX: Final = 10_000
+_REASON_CHARACTERS_MAX: Final = 200
+_NAME_BYTES_MAX: Final = 1_023
+
+
+class _Rejected(Failed):
+    """qemu-img has exited with an error code, and was not killed."""
 
 
 def assert_own(image: Path) -> None:
     """Check that an image, and all below it, read nothing but images beside them: QEMU would read any file or server.
 
     Raises:
-        Failed: whoever can write to the backups has changed one.
+        DamagedFile: an image is missing or unreadable, or refers to something else.
     """
-    home, at = _home_of(image), image
-    for _ in range(CHAIN_MAX):
-        with at.open("rb") as file:
-            head = file.read(_HEAD.size)
+    home, at, seen = _home_of(image), image, set[Path]()
+    while at not in seen and len(seen) < CHAIN_MAX:
+        seen.add(at)
+        if at.is_symlink():
+            break
+        try:
+            with open_regular(at) as file:
+                head = file.read(_HEAD.size)
+        except OSError as error:
+            raise DamagedFile(at, describe_error(error)) from error
         magic, version, features = _HEAD.unpack(head) if len(head) == _HEAD.size else (b"", 0, 0)
         has_data_file = version > 2 and features & _DATA_FILE
         # What has a colon is no path for QEMU.
-        if magic != _MAGIC or has_data_file or ":" in _name_below(at):
+        if magic != _MAGIC or has_data_file or not {":", "\0"}.isdisjoint(_name_below(at)):
             break
         if home not in at.resolve().parents:
             break
@@ -49,16 +65,14 @@ def assert_own(image: Path) -> None:
         if below.resolve() != (at.parent / _name_below(at)).resolve():
             break
         at = below
-    raise _changed(image)
+    raise DamagedFile(
+        at, "it is not a backup image, or refers to other files: somebody has changed it"
+    )
 
 
 def _home_of(image: Path) -> Path:
     """Return the folder with all images on which this one may be built."""
     return image.parent.parent.resolve()
-
-
-def _changed(image: Path) -> Failed:
-    return Failed(f"{image} refers to something else than backups: somebody has changed it")
 
 
 def image_below(image: Path) -> Path | None:
@@ -68,11 +82,14 @@ def image_below(image: Path) -> Path | None:
 
 
 def _name_below(image: Path) -> str:
-    with image.open("rb") as file:
-        file.seek(8)
-        offset, length = _BELOW.unpack(file.read(_BELOW.size))
-        file.seek(offset)
-        return os.fsdecode(file.read(length)) if offset else ""
+    try:
+        with open_regular(image) as file:
+            file.seek(8)
+            offset, length = _BELOW.unpack(file.read(_BELOW.size))
+            file.seek(offset)
+            return os.fsdecode(file.read(min(length, _NAME_BYTES_MAX))) if offset else ""
+    except (OSError, ValueError, struct.error) as error:
+        raise DamagedFile(image, describe_error(error)) from error
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,11 +107,17 @@ class _Beside(ImagePlace):
 def place_of(image: Path) -> ImagePlace:
     """Return how QEMU opens an image and those below it, whatever their headers say by then."""
     assert_own(image)
+    return place_of_layers(list(chain_of(image)))
+
+
+def place_of_layers(layers: Sequence[Path]) -> ImagePlace:
+    """Return the options with which QEMU opens exactly these images, the uppermost first."""
     options: dict[str, str] = {}
-    for depth, each in enumerate(chain_of(image)):
+    for depth, each in enumerate(layers):
         prefix = "backing." * depth
         options |= {f"{prefix}driver": "qcow2", f"{prefix}file.filename": str(each)}
-    return _Beside(options=options, home=_home_of(image))
+    options["backing." * (len(layers) - 1) + "backing"] = ""
+    return _Beside(options=options, home=_home_of(layers[0]))
 
 
 def chain_of(image: Path) -> Iterator[Path]:
@@ -111,16 +134,29 @@ def assert_whole(image: Path) -> None:
     """Check the tables of an image, and of all below it: QEMU would read zeros where one is cut off.
 
     Raises:
-        Failed: one is damaged.
+        DamagedFile: one is damaged.
     """
     assert_own(image)
-    for each in chain_of(image):
-        # A merge that was broken off leaves data that belongs to nothing, and does no harm.
-        harmless = "" if each == image and image_below(image) is None else _LEAKS
-        try:
-            _run(each, "check", "-q", harmless=harmless)
-        except Failed as error:
-            raise Failed(f"{each} is damaged or incomplete: {error}") from error
+    chain = list(chain_of(image))
+    for each in reversed(chain):
+        assert_consistent(each, allows_leaks=len(chain) > 1)
+
+
+def assert_consistent(image: Path, *, allows_leaks: bool) -> None:
+    """Run `qemu-img check` on one image.
+
+    A leaked cluster is harmless after an interrupted merge, but can also be a lost table entry.
+
+    Raises:
+        DamagedFile: The image is truncated or inconsistent.
+        Failed: qemu-img could not run.
+    """
+    with open_tables(image) as tables:
+        tables.assert_not_truncated()
+    try:
+        _run(image, "check", "-q", harmless=_LEAKS if allows_leaks else "")
+    except _Rejected as error:
+        raise DamagedFile(image, str(error)[-_REASON_CHARACTERS_MAX:]) from error
 
 
 def build_on(image: Path, below: Path) -> None:
@@ -133,6 +169,9 @@ def merge_down(image: Path) -> None:
     """Write what an image holds to the one below it, which then equals it. This image reads the same at any moment.
 
     What the guest has trimmed since takes no space below either.
+
+    Raises:
+        Failed: The merge does not fit above the store's reserve, or has failed.
     """
     assert_own(image)
     below = image_below(image)
@@ -143,32 +182,57 @@ def merge_down(image: Path) -> None:
         "backing.discard": "unmap",
         "backing.detect-zeroes": "unmap",
     }
-    _run(image, "commit", "-q", "-d", options=options)
+    # Only here: they import the event loop, which other commands would wait for.
+    from host_agent.shell.images import qemu_img
+    from host_agent.shell.images.space_claims import SpaceRequest
+    from host_agent.shell.images.space_estimates import merge_bytes
+    from host_agent.shell.images.space_guard import guard_space
+
+    async def commit() -> None:
+        needed = await merge_bytes(image, below)
+        request = SpaceRequest(directory=_home_of(image).parent, needed=needed, paths=(below,))
+        async with guard_space(request) as work:
+            await qemu_img.run(_arguments(image, ("commit", "-q", "-d"), options), work=work)
+
+    _execute("commit", commit)
 
 
-def _run(
-    image: Path, *words: str, options: dict[str, str] | None = None, harmless: str = ""
-) -> None:
-    """Run qemu-img on an image; it can open those beside this one, and nothing else, and may end with a `harmless` code.
+def _run(image: Path, *words: str, harmless: str = "") -> None:
+    """Run qemu-img on an image. It can open only the images beside it, and may exit with `harmless`.
 
     Raises:
         Failed: it is not installed, or has failed.
     """
+    from host_agent.shell.images import qemu_img
+
+    _execute(words[0], lambda: qemu_img.run(_arguments(image, words, {})), harmless)
+
+
+def _arguments(
+    image: Path, words: Sequence[str], options: dict[str, str]
+) -> tuple[str | ImagePlace, ...]:
+    own = {"driver": "qcow2", "file.filename": str(image), **options}
+    return (*words, "--image-opts", _Beside(options=own, home=_home_of(image)))
+
+
+def _execute(
+    command: str, start: Callable[[], Coroutine[None, None, object]], harmless: str = ""
+) -> None:
     # Only here: other commands would wait for the event loop.
     import asyncio
 
-    from host_agent.shell.images import qemu_img
-
     if shutil.which(QEMU_IMG) is None:
         raise Failed(f"{QEMU_IMG} is needed, and not installed (Debian: qemu-utils)")
-    own = {"driver": "qcow2", "file.filename": str(image), **(options or {})}
     try:
-        asyncio.run(
-            qemu_img.run((*words, "--image-opts", _Beside(options=own, home=_home_of(image))))
-        )
+        asyncio.run(start())
     except SrFull as error:
-        raise Failed(f"{QEMU_IMG} {words[0]}: {qemu_img.NO_SPACE}") from error
+        needed, available = (format_size(int(figure)) for figure in error.parameters)
+        figures = f"{needed} are needed, and {available} are available"
+        raise Failed(f"{QEMU_IMG} {command}: not enough free space ({figures})") from error
     except SrBackendFailure as error:
         code, _, why = error.parameters
-        if code != harmless:
-            raise Failed(f"{QEMU_IMG} {words[0]}: {why or f'ended with {code}'}") from error
+        if not harmless or code != harmless:
+            kind = _Rejected if code.isdigit() else Failed
+            raise kind(f"{QEMU_IMG} {command}: {why or f'ended with {code}'}") from error
+    except XenApiError as error:
+        raise Failed(f"{QEMU_IMG} {command}: {error}") from error

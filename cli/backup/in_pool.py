@@ -78,6 +78,7 @@ def restore_in_pool(
     sr: str,
     network: str,
     schedule_name: str,
+    force: bool = False,
 ) -> None:
     """Have the pool make a VM of a backup, and print its uuid."""
     ref, chosen = chosen_in_pool(client, vm, schedule_name, made)
@@ -89,7 +90,8 @@ def restore_in_pool(
         client,
         terminal,
         "VM_backup.restore",
-        *(ref, chosen, name, *places),
+        # A master of version 0.1.0 does not know the last parameter.
+        *(ref, chosen, name, *places, *([True] if force else [])),
         doing=f"Restoring {client.call('VM_backup.get_name_label', ref)}",
     )
     assert ended

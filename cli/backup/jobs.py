@@ -122,7 +122,7 @@ def all_vms(client: PoolClient, tags: list[str]) -> dict[str, Any]:
     return dict(sorted(found.items(), key=lambda item: str(item[1]["name_label"])))
 
 
-def chosen_backup(target: BackupTarget, vm: str, made: str = "") -> Backup:
+def chosen_backup(target: BackupTarget, vm: str, made: str = "", *, force: bool = False) -> Backup:
     """Return the last backup of a VM, or the last one whose time begins with `made`.
 
     Raises:
@@ -136,7 +136,7 @@ def chosen_backup(target: BackupTarget, vm: str, made: str = "") -> Backup:
             raise Failed(f"{stray.text}. It may be a newer backup; --made {item.made} ignores it")
         if not stray.vm:
             Terminal().remark(f"skipped: {stray.text}", "yellow")
-    return item.readable()
+    return item.readable(force=force)
 
 
 def chosen_item(listing: Listing, vm: str, made: str, place: str) -> Item:
@@ -147,6 +147,7 @@ def chosen_item(listing: Listing, vm: str, made: str, place: str) -> Item:
     """
     groups = listing.by_vm()
     vms = [vm] if vm in groups else sorted({x.vm for x in listing.backups if x.name == vm})
+    vms = vms or sorted({x.vm for x in listing.items if x.unverified and x.unverified.name == vm})
     if not vms:
         skipped = "".join(f"; {problem.text}" for problem in listing.problems[:NAMED_MAX])
         raise NotFound(f"there is no backup of {vm} in {place}: see `vmpool backup list`{skipped}")

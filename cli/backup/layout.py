@@ -10,19 +10,19 @@ valid when the description is damaged:
 
 import os
 import re
-import stat
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from cli.backup.description import SEQUENCE_MAX, Backup, is_made, is_name
+from cli.backup.checksums import DamagedFile, checked_manifest
+from cli.backup.description import DESCRIPTION, SEQUENCE_MAX, Backup, is_made, is_name
+from cli.backup.file_io import read_file
 from cli.backup.listing import Item, Listing, Problem, listing_of
 from client.errors import failing_as
 from shared.protocol.names import is_uuid
 
-DESCRIPTION: Final = "backup.json"
 DRAFT: Final = ".part"
 SEQUENCE: Final = "sequence-{}"
 PINNED: Final = "pinned"
@@ -90,6 +90,10 @@ def _read_item(directory: Path) -> Item:
         problem = f"{directory / DESCRIPTION} cannot be read: {_reason(error)}"
     if backup and (backup.vm, backup.made) != (vm, made):
         backup, problem = None, f"{directory / DESCRIPTION} describes another backup"
+    unverified = None
+    if backup and _is_altered(directory, backup):
+        unverified, backup = backup, None
+        problem = f"{directory / DESCRIPTION} is damaged: the file does not match its checksum"
     numbers = [int(match[1]) for name in names if (match := _SEQUENCE.fullmatch(name))]
     sequence = numbers[0] if len(numbers) == 1 else backup.sequence if backup else 0
     return Item(
@@ -98,27 +102,18 @@ def _read_item(directory: Path) -> Item:
         sequence=min(sequence, SEQUENCE_MAX),
         backup=backup,
         problem=problem,
+        unverified=unverified,
         is_pinned=PINNED in names,
     )
 
 
-def read_file(path: Path, bytes_max: int) -> bytes:
-    """Return the content of a regular file, without following a link or blocking on a FIFO.
-
-    Raises:
-        OSError: it is unreadable, is not a regular file, or is too large.
-    """
-    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+def _is_altered(directory: Path, backup: Backup) -> bool:
+    """Return whether a description contradicts an intact manifest."""
     try:
-        status = os.fstat(descriptor)
-        if not stat.S_ISREG(status.st_mode):
-            raise OSError("it is not a regular file")
-        if status.st_size > bytes_max:
-            raise OSError(f"it is larger than {bytes_max} bytes")
-        with open(descriptor, "rb", closefd=False) as file:
-            return file.read(status.st_size)
-    finally:
-        os.close(descriptor)
+        checked_manifest(directory, backup)
+    except DamagedFile as error:
+        return error.path.name == DESCRIPTION
+    return False
 
 
 def _reason(error: Exception) -> str:

@@ -21,21 +21,27 @@ CLOCK_TOLERANCE: Final = timedelta(hours=1)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Item:
-    """One backup in a target. If its description is unreadable, `backup` is None and `problem` says why."""
+    """One backup in a target. If its description is unreadable, `backup` is None and `problem` says why.
+
+    `unverified` is a description that can be parsed but does not match its checksum.
+    """
 
     vm: str
     made: str
     sequence: int = 0
     backup: Backup | None = None
     problem: str = ""
+    unverified: Backup | None = None
     is_pinned: bool = False
 
-    def readable(self) -> Backup:
-        """Return the description.
+    def readable(self, *, force: bool = False) -> Backup:
+        """Return the description; with `force`, even an unverified one.
 
         Raises:
             Failed: it is unreadable.
         """
+        if force and self.unverified:
+            return self.unverified
         if self.backup is None:
             raise Failed(
                 f"{self.problem}. Choose another backup with --made, or delete this one with"

@@ -5,6 +5,9 @@
     VM's uuid/2026-12-20T02-00-00Z/   one backup
         backup.json                   the VM's settings and devices
         DISK's uuid.qcow2             an image of each disk, built on that of the backup before
+        DISK's uuid.sums              the checksums of each disk: see checksums.py
+        checksums.json                the checksums of those tables and of backup.json
+        scrub.json                    the date of the last scrub, and known damage: see damage.py
         sequence-N, pinned            marker files: see layout.py
 
 Rules: a backup exists from the moment when its folder gets its name until its description is renamed to `deleted.json`.
@@ -21,27 +24,41 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 from msgspec import Struct
 
-from cli.backup.description import SEQUENCE_MAX, Backup, Disk, backup_of, is_made, unproven_of
-from cli.backup.images import build_on, chain_of, image_below, merge_down
+from cli.backup.checksums import DiskChecksums, write_manifest
+from cli.backup.damage import (
+    Damage,
+    describe_damage,
+    read_scrub_result,
+    report_damage,
+    take_inventory,
+)
+from cli.backup.description import (
+    DESCRIPTION,
+    SEQUENCE_MAX,
+    Backup,
+    Disk,
+    backup_of,
+    unproven_of,
+)
+from cli.backup.file_io import read_file, sync, write_atomically
+from cli.backup.images import build_on
 from cli.backup.layout import (
     DELETED,
-    DESCRIPTION,
     DRAFT,
     PINNED,
     SEQUENCE,
     is_deleted,
-    read_file,
     read_listing,
 )
 from cli.backup.listing import Item, Listing, Problem
+from cli.backup.recording import Base, find_bases, record_checksums
 from cli.backup.space import guard_download
 from cli.disks.contents import EXPORT_PATH
 from cli.engine.parallel import Watch
@@ -52,11 +69,16 @@ from cli.engine.snapshots import Snapshot, SnapshotDisk
 from client.errors import Failed, NotFound, failing_as
 from client.output.render import Terminal
 from client.pool_client import PoolClient
-from client.transfers import download
+from client.transfers import receive
 from shared.protocol.disk_images import QCOW2
 from shared.protocol.settings import BACKUP_RATE
 from shared.protocol.sr_places import LVM
 from shared.xenapi.vm_keys import BACKUP_SNAPSHOT, MADE
+
+# These import the event loop, which other commands would wait for.
+if TYPE_CHECKING:
+    from cli.backup.checked_disk import CheckedDisk
+    from cli.backup.prune import Pruning
 
 T = TypeVar("T")
 
@@ -71,8 +93,6 @@ NAME_S: Final = 0.1
 SNAPSHOT: Final = BACKUP_SNAPSHOT
 HELPER_VM_STOP_TIMEOUT_S: Final = 30.0
 LOCK_POLL_INTERVAL_S: Final = 0.1
-# Every image that is opened needs a file descriptor; so many are only without `vmpool backup prune`.
-LAYERS_MAX: Final = 100
 README: Final = """\
 Backups of VMs, made by vmpool. They can be restored without it:
 
@@ -81,6 +101,8 @@ disks it has. An image holds what has changed since the backup before, and finds
 
     grep -H '"name"' */*/backup.json
     qemu-img convert -O raw VM/BACKUP/DISK.qcow2 disk.raw
+
+The .sums files and checksums.json let vmpool detect damage. qemu-img neither needs nor checks them.
 
 Never write to the images here, as a VM that starts from one would: later backups are built on them. Do not delete single
 backups by hand, but with `vmpool backup prune`; the whole folder of a VM can be deleted.
@@ -163,7 +185,7 @@ class Store:
                 raise Failed(f"{self.folder} holds something else: name a folder that is empty")
             (self.folder / INTRODUCTION).write_text(README)
             identified = _Identity(id=identity or str(uuid.uuid4()))
-            _write(self.folder / IDENTITY, msgspec.json.encode(identified))
+            write_atomically(self.folder / IDENTITY, msgspec.json.encode(identified))
         except OSError as error:
             raise Failed(f"{self.folder} cannot be written to: {error.strerror}") from error
 
@@ -187,7 +209,7 @@ class Store:
             if _identity_in(path) != identity:
                 with suppress(OSError):
                     _remove_unless_regular(path)
-                    _write(path, msgspec.json.encode(_Identity(id=identity)))
+                    write_atomically(path, msgspec.json.encode(_Identity(id=identity)))
 
     @contextmanager
     def checking(self) -> Iterator[None]:
@@ -286,12 +308,14 @@ class Store:
         """Return where a backup is, for people."""
         return self._share or f"{socket.gethostname()}:{self.path(backup)}"
 
-    def writer(self, client: PoolClient, _terminal: Terminal) -> "FolderWriter":
+    def writer(self, client: PoolClient, terminal: Terminal) -> "FolderWriter":
         """Return what writes the backup of one VM here."""
-        return FolderWriter(client, self.identity, nullcontext(self))
+        return FolderWriter(client, terminal, self.identity, nullcontext(self))
 
-    def using(self, backup: Backup, use: Callable[["Store", Backup], T]) -> T:
-        """Return what `use` makes of a backup."""
+    def using(
+        self, backup: Backup, use: Callable[["Store", Backup], T], *, force: bool = False
+    ) -> T:
+        """Return what `use` makes of a backup. Nothing is fetched, so `force` has no effect."""
         return use(self, backup)
 
     def path(self, backup: Backup | Item) -> Path:
@@ -301,6 +325,32 @@ class Store:
     def image(self, backup: Backup, disk: Disk) -> Path:
         """Return the image of a disk."""
         return self.path(backup) / disk.file
+
+    def checked_disk(self, backup: Backup, disk: Disk) -> "CheckedDisk":
+        """Return a disk of a backup, for reading with verification."""
+        from cli.backup.checked_disk import CheckedDisk
+
+        return CheckedDisk(self.path(backup), backup, disk)
+
+    def damage(self, vm: str) -> list[Damage]:
+        """Return the visible and the recorded damage of a VM's backups. No disk data is read."""
+        return take_inventory(self.folder / vm).damage()
+
+    def scrub(self, vm: str, pace: Callable[[int], None] = lambda _size: None) -> list[Damage]:
+        """Verify all data of a VM's backups, record the result, and return the damage.
+
+        The caller holds `reading`. `pace` is called with the size of each read, and may sleep or raise.
+
+        Raises:
+            Failed: QEMU could not run, or the result could not be stored.
+        """
+        from cli.backup.scrub import scrub
+
+        return scrub(self.folder / vm, pace)
+
+    def scrubbed(self, backup: Backup | Item) -> datetime | None:
+        """Return when a backup was last scrubbed, or None if it never was."""
+        return read_scrub_result(self.path(backup)).scrubbed
 
     def bytes_used(self, backup: Backup) -> int:
         """Return how much space its images need."""
@@ -334,18 +384,18 @@ class Store:
 
     def publish(self, draft: Path, backup: Backup) -> None:
         """Add the backup whose images are in `draft`, once all of it is on the disk."""
-        _write(draft / DESCRIPTION, _encoded(backup))
+        write_atomically(draft / DESCRIPTION, _encoded(backup))
         if backup.sequence:
             (draft / SEQUENCE.format(backup.sequence)).touch()
-        for image in draft.glob("*.qcow2"):
-            _sync(image)
-        _sync(draft)
+        for file in draft.iterdir():
+            sync(file)
+        sync(draft)
         draft.rename(self.path(backup))
-        _sync(draft.parent)
+        sync(draft.parent)
 
     def describe(self, backup: Backup) -> None:
         """Replace the description of a backup."""
-        _write(self.path(backup) / DESCRIPTION, _encoded(backup))
+        write_atomically(self.path(backup) / DESCRIPTION, _encoded(backup))
 
     def pin(self, item: Item, *, is_pinned: bool) -> None:
         """Make retention keep a backup, or release it.
@@ -361,7 +411,7 @@ class Store:
                 marker.unlink(missing_ok=True)
             elif not os.path.lexists(marker):
                 marker.touch(exist_ok=False)
-            _sync(marker.parent)
+            sync(marker.parent)
 
     def remove(self, backups: Sequence[Backup | Item]) -> None:
         """Delete backups; what later ones need of them goes into those. Then delete what processes that died have left.
@@ -371,58 +421,49 @@ class Store:
             Incomplete: the backups of some VMs could not be deleted; those of the other VMs are deleted.
         """
         self.stop_helper_vms()
-        problems = []
+        problems: list[Problem] = []
+
+        @contextmanager
+        def isolated(vm: str) -> Iterator[None]:
+            try:
+                yield
+            except (OSError, Failed) as error:
+                text = f"backups in {self.folder / vm} cannot be deleted: {error}"
+                problems.append(Problem(text=text, vm=vm))
+
         with self._locked(".reading", fcntl.LOCK_EX):
             begun = {path.parent.parent.name for path in self.folder.glob(f"*/*Z/{DELETED}")}
+            prunings = {}
             for vm in sorted(begun | {backup.vm for backup in backups}):
-                try:
-                    self._remove_of(vm, {backup.made for backup in backups if backup.vm == vm})
-                except (OSError, Failed) as error:
-                    text = f"backups in {self.folder / vm} cannot be deleted: {error}"
-                    problems.append(Problem(text=text, vm=vm))
+                with isolated(vm):
+                    prunings[vm] = self._delete(vm, {x.made for x in backups if x.vm == vm})
+            # Merges need space, so they follow all deletions.
+            for vm, pruning in prunings.items():
+                with isolated(vm):
+                    pruning.merge()
+                problems += [Problem(text=text, vm=vm) for text in pruning.skipped]
             for folder in self.folder.glob(f"{SCRATCH}*"):
                 shutil.rmtree(folder, ignore_errors=True)
         if problems:
             raise Incomplete(problems)
 
-    def _remove_of(self, vm: str, names: set[str]) -> None:
-        """Delete these backups of one VM, and finish its interrupted deletions.
+    def _delete(self, vm: str, names: set[str]) -> "Pruning":
+        """Delete these backups of one VM, except for the merges, which the caller starts.
 
         Raises:
-            Failed: one of them is pinned, a skipped item may depend on one of them, or a merge has failed.
+            Failed: one of them is pinned, or a skipped item may depend on one of them.
         """
+        from cli.backup.prune import Pruning
+
         listing = self.listing(vm)
         if listing.strays:
             raise Failed(listing.strays[0].text)
-        doomed: list[Item] = []
         for item in listing.items:
             if item.made in names and item.is_pinned:
                 raise Failed(f"{item.made} is pinned: run `vmpool backup unpin` first")
-            if item.made in names:
-                doomed.append(item)
-            elif doomed and item.backup is None:
-                raise Failed(f"an unreadable backup may depend on them: {item.problem}")
-        for item in doomed:
-            _mark_deleted(self.path(item))
-        for folder in sorted((self.folder / vm).glob("*Z")):
-            if is_made(folder.name) and is_deleted(folder):
-                for image in folder.glob("*.qcow2"):
-                    self._drop(image)
-                # Without its marker, the rest of the directory would look like a damaged backup.
-                shutil.rmtree(folder.rename(folder.with_name(f"{uuid.uuid4()}{DRAFT}")))
-                _sync(folder.parent)
-
-    @staticmethod
-    def _drop(image: Path) -> None:
-        """Delete an image that is no backup's any more. The one that is built on it takes its place, and its content."""
-        for above in image.parent.parent.glob(f"*Z/{image.name}"):
-            if image_below(above) == image:
-                merge_down(above)
-                _sync(image)
-                # In one step: whoever is built on `above` finds the same content before and after it.
-                image.replace(above)
-                return
-        image.unlink()
+        pruning = Pruning(self.folder / vm, names)
+        pruning.delete()
+        return pruning
 
 
 class FolderWriter:
@@ -434,13 +475,18 @@ class FolderWriter:
     _draft: Path
 
     def __init__(
-        self, client: PoolClient, identity: str, opened: AbstractContextManager[Store]
+        self,
+        client: PoolClient,
+        terminal: Terminal,
+        identity: str,
+        opened: AbstractContextManager[Store],
     ) -> None:
         self.label, self.rate_limit = SNAPSHOT.format(identity), RateLimit(BACKUP_RATE)
-        self._client, self._opened = client, opened
-        # By the uuid of the snapshot's disk: its new image; the last one, and the snapshot that this equals.
+        self._client, self._terminal, self._opened = client, terminal, opened
+        # By the uuid of the snapshot's disk: its new image, and the image to build on.
         self._images: dict[str, Path] = {}
-        self._bases: dict[str, tuple[Path, str]] = {}
+        self._bases: dict[str, Base] = {}
+        self._checksums: dict[str, DiskChecksums] = {}
 
     def begin(self, snapshot: Snapshot, cleanup: ExitStack) -> None:
         """Make a draft, and find the images to build on."""
@@ -450,16 +496,13 @@ class FolderWriter:
         sequence = min(self._last_sequence(vm, earlier) + 1, SEQUENCE_MAX)
         self._backup = backup_of(self._client, snapshot, store.next_name(vm), sequence)
         self._draft = cleanup.enter_context(store.draft(vm, self._backup.made))
-        old = {
-            disk.vdi: (store.image(last.backup, disk), disk.snapshot)
-            for last in earlier[-1:]
-            if last.backup
-            for disk in last.backup.disks
-        }
-        for disk in self._backup.disks:
-            self._images[disk.snapshot] = self._draft / disk.file
-            if disk.vdi in old and _can_be_built_on(old[disk.vdi][0]):
-                self._bases[disk.snapshot] = old[disk.vdi]
+        last = earlier[-1] if earlier else None
+        self._bases, damage = find_bases(store.folder / vm, last, self._backup.disks)
+        self._images = {disk.snapshot: self._draft / disk.file for disk in self._backup.disks}
+        if damage:
+            name, action = self._backup.name, "A full backup is made instead of an incremental one."
+            self._terminal.remark(f"{name}: {describe_damage(damage)}. {action}", "yellow")
+            report_damage(self._client, vm, name, damage, action)
 
     def _last_sequence(self, vm: str, earlier: Sequence[Item]) -> int:
         """Return the highest sequence number among the VM's backups."""
@@ -467,29 +510,29 @@ class FolderWriter:
 
     def held(self, disk: SnapshotDisk) -> ResumePoint:
         """Return the snapshot that the last image of a disk equals."""
-        return ResumePoint(base=self._bases[disk.uuid][1]) if disk.uuid in self._bases else NOTHING
+        base = self._bases.get(disk.uuid)
+        return ResumePoint(base=base.snapshot) if base else NOTHING
 
     def write(self, disk: SnapshotDisk, held: ResumePoint, watch: Watch) -> None:
-        """Write the image of a disk."""
+        """Write the image of a disk, and its checksums."""
         image, asked = self._images[disk.uuid], {"vdi": disk.uuid, "format": QCOW2, **held.known}
+        base = self._bases[disk.uuid] if held.base else None
         root, draft = self._store.claims_directory, image.with_name(f"{image.name}{DRAFT}")
         is_thick = partial(_is_thick, self._client, disk)
-        with guard_download(root, draft, on_moved=watch(), is_thick=is_thick) as on_moved:
-            download(self._client, EXPORT_PATH, image, on_moved, **asked)
-        if held.base:
-            build_on(image, self._bases[disk.uuid][0])
+        with (
+            guard_download(root, draft, on_moved=watch(), is_thick=is_thick) as on_moved,
+            record_checksums(image, base, self._checksums) as sink,
+        ):
+            receive(self._client, EXPORT_PATH, sink, on_moved, **asked)
+        if base:
+            build_on(image, base.image)
 
     def complete(self) -> Backup:
         """Publish the draft."""
-        self._store.publish(self._draft, self._backup)
+        with failing_as(f"{self._draft} cannot be written"):
+            write_manifest(self._draft, self._backup, self._checksums)
+            self._store.publish(self._draft, self._backup)
         return self._backup
-
-
-def _can_be_built_on(image: Path) -> bool:
-    """Return whether an image and all below it exist, and are not too many."""
-    with suppress(FileNotFoundError):
-        return len([*islice(chain_of(image), LAYERS_MAX)]) < LAYERS_MAX
-    return False
 
 
 def _identity_in(path: Path) -> str:
@@ -508,37 +551,8 @@ def _remove_unless_regular(path: Path) -> None:
         path.rmdir()
 
 
-def _mark_deleted(directory: Path) -> None:
-    """Begin the deletion of a backup, in a way that cannot be mistaken for the loss of its description."""
-    if directory.is_symlink() or not directory.is_dir():
-        directory.unlink()
-        return
-    description, marker = directory / DESCRIPTION, directory / DELETED
-    if os.path.lexists(description):
-        description.replace(marker)
-    else:
-        marker.touch(exist_ok=False)
-    _sync(directory)
-
-
 def _encoded(backup: Backup) -> bytes:
     return msgspec.json.format(msgspec.json.encode(backup), indent=1)
-
-
-def _write(path: Path, data: bytes) -> None:
-    """Replace a file in one step."""
-    draft = path.with_name(f".{path.name}")
-    draft.write_bytes(data)
-    _sync(draft)
-    draft.replace(path)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _is_thick(client: PoolClient, disk: SnapshotDisk) -> bool:

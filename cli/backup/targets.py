@@ -88,8 +88,8 @@ class BackupTarget(Protocol):
         """Return what writes the backup of one VM there."""
         ...
 
-    def using(self, backup: Backup, use: Callable[[Store, Backup], T]) -> T:
-        """Return what `use` makes of a backup with all that it holds."""
+    def using(self, backup: Backup, use: Callable[[Store, Backup], T], *, force: bool = False) -> T:
+        """Return what `use` makes of a backup with all that it holds; with `force`, even if it is damaged."""
         ...
 
     def remove(self, backups: Sequence[Backup | Item]) -> None:

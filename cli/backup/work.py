@@ -17,7 +17,7 @@ from cli.backup.copy import REPOSITORY, copy
 from cli.backup.description import Backup
 from cli.backup.jobs import back_up_each, chosen_backup, outdated, prove_each
 from cli.backup.processes import NOT_DONE, in_processes
-from cli.backup.restore import restore
+from cli.backup.restore import PartialRestore, restore
 from cli.backup.store import Busy, Store
 from cli.backup.targets import BackupTarget, target_named
 from cli.backup.verify import Signs, remove_marked
@@ -215,17 +215,25 @@ class Worker:
         result = str(client.call("task.get_result", task))
         if not result:
             remove_marked(client, RESTORES.key, task)
-            result = f"<value>{self._new_vm(work)}</value>"
+            try:
+                result = f"<value>{self._new_vm(work)}</value>"
+            except PartialRestore as partial_restore:
+                # The task fails, but the VM remains.
+                self._unmark(partial_restore.vm)
+                raise
             # The VM is complete: whoever begins anew after this makes no second one.
             client.call("task.set_result", task, result)
-        vm = result.removeprefix("<value>").removesuffix("</value>")
+        self._unmark(result.removeprefix("<value>").removesuffix("</value>"))
+        return result
+
+    def _unmark(self, vm: str) -> None:
+        client = self.client
         vbds = [client.call("VBD.get_record", vbd) for vbd in client.call("VM.get_VBDs", vm)]
         # The VM last: as long as it has the mark, all of it would be removed, and its disks never without it.
         for vbd in vbds:
             if vbd["type"] == "Disk" and vbd["VDI"] != NULL:
                 client.configure("VDI", vbd["VDI"], RESTORES.key, "")
         client.configure("VM", vm, RESTORES.key, "")
-        return result
 
     def _new_vm(self, work: TargetWork) -> str:
         def make(store: Store, backup: Backup) -> str:
@@ -238,10 +246,11 @@ class Worker:
                 sr="" if work.sr == NULL else work.sr,
                 network="" if work.network == NULL else work.network,
                 other_config={RESTORES.key: work.task},
+                force=work.force,
             )
 
         with patiently(self.target.reading):
-            return self.target.using(self._last(work), make)
+            return self.target.using(self._last(work), make, force=work.force)
 
     def _read_files(self, work: TargetWork) -> str:
         from cli.backup.files import send
@@ -266,7 +275,7 @@ class Worker:
 
     def _last(self, work: TargetWork) -> Backup:
         """Return the backup that is meant: the VM's last one, if none is named."""
-        return chosen_backup(self.target, work.vms, work.made)
+        return chosen_backup(self.target, work.vms, work.made, force=work.force)
 
     def _tell(self, vm: str) -> None:
         self._introduce(vm, self.target.backups(vm))

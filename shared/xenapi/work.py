@@ -62,6 +62,7 @@ class TargetWork(Work, frozen=True, kw_only=True, tag="backups"):
     sr: str = NULL_SR
     network: str = NULL_NETWORK
     path: str = ""
+    force: bool = False
     is_scheduled: bool = False
 
 

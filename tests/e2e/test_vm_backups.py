@@ -28,13 +28,14 @@ from client.output.progress import Ended, carry_out
 from client.output.render import Terminal
 from client.pool_client import NULL, PoolClient, logged_in
 from client.reports import Attempts
-from client.transfers import download, receive
+from client.transfers import receive
 from shared.protocol.settings import RESTORES
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.vm_keys import BACKUP_FAILED
 from shared.xenapi.work import TargetWork, work_from
 from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, ask_at, attach, get, new_disk, put
 from tests.e2e.test_update import target_of
+from tests.support.backup_store import flip_guest_byte
 from tests.support.cli import argv, told, vmpool
 from tests.support.linux.small_guest import allow_small_guest, make_disk
 from tests.support.pool import RunningPool, running_pool, until
@@ -126,6 +127,45 @@ def test_each_backup_is_restored_as_the_disk_was_then_with_vmpool_or_without(
     assert first_mac == "02:00:00:00:00:42" != other_mac, "only one replaces the old VM"
     for ref in made_again:
         vmpool(pool, "vm", "destroy", ref, "--yes")
+
+
+def test_a_damaged_backup_is_restored_only_by_force_and_the_next_backup_is_full(
+    pool: RunningPool, xenapi: Any, vm: str, tmp_path: Path
+) -> None:
+    (own,), store, disk = xenapi.pool.get_all(), Store(tmp_path), disk_of(xenapi, vm)
+    assert put(pool, CONTENT, vdi=disk) == (200, b"")
+    xenapi.pool.set_backup_schedule(own, {"target": str(tmp_path)})
+    xenapi.VM_backup.run([vm])
+    vmpool(pool, "backup", "run", "--vm", "kept", "--to", str(tmp_path))
+    first, second = store.backups()
+    flip_guest_byte(store.image(first, first.disks[0]), 5)
+    before = (xenapi.VM.get_all(), xenapi.VDI.get_all())
+    named = f"backup {first.made} is damaged"
+
+    def restore(*options: str) -> str:
+        done = vmpool(pool, "backup", "restore", "kept", *options, code=1)
+        return " ".join(done.stderr.split())
+
+    refusal = restore("--from", str(tmp_path))
+    assert named in refusal
+    assert f"affected restore points: {first.made}, {second.made}" in refusal
+    assert (xenapi.VM.get_all(), xenapi.VDI.get_all()) == before
+    for name, source in (("direct", ("--from", str(tmp_path))), ("by pool", ())):
+        assert ": 0-65535." in restore("--force", "--name", name, *source)
+        (copy,) = xenapi.VM.get_by_name_label(name)
+        _, content = get(pool, vdi=disk_of(xenapi, copy))
+        assert content[6:] == CONTENT.ljust(SIZE, b"\0")[6:]
+        assert RESTORES.key not in xenapi.VM.get_other_config(copy)
+        vmpool(pool, "vm", "destroy", copy, "--yes")
+
+    made = told(pool, "backup", "run", "--vm", "kept", "--to", str(tmp_path))["backups"][0]
+    alerts = messages(xenapi, "VM_BACKUP_DAMAGED")
+    assert any(named in text and "A full backup" in text for text in alerts)
+    copy = told(pool, "backup", "restore", "kept", "--from", str(tmp_path))["ref"]
+    assert get(pool, vdi=disk_of(xenapi, copy)) == (200, CONTENT.ljust(SIZE, b"\0"))
+    assert all(made["made"] not in damage.affected for damage in store.damage(first.vm))
+    vmpool(pool, "vm", "destroy", copy, "--yes")
+    xenapi.pool.set_backup_schedule(own, {})
 
 
 def test_a_disk_of_a_backup_can_be_read_for_a_while_and_not_written(
@@ -238,9 +278,9 @@ def test_a_backup_goes_on_after_a_change_of_the_master(
         if not broken:
             broken.append(arguments)
             raise Unreachable("the master has ended")
-        download(*arguments, **query)
+        receive(*arguments, **query)
 
-    monkeypatch.setattr(store_module, "download", breaks_once)
+    monkeypatch.setattr(store_module, "receive", breaks_once)
     backup = back_up(client, terminal, vm, store)
     assert (store.backups(), len(broken)) == ([backup], 1)
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from cli.backup.layout import DESCRIPTION
+from cli.backup.description import DESCRIPTION
 from cli.backup.store import Store
 from cli.disks.input_file import InputFile
 from cli.disks.ovf_package import package_in

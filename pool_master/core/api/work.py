@@ -228,6 +228,7 @@ def _backups(pool: Pool) -> Entries:
             at_once=PARALLEL_COPIES.of(pool.record.other_config),
             made=asked.made,
             new_name=asked.new_name,
+            force=asked.force,
             sr=asked.sr,
             network=asked.network,
             path=asked.path,

@@ -91,6 +91,7 @@ def _(pool: Pool, event: bev.BackupWorkAccepted, recorded: Recorded) -> Touched:
         vms=event.vms,
         made=event.made,
         new_name=event.new_name,
+        force=event.force,
         sr=event.sr,
         network=event.network,
         path=event.path,

@@ -33,6 +33,7 @@ class BackupWorkAccepted(Event, frozen=True, kw_only=True):
     network: NetworkRef = NULL_NETWORK
     due: datetime = EPOCH
     path: str = ""
+    force: bool = False
 
 
 class VmBackupsSeen(Event, frozen=True, kw_only=True):

@@ -90,7 +90,7 @@ class BackupWork(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
 
     `schedule` names the one whose target it is about, `vms` are uuids. A restored VM gets its disks in `sr`, and the name
     `new_name`; files are listed or taken at `path`. `is_scheduled`: old backups are deleted first, and copies booted at the
-    end.
+    end. `force`: the readable data of a damaged backup is restored.
     """
 
     host: ClassVar[HostRef] = NULL_HOST
@@ -103,5 +103,6 @@ class BackupWork(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     sr: SrRef = NULL_SR
     network: NetworkRef = NULL_NETWORK
     path: str = ""
+    force: bool = False
     is_scheduled: bool = False
     is_cancelling: bool = False

@@ -55,17 +55,21 @@ def restore(
     new_name: str = "",
     sr: SrRef = NULL_SR,
     network: NetworkRef = NULL_NETWORK,
+    force: bool = False,
 ) -> list[ev.Event]:
     """Make a halted VM of the backup that was made then, or of the last one, and return it.
 
     If the old VM is gone, it is the same machine again; else a second one. Without a name it is called like the old one. Its
     disks are in `sr`, or in the pool's default SR, and its interfaces in `network`, or in those that the old VM had.
+
+    The restore of a damaged backup fails and creates nothing. With `force` it also fails, but the VM is created from the
+    readable data, and the error lists the bad byte ranges.
     """
     if made and made not in self.backups:
         raise InvalidValue("made", made)
     place = NULL_SR if is_null(sr) else sr_of(pool, sr).ref
     lan = NULL_NETWORK if is_null(network) else network_of(pool, network).ref
-    how = {"made": made, "new_name": new_name, "sr": place, "network": lan}
+    how = {"made": made, "new_name": new_name, "sr": place, "network": lan, "force": force}
     return _work(pool, context, BackupAction.RESTORE, self.schedule, (self.VM_uuid,), **how)
 
 

@@ -8,9 +8,9 @@ from typing import Final
 
 import pytest
 
-from cli.backup.description import Backup
+from cli.backup.description import DESCRIPTION, Backup
 from cli.backup.jobs import chosen_backup
-from cli.backup.layout import DESCRIPTION, DESCRIPTION_BYTES_MAX
+from cli.backup.layout import DESCRIPTION_BYTES_MAX
 from cli.backup.store import IDENTITY, Incomplete, Store
 from client.errors import Failed
 

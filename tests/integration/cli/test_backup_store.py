@@ -10,12 +10,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cli.backup import store as store_module
-from cli.backup.description import Backup, Disk, Proof
+from cli.backup import prune
+from cli.backup.description import DESCRIPTION, Backup, Disk, Proof
 from cli.backup.files import serve
 from cli.backup.image_content import chunks_of
 from cli.backup.images import assert_own, assert_whole, build_on, merge_down, place_of
-from cli.backup.layout import DESCRIPTION
 from cli.backup.store import Store
 from client.errors import CliError, Failed, NotFound
 from host_agent.shell.images import nbd
@@ -75,7 +74,7 @@ def test_what_is_deleted_leaves_the_others_whole_also_if_that_stops_anywhere(
         raise Killed
 
     with monkeypatch.context() as patched:
-        patched.setattr(store_module, "merge_down", killed_after)
+        patched.setattr(prune, "merge_down", killed_after)
         with pytest.raises(Killed):
             store.remove([backups[0], backups[2]])
     assert store.backups() == [backups[1], backups[3]]

@@ -1,0 +1,50 @@
+"""Reads the untrusted files of a backup store, and writes files so that they survive a crash."""
+
+import os
+import stat
+from pathlib import Path
+from typing import BinaryIO
+
+
+def open_regular(path: Path) -> BinaryIO:
+    """Open a regular file for reading, without following a link or blocking on a FIFO.
+
+    Raises:
+        OSError: The file is unreadable, or is not a regular file.
+    """
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        os.close(descriptor)
+        raise OSError("it is not a regular file")
+    return os.fdopen(descriptor, "rb")
+
+
+def read_file(path: Path, bytes_max: int) -> bytes:
+    """Return the content of a regular file. See `open_regular`.
+
+    Raises:
+        OSError: The file is unreadable, is not a regular file, or is too large.
+    """
+    with open_regular(path) as file:
+        size = os.fstat(file.fileno()).st_size
+        if size > bytes_max:
+            raise OSError(f"it is larger than {bytes_max} bytes")
+        return file.read(size)
+
+
+def write_atomically(path: Path, data: bytes) -> None:
+    """Replace a file, so that readers and a crash see either the old or the new content."""
+    draft = path.with_name(f".{path.name}")
+    draft.unlink(missing_ok=True)
+    draft.write_bytes(data)
+    sync(draft)
+    draft.replace(path)
+
+
+def sync(path: Path) -> None:
+    """Flush a file or a directory to the storage."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

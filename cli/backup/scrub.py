@@ -1,0 +1,174 @@
+"""Verifies the data of a VM's backups, and identifies the images that are damaged.
+
+Restore points share images, so each is compared with the verified restore point below it. Only
+these blocks are read: those in its own images, those whose checksums differ from the point below,
+and those that are bad in the point below. Every other block is inherited and already verified.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+
+from cli.backup.checksums import (
+    BlockSet,
+    ChecksumTable,
+    DamagedFile,
+    byte_ranges,
+    count_bytes,
+    difference,
+    open_table,
+    union,
+)
+from cli.backup.damage import (
+    Damage,
+    Inventory,
+    ScrubResult,
+    damage_of,
+    group_damage,
+    record_damage,
+    take_inventory,
+    write_scrub_result,
+)
+from cli.backup.image_content import UnreadableImage, find_bad_blocks
+from cli.backup.images import assert_consistent, place_of
+from cli.backup.qcow2_tables import DISK_BYTES_MAX, open_tables
+from client.errors import failing_as
+from client.output.sizes import format_size
+
+# Is called with the number of bytes that were just read, and sleeps to limit the rate.
+Pace = Callable[[int], None]
+
+
+def unlimited(_bytes_read: int) -> None:
+    """Do not limit the rate."""
+
+
+def scrub(directory: Path, pace: Pace = unlimited) -> list[Damage]:
+    """Read all backups in a VM's directory, replace their scrub results, and return the damage.
+
+    Raises:
+        Failed: QEMU could not run, or a result could not be stored.
+    """
+    inventory = take_inventory(directory)
+    found = list(Verifier(inventory, pace).verify_points(inventory.points))
+    now = datetime.now(UTC)
+    for made in inventory.points:
+        own = tuple(dict.fromkeys(damage for point, damage in found if point == made))
+        with failing_as(f"the scrub result of backup {made} cannot be stored"):
+            write_scrub_result(inventory.directory / made, ScrubResult(scrubbed=now, damage=own))
+    return group_damage([*inventory.visible_damage(), *found])
+
+
+def diagnose(image: Path, bad: BlockSet, reason: str) -> list[Damage]:
+    """Identify and record the damage that a read of an image has run into.
+
+    Only the `bad` blocks are read again, in every restore point of the disk. If that finds no
+    cause, the image itself is named, with `reason`.
+    """
+    inventory = take_inventory(image.parent.parent)
+    made, verifier = image.parent.name, Verifier(inventory, only=bad)
+    found = list(verifier.verify_points(inventory.points, image.name))
+    visible = list(inventory.visible_damage())
+    if all(point != made for point, _ in (*found, *visible)):
+        found.append((made, damage_of(image, reason)))
+    record_damage(inventory.directory, group_damage(found))
+    return [damage for damage in group_damage([*visible, *found]) if made in damage.affected]
+
+
+@dataclass(slots=True)
+class Verifier:
+    """Verifies images of an inventory, each at most once. With `only`, it reads no other blocks."""
+
+    inventory: Inventory
+    pace: Pace = unlimited
+    only: BlockSet | None = None
+    # For each verified image, its bad blocks by the damage that causes them.
+    _bad: dict[Path, dict[Damage, BlockSet]] = field(default_factory=dict)
+    _inconsistent: dict[Path, str] = field(default_factory=dict)
+
+    def verify_points(self, points: Iterable[str], name: str = "") -> Iterator[tuple[str, Damage]]:
+        """Yield restore points with their damage that is not visible. `name` selects one disk."""
+        images = [x for made in points for x in self.inventory.points[made] if name in {"", x.name}]
+        for image in sorted(images, key=lambda image: len(self.inventory.chain(image))):
+            base = next((x for x in self.inventory.chain(image)[1:] if x in self._bad), None)
+            for damage in self.verify_image(image, base):
+                yield image.parent.name, damage
+
+    def verify_image(self, image: Path, base: Path | None) -> list[Damage]:
+        """Return the damage of an image and of its backing images above `base`, unless it is visible."""
+        chain = self.inventory.chain(image)
+        if any(layer in self.inventory.faults for layer in chain):
+            return []
+        try:
+            # A diagnosis does not wait for `qemu-img check` of every image.
+            self._check_tables(chain[::-1] if self.only is None else [])
+            if image not in self.inventory.entries:
+                return []
+            self._bad[image] = self._find_bad(chain, base)
+        except DamagedFile as error:
+            return [damage_of(error.path, error.reason)]
+        except UnreadableImage as error:
+            return [damage_of(image, str(error))]
+        return list(self._bad[image])
+
+    def _check_tables(self, images: list[Path]) -> None:
+        """Run `qemu-img check` on images, whose backing images must come first.
+
+        Raises:
+            DamagedFile: An image is inconsistent.
+        """
+        for image in images:
+            if image not in self._inconsistent:
+                try:
+                    is_alone = not self.inventory.backing[image] and image == images[-1]
+                    has_checksums = image in self.inventory.entries
+                    assert_consistent(image, allows_leaks=has_checksums or not is_alone)
+                    self._inconsistent[image] = ""
+                except DamagedFile as error:
+                    self._inconsistent[image] = error.reason
+            if reason := self._inconsistent[image]:
+                raise DamagedFile(image, reason)
+
+    def _find_bad(self, chain: list[Path], base: Path | None) -> dict[Damage, BlockSet]:
+        image, entries = chain[0], self.inventory.entries
+        with ExitStack() as stack:
+            table = stack.enter_context(open_table(image, entries[image]))
+            base_table: ChecksumTable | None = None
+            if base is not None and base in entries:
+                with suppress(DamagedFile):
+                    base_table = stack.enter_context(open_table(base, entries[base]))
+            layers = chain[: chain.index(base)] if base and base_table else chain
+            inherited = self._bad.get(base, {}) if base and base_table else {}
+            own = {layer: _allocated(layer) for layer in layers}
+            blocks = self.only
+            if blocks is None:
+                blocks = union(table.differences(base_table), *own.values(), *inherited.values())
+            bad = find_bad_blocks(place_of(image), table, blocks, self.pace) if blocks else {}
+        return _attribute(image, bad, own, inherited)
+
+
+def _allocated(image: Path) -> BlockSet:
+    with open_tables(image) as tables:
+        return tables.allocated()
+
+
+def _attribute(
+    image: Path, bad: BlockSet, own: dict[Path, BlockSet], inherited: dict[Damage, BlockSet]
+) -> dict[Damage, BlockSet]:
+    """Assign bad blocks to the uppermost layer that holds them; the rest are missing from `image`."""
+    causes: dict[Damage, BlockSet] = {}
+    candidates: list[tuple[Path | Damage, BlockSet]] = [*own.items(), *inherited.items()]
+    for cause, blocks in [*candidates, (image, bad)]:
+        rest = difference(bad, blocks)
+        if matched := difference(bad, rest):
+            causes[cause if isinstance(cause, Damage) else _mismatch(cause, matched)] = matched
+        bad = rest
+    return causes
+
+
+def _mismatch(image: Path, blocks: BlockSet) -> Damage:
+    start, _ = next(byte_ranges(blocks, DISK_BYTES_MAX))
+    size = format_size(count_bytes(blocks))
+    return damage_of(image, f"checksum mismatch in {size} of data, first at disk offset {start}")

@@ -1,0 +1,133 @@
+"""Writes backups with checksums to a store without a pool, and reads them as a restore does."""
+
+import os
+import struct
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from cli.backup.checksums import SEGMENT_BLOCKS, DiskChecksums, write_manifest
+from cli.backup.description import FORMAT_WITH_CHECKSUMS, Backup, Disk
+from cli.backup.image_content import Content
+from cli.backup.images import build_on
+from cli.backup.qcow2_tables import OFFSET_MASK, open_tables
+from cli.backup.recording import find_bases, record_checksums
+from cli.backup.store import Store
+from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
+from host_agent.core.images.parts import DiskRange
+from host_agent.core.images.qcow2 import Qcow2Layout
+from shared.xenapi.chunks import HEAD
+
+SIZE: Final = 64 * BLOCK_BYTES
+# The content of a disk: for each block with data, the value of all its bytes.
+Pattern = dict[int, int]
+
+
+@dataclass(slots=True)
+class BackedUpVm:
+    """A VM with one disk. `history` has each of its backups with the disk's content at that time."""
+
+    store: Store
+    uuid: str = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
+    name: str = "db1"
+    history: list[tuple[Backup, Pattern]] = field(default_factory=list)
+
+    def back_up(self, writes: Mapping[int, int], *, size: int = SIZE, full: bool = False) -> Backup:
+        """Change blocks of the disk, and add a backup, which is incremental if possible."""
+        store, number = self.store, len(self.history) + 1
+        pattern = {**(self.history[-1][1] if self.history else {}), **writes}
+        pattern = {block: value for block, value in pattern.items() if value}
+        disk = Disk(vdi="disk", name="disk", size=size, snapshot=f"snapshot {number}")
+        backup = Backup(
+            format=FORMAT_WITH_CHECKSUMS,
+            vm=self.uuid,
+            name=self.name,
+            made=f"2020-01-{number:02}T02-00-00Z",
+            sequence=number,
+            record={"memory_static_max": "1073741824", "other_config": {}},
+            disks=(disk,),
+        )
+        last = next(reversed(store.listing(self.uuid).items), None)
+        bases, _ = find_bases(store.folder / self.uuid, None if full else last, backup.disks)
+        base, entries = bases.get(disk.snapshot), dict[str, DiskChecksums]()
+        with store.draft(self.uuid, backup.made) as draft:
+            with record_checksums(draft / disk.file, base, entries) as sink:
+                image = export_qcow2(writes if base else pattern, size)
+                for start in range(0, len(image), BLOCK_BYTES):
+                    sink.write(image[start : start + BLOCK_BYTES])
+                sink.truncate(len(image))
+            if base:
+                build_on(draft / disk.file, base.image)
+            write_manifest(draft, backup, entries)
+            store.publish(draft, backup)
+        self.history.append((backup, pattern))
+        return backup
+
+    def image(self, backup: Backup) -> Path:
+        """Return the image of a backup."""
+        return self.store.image(backup, backup.disks[0])
+
+    def expected(self, backup: Backup) -> dict[int, bytes]:
+        """Return the blocks with data that the disk had at the time of a backup."""
+        (pattern,) = (pattern for each, pattern in self.history if each.made == backup.made)
+        size = backup.disks[0].size
+        return {
+            block: bytes([value]) * min(BLOCK_BYTES, size - block * BLOCK_BYTES)
+            for block, value in pattern.items()
+        }
+
+    def restored(self, backup: Backup) -> dict[int, bytes]:
+        """Return the blocks with data that a restore of a backup sends to the pool."""
+        with self.store.checked_disk(backup, backup.disks[0]).content() as content:
+            assert content.disk_size == backup.disks[0].size
+            return blocks_of(content)
+
+
+def export_qcow2(blocks: Mapping[int, int], size: int) -> bytes:
+    """Return the image that a host exports for these blocks."""
+    included = Blocks(size)
+    for block in blocks:
+        included.add(block * BLOCK_BYTES, 1)
+    layout, parts = Qcow2Layout(included), []
+    for part in layout.parts(0, layout.size):
+        if isinstance(part, DiskRange):
+            data = bytes([blocks[part.start // BLOCK_BYTES]]) * min(part.length, size - part.start)
+            parts.append(data.ljust(part.length, b"\0"))
+        else:
+            assert isinstance(part, bytes)
+            parts.append(part)
+    return b"".join(parts)
+
+
+def blocks_of(content: Content) -> dict[int, bytes]:
+    """Read a disk's chunks, and return its blocks with data."""
+    chunks, found, at = content.file.read(content.size + 1), {}, 0
+    assert len(chunks) == content.size
+    while at < len(chunks):
+        start, length = HEAD.unpack_from(chunks, at)
+        data = chunks[at + HEAD.size : at + HEAD.size + length]
+        for offset in range(0, length, BLOCK_BYTES):
+            if (block := data[offset : offset + BLOCK_BYTES]).strip(b"\0"):
+                found[(start + offset) // BLOCK_BYTES] = block
+        at += HEAD.size + length
+    return found
+
+
+def l2_entry(image: Path, block: int) -> int:
+    """Return the L2 entry of a block in an image."""
+    with open_tables(image) as tables:
+        return dict(tables.segments())[block // SEGMENT_BLOCKS][block % SEGMENT_BLOCKS]
+
+
+def flip_guest_byte(image: Path, offset: int) -> None:
+    """Flip a bit of the data that an image holds at a disk offset."""
+    position = (l2_entry(image, offset // BLOCK_BYTES) & OFFSET_MASK) + offset % BLOCK_BYTES
+    with image.open("r+b") as file:
+        os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, position)[0] ^ 1]), position)
+
+
+def drop_block(image: Path, block: int) -> None:
+    """Clear the L2 entry of a block, so that the backing image shows through."""
+    entry = struct.pack(">Q", l2_entry(image, block))
+    image.write_bytes(image.read_bytes().replace(entry, bytes(len(entry)), 1))
