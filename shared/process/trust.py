@@ -6,6 +6,8 @@ from typing import Final
 
 # X509_V_ERR_CERT_NOT_YET_VALID and CERT_HAS_EXPIRED.
 OUT_OF_DATE: Final = (9, 10)
+# X509_V_ERR_CERT_HAS_EXPIRED and DEPTH_ZERO_SELF_SIGNED_CERT: a renewed CA certificate may fix these.
+RENEWABLE: Final = (10, 18)
 # What OpenSSL refuses only if it is to be strict: X509_V_ERR_INVALID_CA to X509_V_ERR_EC_KEY_EXPLICIT_PARAMS.
 STRICT: Final = range(79, 95)
 
