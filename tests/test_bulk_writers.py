@@ -21,10 +21,10 @@ WRITERS: Final = ("host_agent", "cli", "client", "machine")
 AGENT: Final = "host_agent/shell/"
 # Modules whose bulk writes run under the claim of another module.
 CLAIMED_BY: Final = {
-    f"{AGENT}images/merges.py": f"{AGENT}commands/storage.py",
+    f"{AGENT}images/offline_merges.py": f"{AGENT}commands/merges.py",
     f"{AGENT}images/qemu_img.py": f"{AGENT}storage/volumes.py",
     f"{AGENT}libvirt/copies.py": f"{AGENT}commands/live_copies.py",
-    f"{AGENT}libvirt/image_chains.py": f"{AGENT}commands/storage.py",
+    f"{AGENT}libvirt/image_chains.py": f"{AGENT}commands/merges.py",
     f"{AGENT}transfers/imported_images.py": f"{AGENT}transfers/disks.py",
 }
 EXEMPT: Final = {

@@ -280,6 +280,7 @@ class Agent:
             hypervisor=self._hypervisor,
             domains_changed=self._domains_changed,
             losses=self.lease.losses,
+            lease_left_s=self.lease.write_time_left_s,
             on_progress=self._on_progress,
             starts=anyio.CapacityLimiter(config.starts_max),
             storage=storage,

@@ -9,6 +9,9 @@ from shared.protocol.certificate import HostsAuthority
 from shared.protocol.sr_places import RbdAccess
 from shared.protocol.vtpm import CopyVtpm
 
+# The capability of hosts that know all fields of MergeImages, and fence their offline merges.
+COALESCES: Final = "coalescing"
+
 
 class DiskConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A disk of a domain: a file or block device on the host, or with `rbd` an image in Ceph, as rbd:POOL/IMAGE.
@@ -223,10 +226,14 @@ class SnapshotLiveDisks(Action, frozen=True, kw_only=True):
 
 
 class MergeImages(Action, frozen=True, kw_only=True):
-    """Merge the image `top` of the running incarnation's disk into `base`, so that `above` is built on that one.
+    """Take the image `top` out of its chain, so that `above` and its `siblings` are based on `base`.
 
-    `device` is the disk's name in the domain. `top` stays as it is; if `above` is not built on it any more, all is done.
-    Without `vm_uuid`, no guest has the disk.
+    The data of `top` is committed into `base`, or with `is_pull` copied into `above`. A pull has no
+    `base` if `top` is the lowest image. `top` itself does not change. `layers` are the images below
+    `base`, from the top. The host waits for `delay_s` before it starts.
+
+    The running incarnation has `above` in the chain of its disk `device`. Without `vm_uuid`, no
+    guest has the images. Only hosts with the capability COALESCES know the fields with defaults.
     """
 
     needs_lease: ClassVar[bool] = True
@@ -238,6 +245,15 @@ class MergeImages(Action, frozen=True, kw_only=True):
     above: str
     top: str
     base: str
+    siblings: tuple[str, ...] = ()
+    layers: tuple[str, ...] = ()
+    is_pull: bool = False
+    delay_s: float = 0.0
+
+    @property
+    def target(self) -> str:
+        """The image that receives the data."""
+        return self.above if self.is_pull else self.base
 
 
 class ImportDisk(Action, frozen=True, kw_only=True):

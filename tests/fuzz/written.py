@@ -123,6 +123,7 @@ def _host(folder: Path) -> Host:
         hypervisor=SimulatedHypervisor(SimulatedFabric(), "here"),
         domains_changed=Notifier(),
         losses=lambda: 0,
+        lease_left_s=lambda: 60.0,
         on_progress=lambda *_: None,
         starts=anyio.CapacityLimiter(1),
         storage=storage,

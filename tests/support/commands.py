@@ -30,6 +30,7 @@ def runner_on(
         hypervisor=hypervisor,
         domains_changed=Notifier(),
         losses=lambda: 0,
+        lease_left_s=lambda: 60.0,
         on_progress=lambda _command, _share: None,
         starts=anyio.CapacityLimiter(1),
         storage=storage,

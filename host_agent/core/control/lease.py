@@ -259,6 +259,11 @@ class LeaseGuard:
         """When the lease counts as lost: from then on the leader may consider the host dead, failsafe or not."""
         return max(self.valid_until, self.counted_until) + self.fence_s
 
+    @property
+    def writes_until(self) -> float:
+        """When offline merges must stop: before the lease is lost, and no later than the guests."""
+        return min(self.fence_at, self.loss_at - self.fence_s * 2 / 3)
+
     def losses_at(self, now: float) -> int:
         """Return the number of losses, including one at `now`."""
         return self.losses + (1 if now >= self.loss_at else 0)

@@ -37,7 +37,8 @@ class Host:
     limits how many guests are started at once. `report_variables` is called with VM and incarnation before a domain is
     removed, and before its snapshot is said to exist. `foreign` lets guests come from other pools, and go there. `making`
     are the commands that make disks at the moment. `leaving` has, for each VM whose guest is said to have left, the
-    event that the hypervisor has tidied up.
+    event that the hypervisor has tidied up. `lease_left_s` returns for how long this host may still
+    write to images that no guest has.
     """
 
     hypervisor: Hypervisor
@@ -53,6 +54,7 @@ class Host:
     shares: Shares
     request_inventory: Callable[[], None]
     stop_machine: Callable[[StopMachine], Awaitable[None]]
+    lease_left_s: Callable[[], float]
     foreign: ForeignAuthorities = NO_FOREIGN
     making: list[HostCommand] = field(default_factory=list)
     leaving: Leaving = field(default_factory=dict)

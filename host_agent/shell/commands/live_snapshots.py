@@ -70,15 +70,15 @@ async def _snapshot(
 async def merge_live(
     storage: Storage, hypervisor: Hypervisor, action: MergeImages, work: Work
 ) -> StorageObservation:
-    """Merge an image into the one below it, and return the disk above.
+    """Let the guest's QEMU merge an image, and return the images that have changed.
 
     Raises:
         VmBadPowerState: the incarnation does not run here.
         SrBackendFailure: the merge was interrupted; every image is as valid as before.
     """
-    job = MergeDisk(device=action.device, top=action.top, base=action.base)
+    job = MergeDisk(device=action.device, top=action.top, base=action.base, is_pull=action.is_pull)
     await hypervisor.run_disk_job(action.vm_uuid, action.incarnation, job, work)
-    return await storage.rebased(action.storage, action.above, action.base)
+    return await storage.finish_merge(action.storage, action)
 
 
 async def resize(

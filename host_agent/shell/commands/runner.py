@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from host_agent.core.control.admission import CommandOutcome
 from host_agent.core.control.outcomes import failed, succeeded
-from host_agent.shell.commands import changes, lifecycle, migration, storage, suspend
+from host_agent.shell.commands import changes, lifecycle, merges, migration, storage, suspend
 from host_agent.shell.commands.carries_out import FUNCTIONS, Host, Result
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
@@ -30,7 +30,7 @@ from shared.xenapi.errors import (
 )
 
 # Each enters its functions.
-ENTERED: Final = (changes, lifecycle, migration, storage, suspend)
+ENTERED: Final = (changes, lifecycle, merges, migration, storage, suspend)
 RETRY_PAUSE_S: Final = 1.0
 RETRY_PAUSE_S_MAX: Final = 30.0
 

@@ -6,14 +6,12 @@ not scanned: nobody would scan it again afterwards.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 
-from host_agent.shell.commands.bulk_jobs import run_claimed
 from host_agent.shell.commands.carries_out import Host, Result, carries_out
 from host_agent.shell.commands.live_copies import copy_live
-from host_agent.shell.commands.live_snapshots import merge_live, resize, snapshot_live
+from host_agent.shell.commands.live_snapshots import resize, snapshot_live
 from host_agent.shell.commands.pending_command import PendingCommand
-from host_agent.shell.ports.storage import MergeWrite, Work
+from host_agent.shell.ports.storage import Work
 from host_agent.shell.storage import iso_uploads
 from shared.protocol.messages import HostCommand
 from shared.protocol.sr_places import ISO
@@ -26,7 +24,6 @@ from shared.protocol.storage import (
     ExportDisk,
     ImportDisk,
     MakeDisks,
-    MergeImages,
     PostInstall,
     ResizeDisk,
     ScanStorage,
@@ -148,20 +145,6 @@ async def _installed(
         await host.storage.drop(orders)
         raise
     return seen
-
-
-@carries_out
-async def _(host: Host, pending: PendingCommand, merge: MergeImages) -> Result:
-    write = MergeWrite(above=merge.above, source=merge.top, target=merge.base or merge.above)
-    claim = host.storage.claim_space(merge.storage, write, host.work_on(pending))
-    may_be_running = pending.is_resumed and bool(merge.vm_uuid)
-    return await run_claimed(claim, partial(_merge, host, merge), may_be_running=may_be_running)
-
-
-async def _merge(host: Host, merge: MergeImages, work: Work) -> StorageObservation:
-    if not merge.vm_uuid:
-        return await host.storage.merge(merge.storage, (merge.above, merge.top, merge.base), work)
-    return await merge_live(host.storage, host.hypervisor, merge, work)
 
 
 @carries_out

@@ -106,6 +106,6 @@ def images_left(images: Sequence[Path]) -> list[Path]:
     for number, image in enumerate(images[1:], 2):
         if image.exists():
             left.append(image)
-        elif header_of(left[-1]).below not in {below.name for below in images[number:]}:
+        elif header_of(left[-1]).below not in {"", *(x.name for x in images[number:])}:
             raise FileNotFoundError(errno.ENOENT, "an image of the disk is missing", str(image))
     return left

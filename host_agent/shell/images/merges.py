@@ -10,11 +10,9 @@ from pathlib import Path
 
 import structlog
 
-from host_agent.shell.images.chains import chain_of, header_of
-from host_agent.shell.images.qemu_img import chain_place, run
-from host_agent.shell.ports.storage import ImagePlace, Work
+from host_agent.shell.images.chains import header_of
 from shared.process.confined import start_confined
-from shared.protocol.disk_images import QCOW2, RAW
+from shared.protocol.disk_images import RAW
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import SrBackendFailure
 
@@ -33,7 +31,8 @@ def take_back_merges(disks: Sequence[DiskConfig]) -> None:
         if not disk.layers:
             continue
         path = Path(disk.source)
-        below = {name: _name_below(path.with_name(name)) for name in (path.name, *disk.layers)}
+        images = (path.with_name(name) for name in (path.name, *disk.layers))
+        below = {image.name: _name_below(image) for image in images if image.exists()}
         for above, top in unknown_merges(below):
             log.warning("merge.taken_back", image=above, merged=top)
             build_on(path.with_name(above), path.with_name(top))
@@ -44,7 +43,7 @@ def unknown_merges(below: Mapping[str, str]) -> list[tuple[str, str]]:
 
     `below` has a disk and all images on which it is built, in the pool's order, each with the name that is in its header.
     """
-    chain = list(below)
+    chain = [*below, ""]  # A pull of the lowest image leaves no backing file.
     return [
         (above, top)
         for above, top, base in zip(chain, chain[1:], chain[2:], strict=False)
@@ -52,14 +51,14 @@ def unknown_merges(below: Mapping[str, str]) -> list[tuple[str, str]]:
     ]
 
 
-def build_on(above: Path, top: Path) -> None:
-    """Let the header of an image name another one below it.
+def build_on(above: Path, top: Path | None) -> None:
+    """Write another backing file, or none, into the header of an image.
 
     Raises:
         SrBackendFailure: it cannot be written to.
     """
-    names = ("-F", top.suffix[1:], "-b", top.name, str(above))
-    argv = ["qemu-img", "rebase", "-u", "-f", above.suffix[1:], *names]
+    names = ("-b", "") if top is None else ("-F", top.suffix[1:], "-b", top.name)
+    argv = ["qemu-img", "rebase", "-u", "-f", above.suffix[1:], *names, str(above)]
     with start_confined(argv, [above], stderr=subprocess.PIPE) as process:
         _, problem = process.communicate()
     if process.returncode:
@@ -69,18 +68,4 @@ def build_on(above: Path, top: Path) -> None:
 
 
 def _name_below(image: Path) -> str:
-    return header_of(image).below if image.suffix != f".{RAW}" and image.exists() else ""
-
-
-async def merge_down(image: Path, work: Work) -> None:
-    """Write what an image holds to the one on which it is built; it stays as it is, and reads the same at any moment.
-
-    What its guest has trimmed takes no space below either.
-
-    Raises:
-        SrBackendFailure: that has failed.
-    """
-    options = chain_place(chain_of(image, QCOW2)).options
-    frees = {"backing.discard": "unmap", "backing.detect-zeroes": "unmap"}
-    place = ImagePlace(options={**options, **frees})
-    await run(("commit", "-q", "-d", "--image-opts", place), folder=image.parent, work=work)
+    return header_of(image).below if image.suffix != f".{RAW}" else ""

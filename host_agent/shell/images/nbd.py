@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO, Final, TypeVar
 
 from host_agent.core.images.parts import DiskRange, FileRange, Part, Zeros
-from host_agent.shell.images.qemu_img import end_of, passed_key
+from host_agent.shell.images.qemu_img import command_words, end_of, passed_key
 from host_agent.shell.ports.storage import ImagePlace
 from shared.process.background import shielded
 from shared.process.confined import start_confined
@@ -304,7 +304,7 @@ async def served_image(
             f"--socket={path}",
             "--shared=2",
             f"--export-name={name}",
-            *("--image-opts", ImagePlace(options={**place.options, **own}).arguments),
+            *command_words(("--image-opts", ImagePlace(options={**place.options, **own}))),
         )
         process = start_confined(
             argv,

@@ -29,6 +29,7 @@ NO_SPACE: Final = "No space left on device"
 PROGRESS: Final = re.compile(rb"\(\s*(\d+\.\d+)/100%\)")
 LOOK_PAUSE_S: Final = 0.2
 _PROBLEMS_BYTES_MAX: Final = 65_536
+_TARGET_OPTIONS: Final = "--target-image-opts"
 _CEPH_PORT: Final = "6789"
 # Finds the options of a disk in an SR.
 ImageOf = Callable[[StorageConfig, str, str, tuple[str, ...]], Awaitable[ImagePlace]]
@@ -148,7 +149,7 @@ async def run(
     """
     # Before the start, as an incomplete image takes space until it is removed.
     free = os.statvfs(folder)
-    command, *words = (x.arguments if isinstance(x, ImagePlace) else str(x) for x in arguments)
+    command, *words = command_words(arguments)
     with passed_key(key) as (about_key, handed), TemporaryFile() as problems:
         ours, its = socket.socketpair()
         with its, ExitStack() as opened:
@@ -182,6 +183,24 @@ async def run(
     if NO_SPACE in text:
         raise full(size, free.f_bavail * free.f_frsize)
     raise lock_error(text[-500:]) or SrBackendFailure(str(code), "", text[-500:])
+
+
+def command_words(arguments: Sequence[str | Path | ImagePlace]) -> list[str]:
+    """Return the arguments of a QEMU tool as text.
+
+    `--image-opts` applies to all images, and `--target-image-opts` to the last. An image whose
+    options are too long is passed as a `json:` file name instead.
+    """
+    words = [x.arguments if isinstance(x, ImagePlace) else str(x) for x in arguments]
+    sources = [(n, x) for n, x in enumerate(arguments) if isinstance(x, ImagePlace)]
+    targets = [sources.pop()] if _TARGET_OPTIONS in words else []
+    for flag, places in (("--image-opts", sources), (_TARGET_OPTIONS, targets)):
+        if any(place.is_deep for _, place in places):
+            for number, place in places:
+                words[number] = place.json_name
+            option = "-O" if flag == _TARGET_OPTIONS else "-f"
+            words[words.index(flag)] = option + places[0][1].options["driver"]
+    return words
 
 
 def _files(arguments: Iterable[str | Path | ImagePlace]) -> Iterator[Path]:

@@ -217,6 +217,10 @@ class LeaseKeeper:
         """Return how often the lease has been lost."""
         return self.guard.losses_at(self._clock())
 
+    def write_time_left_s(self) -> float:
+        """Return for how long an offline merge may still write without a new lease."""
+        return self.guard.writes_until - self._clock()
+
     async def wait_changed(self, *, timeout_s: float) -> None:
         """Wait until the lease may have changed, by a message or by time."""
         soon = self.guard.next_change(self._clock()) - self._clock()

@@ -11,6 +11,7 @@ import defusedxml.ElementTree
 import libvirt
 
 from host_agent.core.domains.xml import DomainEmulation, disk_xml, read_disks
+from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.process import ignoring
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import OperationNotAllowed, SrBackendFailure
@@ -38,6 +39,7 @@ def backup_xml(targets: tuple[DiskConfig, ...], devices: list[str]) -> str:
 def begin_copies(domain: Any, targets: tuple[DiskConfig, ...]) -> None:
     """Begin the job; one that a previous agent began is aborted."""
     abort_copies(domain)
+    abort_merges(domain)
     devices = [disk.device for disk in read_disks(domain.XMLDesc(0))]
     if missing := [target.device for target in targets if target.device not in devices]:
         raise OperationNotAllowed(f"the guest has no {missing[0]}")
@@ -79,6 +81,7 @@ def begin_mirror(domain: Any, disk: DiskConfig) -> None:
     sources = {seen.device: seen.source for seen in read_disks(domain.XMLDesc(0))}
     if disk.device not in sources:
         raise OperationNotAllowed(f"the guest has no {disk.device}")
+    abort_merges(domain)
     if sources[disk.device] == disk.source or domain.blockJobInfo(disk.device, 0):
         return
     # Only where the image is: libvirt takes all else from the disk.

@@ -21,7 +21,9 @@ from host_agent.core.domains.xml import (
     read_disks,
     read_nics,
 )
+from host_agent.shell.images.merges import take_back_merges
 from host_agent.shell.libvirt.image_chains import note_disk, use_mirror, use_overlays
+from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.settings import assert_there, with_own_images
 from host_agent.shell.networks.bridges import make_bridges
 from host_agent.shell.ports.hypervisor import UseMirror, UseOverlays
@@ -63,6 +65,7 @@ def change_device(
             _attach_disk(domain, xml, disk, emulation)
         case DetachDisk(device=device):
             if device in _sources(xml):
+                abort_merges(domain)
                 _ask(domain, disk_xml(DiskConfig(device=device, source=""), emulation))
         case DetachUsb(device=device):
             if has_device(xml, usb_alias(device)):
@@ -107,6 +110,7 @@ def _attach_disk(domain: Any, xml: str, disk: DiskConfig, emulation: DomainEmula
     # Before the disk is attached: a migration decides by the metadata whether all disks are shared.
     note_disk(domain, xml, disk)
     if disk.device not in sources:
+        take_back_merges([disk])
         wanted = _definition(disk, emulation)
         try:
             domain.attachDeviceFlags(wanted, _LIVE)

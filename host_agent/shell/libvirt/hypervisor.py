@@ -56,6 +56,7 @@ from host_agent.shell.ports.hypervisor import (
     HypervisorUnavailable,
     Image,
     LiveChange,
+    MergeDisk,
     MigrationStatus,
     Progress,
     UseOverlays,
@@ -84,6 +85,7 @@ from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
 from shared.xenapi.errors import (
     OperationNotAllowed,
     PifConfigurationError,
+    SrBackendFailure,
     VmMigrateFailed,
     VmNoSuspendSr,
     XenApiError,
@@ -291,6 +293,10 @@ class LibvirtHypervisor:
             work.on_progress(share)
             if work.is_cancelled():
                 await self._call(action(steps.abort))
+                # A merge that finished just before the abort must reach the log.
+                with contextlib.suppress(SrBackendFailure):
+                    if isinstance(job, MergeDisk) and await self._call(action(steps.progress)) >= 1:
+                        return
                 work.check()
             await asyncio.sleep(_PROGRESS_PERIOD_S)
 

@@ -36,6 +36,7 @@ from host_agent.shell.libvirt.copies import (
     mirrored,
 )
 from host_agent.shell.libvirt.jobs import CHECKPOINT, OPERATION, job_of
+from host_agent.shell.libvirt.merge_jobs import abort_merges, merge_job
 from host_agent.shell.libvirt.saved_domains import is_image_of
 from host_agent.shell.ports.hypervisor import CopyDisks, DiskJob, GrowDisk, MergeDisk, MirrorDisk
 from shared.protocol.disk_images import QCOW2
@@ -177,6 +178,7 @@ def _grow(domain: Any, job: GrowDisk) -> None:
     if job.device not in {disk.device for disk in read_disks(domain.XMLDesc(0))}:
         raise OperationNotAllowed(f"the guest has no {job.device}")
     if domain.blockInfo(job.device)[0] < job.size:
+        abort_merges(domain)
         domain.blockResize(job.device, job.size, libvirt.VIR_DOMAIN_BLOCK_RESIZE_BYTES)
 
 
@@ -196,15 +198,21 @@ def chain_of(xml: str, device: str) -> dict[str, int]:
 
 def _begin_merge(domain: Any, job: MergeDisk) -> None:
     chain = chain_of(domain.XMLDesc(0), job.device)
-    if job.top not in chain or domain.blockJobInfo(job.device, 0):
+    if job.top not in chain or merge_job(domain, job.device):
         return  # A previous agent has begun it.
-    names = list(chain)
-    if names[names.index(job.top) + 1 :][:1] != [job.base]:
-        raise OperationNotAllowed(f"{job.top} is not built on {job.base}")
-    _free_zeros(domain, [chain[name] for name in names[names.index(job.base) :]])
-    base, top = (f"{job.device}[{chain[name]}]" for name in (job.base, job.top))
-    flags = libvirt.VIR_DOMAIN_BLOCK_COMMIT_RELATIVE
-    domain.blockCommit(job.device, base, top, 0, flags)
+    names = [*chain, ""]
+    if names[names.index(job.top) + 1] != job.base or (job.is_pull and names[0] != job.top):
+        raise OperationNotAllowed(
+            f"the guest has {job.top} at another position than the log; restart the VM"
+        )
+    top = f"{job.device}[{chain[job.top]}]"
+    base = f"{job.device}[{chain[job.base]}]" if job.base else None
+    if job.is_pull:
+        flags = libvirt.VIR_DOMAIN_BLOCK_REBASE_RELATIVE if base else 0
+        domain.blockRebase(job.device, base, 0, flags)
+        return
+    _free_zeros(domain, [chain[name] for name in names[names.index(job.base) : -1]])
+    domain.blockCommit(job.device, base, top, 0, libvirt.VIR_DOMAIN_BLOCK_COMMIT_RELATIVE)
 
 
 def _free_zeros(domain: Any, numbers: list[int]) -> None:
@@ -230,17 +238,20 @@ def _free_zeros(domain: Any, numbers: list[int]) -> None:
 
 
 def _merged(domain: Any, job: MergeDisk) -> float:
-    if info := domain.blockJobInfo(job.device, 0):
+    if info := merge_job(domain, job.device):
         return min(0.99, info["cur"] / info["end"]) if info.get("end") else 0.0
     if job.top in chain_of(domain.XMLDesc(0), job.device):
         raise SrBackendFailure("", "", "the merge was interrupted")
+    if job.is_pull:
+        _flush(domain, job.device)
     return 1.0
 
 
-def abort_merges(domain: Any) -> None:
-    """Abort all merges of the domain's images; they leave every image valid."""
-    for disk in read_disks(domain.XMLDesc(0)):
-        # It may have ended since, or the disk may be a drive.
-        with contextlib.suppress(libvirt.libvirtError):
-            if domain.blockJobInfo(disk.device, 0):
-                domain.blockJobAbort(disk.device, 0)
+def _flush(domain: Any, device: str) -> None:
+    """Flush the active image of a disk, which QEMU does not do at the end of a stream job."""
+    disks = defusedxml.ElementTree.fromstring(domain.XMLDesc(0)).iterfind("devices/disk")
+    disk = next(each for each in disks if each.find("target").get("dev") == device)
+    command = f"qemu-io libvirt-{disk.find('source').get('index')}-format flush"
+    libvirt_qemu.qemuMonitorCommand(
+        domain, command, libvirt_qemu.VIR_DOMAIN_QEMU_MONITOR_COMMAND_HMP
+    )

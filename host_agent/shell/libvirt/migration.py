@@ -7,7 +7,8 @@ import libvirt
 
 from host_agent.core.domains.moved_xml import has_only_shared_disks, moved, pool_disks, with_console
 from host_agent.core.domains.xml import domain_name
-from host_agent.shell.libvirt.image_chains import abort_merges, chain_of
+from host_agent.shell.libvirt.image_chains import chain_of
+from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.settings import MigrationTarget
 
 # PAUSED: if the destination's answer is lost, libvirt resumes the source. So only the pool may let the copy run.

@@ -11,6 +11,7 @@ from host_agent.core.arrivals.definitions import assert_own
 from host_agent.core.domains.moved_xml import renewed
 from host_agent.core.domains.xml import DomainEmulation, console_path, read_metadata
 from host_agent.shell.images.chains import open_image
+from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.settings import LibvirtSettings
 from host_agent.shell.ports.hypervisor import Image
 from host_agent.shell.qemu.pid_files import embedded_root
@@ -33,6 +34,7 @@ def place_of(image: Image, settings: LibvirtSettings) -> Path:
 
 def save(domain: Any, path: Path) -> None:
     """Write the domain to a file and stop it."""
+    abort_merges(domain)
     domain.saveFlags(str(path), None, 0)
 
 

@@ -57,11 +57,15 @@ class CopyDisks:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MergeDisk:
-    """Copies what the image `top` of a disk's chain holds into `base`, the next one, and takes `top` out of the chain."""
+    """Takes the image `top` out of a disk's chain; `base` is the next image, if there is one.
+
+    The data of `top` is committed into `base`, or with `is_pull` streamed into the active image.
+    """
 
     device: str
     top: str
     base: str
+    is_pull: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,15 +4,17 @@ Rules: every method may be repeated: what is already done counts as success. A d
 complete. A refusal is a XenApiError; an OSError is a failure of the storage itself.
 """
 
+import json
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from shared.protocol.names import ImageName, is_image_name
 from shared.protocol.storage import (
     DiskOrder,
+    MergeImages,
     StorageConfig,
     StorageObservation,
 )
@@ -25,6 +27,8 @@ KEY_ID: Final = "key0"
 TLS_ID: Final = "tls0"
 TLS_OPTION: Final = "file.tls-creds"
 TLS_FOLDER: Final = "/etc/pki/qemu"
+# Half of the kernel's limit for one argument of a command.
+_ARGUMENT_CHARACTERS_MAX: Final = 65_536
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,6 +50,23 @@ class ImagePlace:
     def arguments(self) -> str:
         """The options as one argument."""
         return ",".join(f"{key}={value.replace(',', ',,')}" for key, value in self.options.items())
+
+    @property
+    def is_deep(self) -> bool:
+        """Whether `arguments` is too long, because each key repeats the path to its image."""
+        return len(self.arguments) > _ARGUMENT_CHARACTERS_MAX
+
+    @property
+    def json_name(self) -> str:
+        """The options as a `json:` file name, whose length is linear in the depth of the chain."""
+        tree: dict[str, Any] = {}
+        for key, value in self.options.items():
+            *path, name = key.split(".")
+            node = tree
+            for part in path:
+                node = node.setdefault(part, {})
+            node[name] = value
+        return "json:" + json.dumps(tree, separators=(",", ":"))
 
     @property
     def files(self) -> tuple[Path, ...]:
@@ -220,22 +241,26 @@ class Storage(Protocol):
         ...
 
     async def merge(
-        self, storage: StorageConfig, images: tuple[str, str, str], work: Work
+        self,
+        storage: StorageConfig,
+        merge: MergeImages,
+        work: Work,
+        lease_left_s: Callable[[], float],
     ) -> StorageObservation:
-        """Merge the second of these images, each built on the next, into the third, on which the first is built then.
+        """Merge images that no guest has, and return `above` and the image that got the data.
 
-        No guest has them. Returns the first; if that is so already, nothing is done.
+        Nothing is written after `lease_left_s` has run out, even if this process hangs.
 
         Raises:
-            SrBackendFailure: they are not built on each other; or every one is as valid as before.
+            Cancelled, SrBackendFailure: The merge is incomplete, and all disks read as before.
         """
         ...
 
-    async def rebased(self, storage: StorageConfig, location: str, base: str) -> StorageObservation:
-        """Return the disk, after its hypervisor has merged the image on which it was built into `base`.
+    async def finish_merge(self, storage: StorageConfig, merge: MergeImages) -> StorageObservation:
+        """Check the result of a hypervisor's merge, relink the siblings, and return as `merge` does.
 
         Raises:
-            SrBackendFailure: it is built on another one.
+            SrBackendFailure: `above` still depends on the merged image.
         """
         ...
 

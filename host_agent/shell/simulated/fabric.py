@@ -175,7 +175,7 @@ class SimulatedFabric:
         """Merge images of the domain's disk."""
         key = disk_key(host, _disk_of(domain, job.device))
         if self._disks is not None:
-            merge(self._disks, key, top=job.top, base=job.base)
+            merge(self._disks, key, job)
 
     def take_back_merges(self, host: str, disks: tuple[DiskConfig, ...]) -> None:
         """Undo merges of these disks' images that the pool does not know of, before a domain gets them."""

@@ -42,6 +42,7 @@ class SimulatedMachine:
         "cross-pool-migration",
         "live-snapshots",
         "live-resize",
+        "coalescing",
         "checkpoints",
         "storage-migration",
         "crash-detection",

@@ -9,31 +9,30 @@ from collections.abc import MutableMapping
 from msgspec.structs import replace
 
 from host_agent.shell.images.merges import unknown_merges
-from host_agent.shell.simulated.storage import SimulatedDisk, chain_of, disk_key
+from host_agent.shell.ports.hypervisor import MergeDisk
+from host_agent.shell.simulated.storage import SimulatedDisk, chain_of, disk_key, merge_content
 from shared.protocol.codec import decode, encode
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import OperationNotAllowed
 
 
-def merge(disks: MutableMapping[str, bytes], key: str, *, top: str, base: str) -> None:
-    """Merge one of the images on which the disk with this key is built into the next one, unless that is done already.
+def merge(disks: MutableMapping[str, bytes], key: str, job: MergeDisk) -> None:
+    """Take an image out of the chain of the disk with this key, unless that is done already.
 
     Raises:
-        OperationNotAllowed: `top` is not built on `base`.
+        OperationNotAllowed: `job.top` is not built on `job.base`.
         VdiMissing: an image does not exist.
     """
     chain = chain_of(disks, key)
-    above = next((each for each, disk in chain.items() if disk.backing == top), None)
-    if not top or above is None:
+    above = next((each for each, disk in chain.items() if disk.backing == job.top), None)
+    if not job.top or above is None:
         return
     place = key.rpartition("|")[0]
-    merged = chain[f"{place}|{top}"]
-    if merged.backing != base:
-        raise OperationNotAllowed(f"{top} is not built on {base}")
-    below = chain[f"{place}|{base}"]
-    content = merged.content or below.content
-    disks[f"{place}|{base}"] = encode(replace(below, content=content, size=merged.size))
-    disks[above] = encode(replace(chain[above], backing=base))
+    if chain[f"{place}|{job.top}"].backing != job.base or (job.is_pull and above != key):
+        raise OperationNotAllowed(f"{job.top} is not built on {job.base}")
+    target = above if job.is_pull else f"{place}|{job.base}"
+    merge_content(disks, f"{place}|{job.top}", target, is_pull=job.is_pull)
+    disks[above] = encode(replace(decode(disks[above], SimulatedDisk), backing=job.base))
 
 
 def take_back_merges(

@@ -22,6 +22,7 @@ from shared.protocol.storage import (
     DiskConfig,
     DiskObservation,
     DiskOrder,
+    MergeImages,
     StorageConfig,
     StorageObservation,
 )
@@ -118,6 +119,15 @@ def copy_content(
     content = uppermost.content if is_above else content_of(disks, source)
     there[target] = encode(replace(decode(there[target], SimulatedDisk), content=content))
     return content
+
+
+def merge_content(
+    disks: MutableMapping[str, bytes], top: str, target: str, *, is_pull: bool
+) -> None:
+    """Merge the image with the key `top` into the image above it (a pull) or below it."""
+    merged, kept = (decode(disks[key], SimulatedDisk) for key in (top, target))
+    upper, lower = (kept, merged) if is_pull else (merged, kept)
+    disks[target] = encode(replace(kept, content=upper.content or lower.content, size=upper.size))
 
 
 def content_of(disks: Mapping[str, bytes], key: str) -> str:
@@ -306,26 +316,35 @@ class SimulatedStorage:
         return self._observation(storage, location)
 
     async def merge(
-        self, storage: StorageConfig, images: tuple[str, str, str], _work: Work
+        self,
+        storage: StorageConfig,
+        merge: MergeImages,
+        work: Work,
+        _lease_left_s: Callable[[], float],
     ) -> StorageObservation:
-        """Merge images on which a disk at rest is built."""
+        """Merge images that no guest has."""
         await self._point("merge")
+        await asyncio.sleep(self._copy_s)
+        work.check()
         self._check(storage)
-        above, top, base = (self._read(storage, name) for name in images)
-        if above.backing != images[2]:
-            if (above.backing, top.backing) != images[1:]:
-                raise SrBackendFailure("", "", f"{images} are not built on each other")
-            self._write(storage, images[2], replace(base, content=top.content or base.content))
-            self._write(storage, images[0], replace(above, backing=images[2]))
-        return self._observation(storage, images[0])
+        above, top = (self._read(storage, name) for name in (merge.above, merge.top))
+        if above.backing not in {merge.top, merge.base} or top.backing != merge.base:
+            raise SrBackendFailure("", "", f"{merge.above} is not based on {merge.top}")
+        keys = (self._key(storage, name) for name in (merge.top, merge.target))
+        merge_content(self._disks, *keys, is_pull=merge.is_pull)
+        return self._relink(storage, merge)
 
-    async def rebased(self, storage: StorageConfig, location: str, base: str) -> StorageObservation:
-        """Return the disk, if it is built on this base."""
-        await self._point("rebased")
-        disk = self._read(storage, location)
-        if disk.backing != base:
-            raise SrBackendFailure("", "", f"{location} is built on {disk.backing}, not {base}")
-        return self._observation(storage, location)
+    async def finish_merge(self, storage: StorageConfig, merge: MergeImages) -> StorageObservation:
+        """Check the image above the merged one, and relink its siblings."""
+        await self._point("finish_merge")
+        if self._read(storage, merge.above).backing != merge.base:
+            raise SrBackendFailure("", "", f"{merge.above} is not based on {merge.base}")
+        return self._relink(storage, merge)
+
+    def _relink(self, storage: StorageConfig, merge: MergeImages) -> StorageObservation:
+        for name in (merge.above, *merge.siblings):
+            self._write(storage, name, replace(self._read(storage, name), backing=merge.base))
+        return self._observation(storage, *dict.fromkeys((merge.above, merge.target)))
 
     async def reserve(self, storage: StorageConfig, location: str) -> Path:
         """Return a name for the simulated hypervisor's image."""

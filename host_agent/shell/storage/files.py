@@ -8,7 +8,7 @@ them from the content, a guest could choose which files its host opens.
 
 import json
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -29,7 +29,11 @@ from host_agent.shell.images.chains import (
 )
 from host_agent.shell.images.cluster_sizes import USUAL_BYTES, cluster_bytes
 from host_agent.shell.images.image_map import empty
-from host_agent.shell.images.merges import build_on, merge_down
+from host_agent.shell.images.offline_merges import (
+    fenced,
+    finish_live_merge,
+    merge_offline,
+)
 from host_agent.shell.images.qemu_img import ImageOf, chain_place, run, source_of
 from host_agent.shell.images.space_claims import CLAIM_PREFIX, SpaceRequest, allocated_bytes
 from host_agent.shell.images.space_guard import guard_space
@@ -54,6 +58,7 @@ from shared.protocol.storage import (
     SKIPPED_MAX,
     DiskObservation,
     DiskOrder,
+    MergeImages,
     StorageConfig,
     StorageObservation,
 )
@@ -300,28 +305,22 @@ class FileStorage:
         return await _observation(storage, await _seen(path))
 
     async def merge(
-        self, storage: StorageConfig, images: tuple[str, str, str], work: Work
+        self,
+        storage: StorageConfig,
+        merge: MergeImages,
+        work: Work,
+        lease_left_s: Callable[[], float],
     ) -> StorageObservation:
-        """Merge by qemu-img, and then change what the header of the uppermost image names."""
+        """Merge with QEMU's tools."""
         folder = await anyio.to_thread.run_sync(_check, storage)
-        above, top, base = (folder / image_named(name) for name in images)
-        below = (await _seen(above)).backing
-        if below == top.name and (await _seen(top)).backing == base.name:
-            await merge_down(top, work)
-            await anyio.to_thread.run_sync(flush, base)
-            await anyio.to_thread.run_sync(build_on, above, base)
-            await anyio.to_thread.run_sync(flush, above)
-        elif below != base.name:
-            raise SrBackendFailure("", "", f"{', '.join(images)} are not built on each other")
-        return await _observation(storage, await _seen(above))
+        async with fenced(merge, lease_left_s):
+            await merge_offline(folder, merge, work)
+        return await _merged(storage, merge)
 
-    async def rebased(self, storage: StorageConfig, location: str, base: str) -> StorageObservation:
-        """Return the file, if its header names this base."""
-        folder = await anyio.to_thread.run_sync(_check, storage)
-        disk = await _seen(folder / image_named(location))
-        if disk.backing != base:
-            raise SrBackendFailure("", "", f"{location} is built on {disk.backing}, not {base}")
-        return await _observation(storage, disk)
+    async def finish_merge(self, storage: StorageConfig, merge: MergeImages) -> StorageObservation:
+        """Check the files, and change the headers of the siblings."""
+        await finish_live_merge(await anyio.to_thread.run_sync(_check, storage), merge)
+        return await _merged(storage, merge)
 
     async def reserve(self, storage: StorageConfig, location: str) -> Path:
         """Return the path of a draft."""
@@ -356,6 +355,11 @@ class FileStorage:
     async def folder_of(self, storage: StorageConfig) -> Path | None:
         """Return the SR's own."""
         return await anyio.to_thread.run_sync(_check, storage)
+
+
+async def _merged(storage: StorageConfig, merge: MergeImages) -> StorageObservation:
+    names = dict.fromkeys((merge.above, merge.target))
+    return await _observation(storage, *[await _seen(_image(storage, name)) for name in names])
 
 
 async def _observation(storage: StorageConfig, *disks: DiskObservation) -> StorageObservation:

@@ -37,7 +37,7 @@ class StorageRouter:
     resize = _routed(Storage.resize)
     claim_space = _routed(Storage.claim_space)
     merge = _routed(Storage.merge)
-    rebased = _routed(Storage.rebased)
+    finish_merge = _routed(Storage.finish_merge)
     reserve = _routed(Storage.reserve)
     keep = _routed(Storage.keep)
     find = _routed(Storage.find)

@@ -52,6 +52,7 @@ from shared.protocol.storage import (
     SKIPPED_MAX,
     DiskObservation,
     DiskOrder,
+    MergeImages,
     StorageConfig,
     StorageObservation,
 )
@@ -309,12 +310,16 @@ class PoolStorage:
         return await self._seen(storage, name)
 
     async def merge(
-        self, storage: StorageConfig, images: tuple[str, str, str], work: Work
+        self,
+        storage: StorageConfig,
+        merge: MergeImages,
+        work: Work,
+        lease_left_s: Callable[[], float],
     ) -> StorageObservation:
-        """Raise, as `rebased` does."""
+        """Raise, as `finish_merge` does."""
         raise SrOperationNotSupported(storage.sr_uuid)
 
-    async def rebased(self, storage: StorageConfig, location: str, base: str) -> StorageObservation:
+    async def finish_merge(self, storage: StorageConfig, merge: MergeImages) -> StorageObservation:
         """Raise: volumes are not built on each other."""
         raise SrOperationNotSupported(storage.sr_uuid)
 

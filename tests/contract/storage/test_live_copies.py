@@ -38,6 +38,7 @@ from tests.contract.hypervisors import (
     opened,
     running_hypervisor,
 )
+from tests.contract.storage import test_merges_at_rest as at_rest
 from tests.contract.storage.test_storage_contract import (
     FILES,
     an_sr,
@@ -234,7 +235,7 @@ async def test_a_guest_goes_on_in_overlays_and_its_snapshots_share_what_was_befo
         await storage.drop((more.orders[0],))
         for _ in range(2):
             seen = await merge_live(storage, hypervisor, merge, calm())
-            assert [disk.backing for disk in seen.disks] == [sources[0]]
+            assert [disk.backing for disk in seen.disks] == [sources[0], ""]
         wrong = DiskConfig(device="vdz", source="none", format="qcow2")
         with pytest.raises(OperationNotAllowed):
             await snapshot_live(storage, hypervisor, replace(more, overlays=(wrong,)), calm())
@@ -278,7 +279,7 @@ async def test_a_guest_that_stands_still_after_a_crash_is_copied_too(tmp_path: P
             )
             await storage.drop((*action.orders, *more.orders))
             merged = await merge_live(storage, guest.hypervisor, merge, calm())
-            assert [disk.backing for disk in merged.disks] == [source]
+            assert [disk.backing for disk in merged.disks] == [source, ""]
 
 
 @COPYING
@@ -410,3 +411,36 @@ async def test_what_a_guest_trims_is_freed_and_is_no_longer_read_from_its_snapsh
         held = Blocks(1 << 20)
         await QEMU_IMAGES.add_blocks(held, chain_place([path]), None, calm())
         assert [*held.runs()] == [(6, 8)]
+
+
+@COPYING
+@pytest.mark.parametrize("is_pull", [False, True])
+async def test_a_guest_merges_its_chain_into_one_image(
+    kind: str, storage_kind: str, is_pull: bool, tmp_path: Path
+) -> None:
+    async with (
+        an_sr(storage_kind, tmp_path) as (storage, sr),
+        hypervisor_beside(storage, kind) as hypervisor,
+    ):
+        merge = await at_rest.a_chain(storage, sr, has_data=storage_kind == FILES)
+        siblings = () if is_pull else (await at_rest.overlay(storage, sr, merge.top),)
+        path = Path(sr.device_config["location"], merge.above)
+        guest = config(disks=(DiskConfig(device="vda", source=str(path), format="qcow2"),))
+        await hypervisor.start(guest, paused=False)
+        merge = replace(merge, vm_uuid=guest.vm_uuid, incarnation=1, device="vda", is_pull=is_pull)
+
+        last = replace(merge, top=merge.base, base="", is_pull=True)
+        for each in (replace(merge, siblings=siblings), last):
+            for _ in range(2):
+                await merge_live(storage, hypervisor, each, calm())
+            await storage.delete(sr, each.top)
+            for sibling in each.siblings:
+                assert merge.base in {
+                    x.backing for x in (await storage.scan(sr)).disks if x.location == sibling
+                }
+                await storage.delete(sr, sibling)
+
+        await hypervisor.destroy(guest.vm_uuid, 1)
+        assert await names_in(storage, sr) == [merge.above]
+        if storage_kind == FILES:
+            at_rest.qemu_io(path, *at_rest.READS)

@@ -1,12 +1,22 @@
-"""Images of a disk that no guest has are merged: it reads the same, also if that is done twice or breaks off."""
+"""Offline merges with QEMU's tools: every disk reads the same, also after an interrupted merge."""
 
+import asyncio
 import subprocess
+import time
 import uuid
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from shared.protocol.storage import DiskOrder
+from host_agent.shell.commands.merges import assert_no_other_users
+from host_agent.shell.images.chains import header_of
+from host_agent.shell.images.image_map import QEMU_IMAGES
+from host_agent.shell.images.merges import build_on, take_back_merges
+from host_agent.shell.images.offline_merges import fenced
+from host_agent.shell.images.qemu_img import chain_place, fill
+from host_agent.shell.ports.storage import Cancelled, Storage, Work
+from shared.protocol.storage import DiskConfig, DiskOrder, MergeImages, StorageConfig
 from shared.xenapi.errors import SrBackendFailure
 from tests.contract.storage.test_storage_contract import (
     FILES,
@@ -18,43 +28,173 @@ from tests.contract.storage.test_storage_contract import (
     needs_qemu,
 )
 
-
-@pytest.mark.parametrize("kind", [MEMORY, pytest.param(FILES, marks=needs_qemu)])
-async def test_the_images_below_a_disk_at_rest_are_merged(kind: str, tmp_path: Path) -> None:
-    async with an_sr(kind, tmp_path) as (storage, sr):
-        names = [await empty_disk(storage, sr)]
-        for word in (7, 8, 9):
-            if kind == FILES:
-                write(tmp_path / "sr" / names[0], f"write -P {word} {word * 64}k 64k")
-            if word == 9:
-                break
-            name = f"{uuid.uuid4()}.qcow2"
-            below = names[0]
-            order = DiskOrder(
-                storage=sr, name=name, size=1 << 20, source=below, source_storage=sr, base=below
-            )
-            await storage.make((order,), calm())
-            names.insert(0, name)
-        above, top, base = names
-
-        for _ in range(2):
-            seen = await storage.merge(sr, (above, top, base), calm())
-            assert [(disk.location, disk.backing) for disk in seen.disks] == [(above, base)]
-        await storage.delete(sr, top)
-
-        assert sorted(await names_in(storage, sr)) == sorted([above, base])
-        if kind == FILES:
-            for word in (7, 8, 9):
-                write(tmp_path / "sr" / above, f"read -P {word} {word * 64}k 64k")
-        with pytest.raises(SrBackendFailure):
-            await storage.merge(sr, (base, above, above), calm())
+KINDS = pytest.mark.parametrize("kind", [MEMORY, pytest.param(FILES, marks=needs_qemu)])
+# What is written to each image, from the lowest, and what the uppermost then reads.
+WRITES = (
+    ("write -P 1 0 256k",),
+    ("write -P 2 64k 64k", "write -z 128k 64k", "write -P 2 512k 128k"),
+    ("write -P 3 512k 4k",),
+)
+READS = (
+    *("read -P 1 0 64k", "read -P 2 64k 64k", "read -P 0 128k 64k", "read -P 1 192k 64k"),
+    *("read -P 3 512k 4k", "read -P 2 516k 124k", "read -P 0 640k 384k"),
+)
 
 
-def write(image: Path, command: str) -> None:
-    said = subprocess.run(
-        ["qemu-io", "-f", "qcow2", "-c", command, str(image)],
-        check=True,
-        capture_output=True,
-        text=True,
+def qemu_io(image: Path, *commands: str) -> None:
+    options = [word for command in commands for word in ("-c", command)]
+    argv = ["qemu-io", "-f", "qcow2", *options, str(image)]
+    assert "failed" not in subprocess.run(argv, check=True, capture_output=True, text=True).stdout
+
+
+async def overlay(storage: Storage, sr: StorageConfig, below: str) -> str:
+    name = f"{uuid.uuid4()}.qcow2"
+    order = DiskOrder(
+        storage=sr, name=name, size=1 << 20, source=below, source_storage=sr, base=below
     )
-    assert "failed" not in said.stdout
+    await storage.make((order,), calm())
+    return name
+
+
+async def a_chain(storage: Storage, sr: StorageConfig, *, has_data: bool = True) -> MergeImages:
+    """Create three images, and return the commit of the second."""
+    names = [await empty_disk(storage, sr)]
+    for commands in WRITES:
+        if commands is not WRITES[0]:
+            names.append(await overlay(storage, sr, names[-1]))
+        if has_data:
+            qemu_io(Path(sr.device_config["location"], names[-1]), *commands)
+    base, top, above = names
+    return MergeImages(
+        vm_uuid="", incarnation=0, storage=sr, device="", above=above, top=top, base=base
+    )
+
+
+async def run_merge(storage: Storage, merge: MergeImages) -> None:
+    """Merge twice, as after a lost report, and delete the merged image."""
+    for _ in range(2):
+        await assert_no_other_users(storage, merge)
+        seen = await storage.merge(merge.storage, merge, calm(), lambda: 60.0)
+        assert (seen.disks[0].location, seen.disks[0].backing) == (merge.above, merge.base)
+    await storage.delete(merge.storage, merge.top)
+
+
+@KINDS
+@pytest.mark.parametrize("is_pull", [False, True])
+async def test_a_chain_is_merged_into_one_image(kind: str, is_pull: bool, tmp_path: Path) -> None:
+    async with an_sr(kind, tmp_path) as (storage, sr):
+        merge = replace(await a_chain(storage, sr, has_data=kind == FILES), is_pull=is_pull)
+        for each in (merge, replace(merge, top=merge.base, base="", is_pull=True)):
+            await run_merge(storage, each)
+            if kind == FILES:
+                qemu_io(tmp_path / "sr" / merge.above, *READS)
+        assert await names_in(storage, sr) == [merge.above]
+
+
+@KINDS
+async def test_only_images_that_the_command_names_may_depend_on_a_merge(
+    kind: str, tmp_path: Path
+) -> None:
+    async with an_sr(kind, tmp_path) as (storage, sr):
+        merge = await a_chain(storage, sr, has_data=kind == FILES)
+        for below in (merge.base, merge.top):
+            other = await overlay(storage, sr, below)
+            with pytest.raises(SrBackendFailure, match=other):
+                await run_merge(storage, merge)
+            await storage.delete(sr, other)
+        with pytest.raises(SrBackendFailure):
+            await storage.merge(sr, replace(merge, above=merge.base), calm(), lambda: 60.0)
+
+        sibling = await overlay(storage, sr, merge.top)
+        await run_merge(storage, replace(merge, siblings=(sibling,)))
+        if kind == FILES:
+            qemu_io(tmp_path / "sr" / sibling, *READS[:4], "read -P 2 512k 128k")
+
+
+@needs_qemu
+async def test_a_header_is_no_proof_that_a_killed_guest_finished_its_merge(tmp_path: Path) -> None:
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        merge = await a_chain(storage, sr)
+        disk = tmp_path / "sr" / merge.above
+        build_on(disk, disk.with_name(merge.base))
+        await run_merge(storage, merge)
+        qemu_io(disk, *READS)
+
+        pull = replace(merge, top=merge.base, base="", is_pull=True)
+        build_on(disk, None)
+        with pytest.raises(SrBackendFailure, match="lacks data"):
+            await storage.finish_merge(sr, pull)
+        take_back_merges([DiskConfig(device="vda", source=str(disk), layers=(pull.top,))])
+        qemu_io(disk, *READS)
+
+
+@needs_qemu
+async def test_a_cancelled_pull_leaves_the_disk_usable(tmp_path: Path) -> None:
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        pull = replace(await a_chain(storage, sr), is_pull=True)
+        shares: list[float] = []
+        with pytest.raises(Cancelled):
+            await storage.merge(sr, pull, Work(shares.append, lambda: bool(shares)), lambda: 60.0)
+        assert header_of(tmp_path / "sr" / pull.above).below == pull.top
+        qemu_io(tmp_path / "sr" / pull.above, *READS)
+
+
+@needs_qemu
+async def test_a_tool_is_killed_when_the_lease_ends_although_the_agent_hangs(
+    tmp_path: Path,
+) -> None:
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        merge = await a_chain(storage, sr)
+        argv = ["qemu-img", "commit", "-q", "-d", "-r", "1", str(tmp_path / "sr" / merge.top)]
+        with subprocess.Popen(argv) as tool:  # noqa: ASYNC220
+            try:
+                ends_at = time.monotonic() + 0.5
+                async with fenced(merge, lambda: ends_at - time.monotonic()):
+                    await asyncio.sleep(0)
+                    # This blocks the event loop, as in an agent that hangs.
+                    assert tool.wait(30) == -9
+                assert time.monotonic() >= ends_at
+            finally:
+                tool.kill()
+        await run_merge(storage, merge)
+        qemu_io(tmp_path / "sr" / merge.above, *READS)
+
+
+async def a_deep_chain(storage: Storage, sr: StorageConfig) -> list[str]:
+    """Create a chain whose options exceed the kernel's limit; return its images from the top."""
+    folder, first = Path(sr.device_config["location"]), await a_chain(storage, sr)
+    names = [await overlay(storage, sr, first.above), first.above, first.top, first.base]
+    template = (folder / names[0]).read_bytes()
+    while len(chain_place([folder / name for name in names]).arguments) <= 128 * 1024:
+        name = f"{uuid.uuid4()}.qcow2"
+        (folder / name).write_bytes(template.replace(first.above.encode(), names[0].encode()))
+        names.insert(0, name)
+    return names
+
+
+@needs_qemu
+async def test_a_chain_too_deep_for_one_argument_is_read(tmp_path: Path) -> None:
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        place = await storage.image_of(sr, (await a_deep_chain(storage, sr))[0], "qcow2")
+        async with QEMU_IMAGES.opened(place, writes=False) as image:
+            assert await image.read(64 * 1024, 1) == b"\2"
+
+
+@needs_qemu
+@pytest.mark.nightly
+async def test_a_chain_too_deep_for_one_argument_is_written_and_merged(tmp_path: Path) -> None:
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        folder, names = tmp_path / "sr", await a_deep_chain(storage, sr)
+        place = await storage.image_of(sr, names[0], "qcow2")
+        copy = await storage.image_of(sr, await empty_disk(storage, sr), "qcow2")
+        await fill(copy, place, 1 << 20, calm(), cache="writeback")
+        await fill(place, copy, 1 << 20, calm(), cache="writeback")
+        await storage.resize(sr, names[0], image_format="qcow2", size=2 << 20)
+        for is_pull in (False, True):
+            above, top, base, *layers = names
+            merge = MergeImages(
+                vm_uuid="", incarnation=0, storage=sr, device="", above=above, top=top, base=base
+            )
+            await run_merge(storage, replace(merge, layers=tuple(layers), is_pull=is_pull))
+            names.remove(top)
+        qemu_io(folder / names[0], *READS)

@@ -141,7 +141,7 @@ async def test_a_guest_that_was_told_its_images_has_them_merged(tmp_path: Path) 
             base=base,
         )
         seen = await merge_live(storage, hypervisor, merge, calm())
-        assert [disk.backing for disk in seen.disks] == [base]
+        assert [disk.backing for disk in seen.disks] == [base, ""]
 
 
 async def test_an_sr_s_mark_shows_nothing_of_the_host(tmp_path: Path) -> None:

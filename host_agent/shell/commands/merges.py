@@ -1,0 +1,76 @@
+"""Runs `MergeImages`: in the guest's QEMU, or offline if no guest has the images (ADR 64).
+
+An offline merge stops before the host's lease is lost. After that, the pool may use the images on
+another host (I17).
+"""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Final
+
+from host_agent.shell.commands.bulk_jobs import run_claimed
+from host_agent.shell.commands.carries_out import Host, Result, carries_out
+from host_agent.shell.commands.live_snapshots import merge_live
+from host_agent.shell.commands.pending_command import PendingCommand
+from host_agent.shell.ports.storage import Cancelled, MergeWrite, Storage, Work
+from shared.protocol.disk_places import boot_image
+from shared.protocol.storage import MergeImages, StorageObservation
+from shared.xenapi.errors import HostNotLive, SrBackendFailure
+
+DELAY_S_MAX: Final = 10.0
+
+
+@carries_out
+async def _(host: Host, pending: PendingCommand, merge: MergeImages) -> Result:
+    if merge.delay_s and not pending.is_cancelled:
+        await pending.interrupted.wait(timeout_s=min(merge.delay_s, DELAY_S_MAX))
+    if merge.vm_uuid:
+        return await _merge_live(host, pending, merge)
+    work = host.work_on(pending)
+
+    def lease_left_s() -> float:
+        return 0.0 if host.has_lost_lease(pending) else host.lease_left_s()
+
+    leased = Work(work.on_progress, lambda: work.is_cancelled() or lease_left_s() <= 0)
+    try:
+        leased.check()
+        async with _claim(host.storage, merge, leased) as guarded:
+            return await host.storage.merge(merge.storage, merge, guarded, lease_left_s)
+    except (Cancelled, SrBackendFailure, OSError) as error:
+        if lease_left_s() <= 0:
+            raise HostNotLive from error
+        raise
+
+
+async def _merge_live(
+    host: Host, pending: PendingCommand, merge: MergeImages
+) -> StorageObservation:
+    claim = _claim(host.storage, merge, host.work_on(pending))
+    job = partial(merge_live, host.storage, host.hypervisor, merge)
+    return await run_claimed(claim, job, may_be_running=pending.is_resumed)
+
+
+@asynccontextmanager
+async def _claim(storage: Storage, merge: MergeImages, work: Work) -> AsyncIterator[Work]:
+    """Check that the merge is safe, and claim its space."""
+    await assert_no_other_users(storage, merge)
+    write = MergeWrite(above=merge.above, source=merge.top, target=merge.target)
+    async with storage.claim_space(merge.storage, write, work) as guarded:
+        yield guarded
+
+
+async def assert_no_other_users(storage: Storage, merge: MergeImages) -> None:
+    """Check that only the images in the command depend on those that the merge changes or removes.
+
+    The log can lack a disk, for example after the pool was restored from a backup.
+
+    Raises:
+        SrBackendFailure: Another image depends on one of them.
+    """
+    changed = {merge.top} if merge.is_pull else {merge.top, merge.base}
+    known = {merge.top, merge.above, *merge.siblings, *map(boot_image, changed)}
+    for disk in (await storage.scan(merge.storage)).disks:
+        if disk.backing and disk.backing in changed and disk.location not in known:
+            why = f"{disk.location} also depends on {disk.backing}; scan the SR to register it"
+            raise SrBackendFailure("", "", why)
