@@ -157,6 +157,7 @@ class OtherOperationInProgress(XenApiError):
     def __init__(self, class_name: str, ref: str, operations: Mapping[TaskRef, str]) -> None:
         names, tasks = _one_or_braced(operations.values()), _one_or_braced(operations)
         super().__init__(class_name, ref, names, tasks)
+        self.tasks = tuple(operations)
 
     @property
     def in_the_way(self) -> str:

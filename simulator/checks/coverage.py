@@ -81,6 +81,7 @@ _CUTS: Final = {
 }
 _STORAGE: Final = {
     StorageTask.MERGE: Situation.HOST_DIED_IN_MERGE,
+    StorageTask.MERGE_AT_REST: Situation.HOST_DIED_IN_MERGE,
     StorageTask.IMPORT: Situation.HOST_DIED_IN_TRANSFER,
     StorageTask.EXPORT: Situation.HOST_DIED_IN_TRANSFER,
 }

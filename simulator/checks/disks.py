@@ -2,15 +2,20 @@
 
 Rules: no disk has two writers. When the pool has recovered, an SR has exactly the disks in the log, and their base images.
 The memory of a suspended guest exists as long as its VM is suspended, and is never resumed twice. No guest starts with half
-of an imported disk, which the log has as missing.
+of an imported disk, which the log has as missing, or during an offline merge. Once faults have
+ended, no chain keeps an unnecessary image.
 """
 
+from collections import Counter
 from contextlib import suppress
 from typing import Final
 
 from host_agent.shell.simulated.fabric_store import SimulatedDomain
 from host_agent.shell.simulated.storage import MARKER, SimulatedDisk, content_of, disk_key
-from pool_master.core.state.storage import StorageOperationRecord, StorageTask
+from pool_master.core.ha.planner import ALIVE
+from pool_master.core.rules.disks import children_of, layers_of, vbds_of_vdi
+from pool_master.core.rules.merges import merges_in_flight
+from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vdi
 from shared.protocol.codec import decode
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import VdiMissing
@@ -68,6 +73,7 @@ class DiskChecks:
 
     def _domain_started(self, host: str, domain: SimulatedDomain) -> None:
         self._started(host, domain)
+        self._check_not_merging(domain)
         for disk in domain.config.disks:
             if self._is_half(disk_key(host, disk)):
                 text = f"{domain.config.vm_uuid} starts with half of an import in {disk.source}"
@@ -95,13 +101,46 @@ class DiskChecks:
             *(f"only the log has the disk {name}" for name in sorted(known - there)),
             *(f"the memory of {vm_uuid} is gone" for vm_uuid in lost),
             *(f"the base image of {name} is gone" for name in self._broken()),
+            *(f"the chain of {name} has an unnecessary image" for name in self._too_deep()),
             *(f"the log has {name} as whole, after half of an import" for name in half & known),
         ]
 
     def merges(self) -> set[TaskRef]:
         """Return the tasks of the merges of images in flight."""
-        storage = self._checks.pool.in_flight(StorageOperationRecord)
-        return {task for task, x in storage.items() if x.kind is StorageTask.MERGE}
+        return {merge.task for merge in merges_in_flight(self._checks.pool)}
+
+    def _too_deep(self) -> list[str]:
+        """Return the disks whose chains have more images than their branching points explain."""
+        pool = self._checks.pool
+        chains = [layers_of(pool, disk) for disk in pool.vdis.values() if disk.managed]
+        # A merge waits while a disk is incomplete, or is not the only one that a guest has open.
+        blocked = {x.ref for chain in chains if chain[0].missing for x in chain}
+        users = Counter(x.ref for chain in chains for x in chain * self._guests(chain[0]))
+        return [
+            chain[0].location
+            for chain in chains
+            for image in chain[2:]
+            if len(children_of(pool, image.ref)) == 1
+            and image.ref not in blocked
+            and users[image.ref] <= 1
+        ]
+
+    def _guests(self, disk: Vdi) -> int:
+        """Return how many running VMs have the disk; one that has not plugged it counts twice."""
+        pool = self._checks.pool
+        vbds = vbds_of_vdi(pool, disk.ref)
+        alive = [vbd for vbd in vbds if pool.vms[vbd.config.VM].power_state in ALIVE]
+        return sum(1 if vbd.currently_attached else 2 for vbd in alive)
+
+    def _check_not_merging(self, domain: SimulatedDomain) -> None:
+        """Fail if a guest starts with a disk whose images a host may be merging offline."""
+        pool = self._checks.pool
+        names = {disk.source.rpartition("/")[2] for disk in domain.config.disks}
+        for disk in pool.vdis.values():
+            for task in disk.current_operations if disk.location in names else ():
+                merge = pool.in_flight(StorageOperationRecord).get(task)
+                if merge is not None and merge.kind is StorageTask.MERGE_AT_REST:
+                    self._checks.fail(DISKS, f"a guest starts during a merge of {disk.location}")
 
     def _is_half(self, key: str) -> bool:
         stored = self._cluster.storage

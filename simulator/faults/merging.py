@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from pool_master.core.rules.merges import merges_in_flight
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from simulator.faults.schedule import AgentCrash, MergeCrash, PowerCut, begin
 from simulator.world.cluster import Cluster, Host
 
@@ -32,8 +32,6 @@ async def crash_next_merge(
 
 def merging_host(cluster: Cluster, pool: Pool) -> Host | None:
     """Return a host that merges images now."""
-    merges = [
-        x for x in pool.in_flight(StorageOperationRecord).values() if x.kind is StorageTask.MERGE
-    ]
+    merges = merges_in_flight(pool)
     names = [pool.hosts[x.host].name_label for x in merges if x.host in pool.hosts]
     return next((host for host in cluster.hosts if host.name in names), None)

@@ -97,7 +97,7 @@ OF_STORAGE: Final[tuple[args.StorageArguments, ...]] = (
         devices={"0": "vda"},
     ),
     args.LiveDisk(incarnation=3, places={_VDI: "vdb"}),
-    args.Merge(place="vdb", incarnation=3),
+    args.Merge(place="vdb", incarnation=3, disk=_VDI, is_pull=True, locked=(_VDI,), delay_s=2.0),
     args.Revert(vm_operation=VmOperation.REVERTING, snapshot=OTHER_VM, shutdown=task(2)),
     args.Provision(
         vm_operation=VmOperation.PROVISION,

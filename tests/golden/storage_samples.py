@@ -42,6 +42,7 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
     ),
     sev.SrForgotten(sr=SR),
     sev.SrPromised(sr=SR, growth=2_199_023_255_552, is_overcommitted=True),
+    sev.VdiChainMeasured(vdi=VDI, depth=20, is_deep=True),
     sev.SrMeasured(sr=SR, physical_size=1_099_511_627_776, physical_utilisation=4_096),
     sev.PbdCreated(
         pbd=PBD,

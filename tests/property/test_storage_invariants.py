@@ -7,16 +7,18 @@ from hypothesis import given as with_any
 from hypothesis import strategies as st
 
 from pool_master.core.reconciler.commands import plan
-from pool_master.core.rules.disks import vbds_of_vm
-from pool_master.core.state.storage import StorageOperationRecord
+from pool_master.core.rules.disks import children_of, layers_of, vbds_of_vm
+from pool_master.core.rules.merges import cancel_blocking_merges, merges_in_flight
+from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.storage.live_disks import LIVE, OVERLAYS
 from pool_master.core.vm.reverting import decide_reverts
 from shared.protocol.messages import CommandFailed, CommandSucceeded, DiskSeen
-from shared.protocol.storage import CopyLiveDisks, MakeDisks, SnapshotLiveDisks
+from shared.protocol.storage import COALESCES, CopyLiveDisks, MakeDisks, SnapshotLiveDisks
 from shared.xenapi.enums import PowerState, VbdMode
 from shared.xenapi.refs import NULL
 from tests.support.facts import GIB, HOST, MASTER, OTHER_VM, config, host_described, seen
+from tests.support.merges import coalesce
 from tests.support.spec import Example, Outcome
 from tests.support.storage import (
     OTHER_VBD,
@@ -49,14 +51,16 @@ CALLS: Final = (
     "VBD.unplug",
     *("host answers",) * 5,
     "host fails",
+    *("coalesce",) * 3,
 )
+WITH_GUEST: Final = (*LIVE, StorageTask.MERGE)
 
 
 class World:
     """A pool with one host and two VMs that have one disk; clients pick from what is there."""
 
     def __init__(self) -> None:
-        able = host_described(1, capabilities=(OVERLAYS,))
+        able = host_described(1, capabilities=(OVERLAYS, COALESCES))
         self.example: Example = a_disk(vbd_created(OTHER_VBD, vm=OTHER_VM), able, hosts=1)
 
     @property
@@ -66,6 +70,8 @@ class World:
     def step(self, call: str, choice: int) -> None:
         if call.startswith("host"):
             self.answer(choice, goes_well=call == "host answers")
+        elif call == "coalesce":
+            coalesce(self.example.after(1))
         elif (arguments := self._arguments(call, choice)) is not None:
             self._take(self.example.when_called(call, *arguments))
         self.look()
@@ -79,6 +85,8 @@ class World:
     def _take(self, outcome: Outcome) -> None:
         if outcome.refusal is None:
             outcome.then_so()
+        else:
+            self.example.record(cancel_blocking_merges(self.pool, outcome.refusal), MASTER)
 
     def _arguments(self, call: str, choice: int) -> tuple[Any, ...] | None:
         of_class = {"VM": self.pool.vms, "VDI": self.pool.vdis, "VBD": self.pool.vbds}
@@ -197,7 +205,7 @@ class World:
             writers = [vbd for vbd in attached if vbd.config.mode is VbdMode.RW]
             assert len(writers) <= 1
             marks = vdi.current_operations
-            assert not attached or all(pool.operations[task].kind in LIVE for task in marks)
+            assert not attached or all(pool.operations[task].kind in WITH_GUEST for task in marks)
             assert vdi.parent == "OpaqueRef:NULL" or vdi.parent in pool.vdis
             assert all(task in pool.operations for task in vdi.current_operations)
         for vbd in pool.vbds.values():
@@ -208,25 +216,50 @@ class World:
             assert vm.parent == NULL or vm.parent in pool.vms
             assert vm.snapshot_of == NULL or vm.ref in pool.linked("VM.snapshots", vm.snapshot_of)
         for base in pool.vdis.values():
-            if not base.managed and not base.current_operations:
+            if not (base.managed or base.current_operations or base.merge_retry):
                 assert pool.linked("VDI.children", base.ref)
         assert all(
             each.is_behind_shutdown or plan(pool, [task])
             for task, each in pool.in_flight(StorageOperationRecord).items()
         )
+        for merge in merges_in_flight(pool):
+            self._check_merge(merge)
 
-    def _pending(self) -> bool:
-        return bool(self.pool.operations)
+    def _check_merge(self, merge: Any) -> None:
+        """Check that a merge has locked every disk that depends on its images."""
+        if merge.step:
+            return
+        pool, top = self.pool, self.pool.vdis[merge.vdi]
+        lower = top if merge.arguments.is_pull else pool.vdis[top.parent]
+        assert not top.managed
+        assert not lower.managed
+        assert len(children_of(pool, lower.ref)) == 1
+        for disk in pool.vdis.values():
+            if disk.managed and lower in layers_of(pool, disk):
+                assert list(disk.current_operations) == [merge.task]
+
+    def end_faults(self) -> None:
+        """Let all operations succeed, and all merges that the controller then starts."""
+        for _ in range(400):
+            if not coalesce(self.example.after(3_600)).pool.operations:
+                return
+            self.answer(0, goes_well=True)
+            self.check()
+        raise AssertionError("the merges do not end")
 
     def clear(self) -> None:
         """Let everything end well, and destroy all that is there."""
-        for _ in range(400):
-            if self._pending():
-                self.answer(0, goes_well=True)
+        self.end_faults()
         for vm in self.example.guests:
             if self.pool.vms[vm].power_state is not PowerState.HALTED:
                 self.example.when_called("VM.hard_shutdown", vm).then_so()
                 self.answer(0, goes_well=True)
+        self.end_faults()
+        # Each image is a branching point or directly below a disk, which bounds the depth.
+        for image in self.pool.vdis.values():
+            children = [self.pool.vdis[ref] for ref in children_of(self.pool, image.ref)]
+            assert image.managed or len(children) > 1 or children[0].is_pristine
+        for vm in self.example.guests:
             self.example.when_called("VM.destroy", vm).then_so()
         while disks := [x.ref for x in self.pool.vdis.values() if x.managed]:
             self.example.when_called("VDI.destroy", disks[0]).then_so()
@@ -256,12 +289,21 @@ A_SNAPSHOT_OF_A_GUEST: Final = [
     ("VDI.clone", 0),
     *[("host answers", 0)] * 2,
 ]
+# A start and a failure meet the merges of a chain whose snapshots are gone.
+MERGES: Final = [
+    *[("VDI.snapshot", 0), ("host answers", 0), ("VDI.resize", 0), ("host answers", 0)],
+    *[("VM.start", 0), ("host answers", 0), ("VM.hard_shutdown", 0), ("host answers", 0)],
+    *[("VDI.snapshot", 0), ("host answers", 0), ("VDI.destroy", 2), ("host answers", 0)],
+    *[("coalesce", 0), ("VM.start", 0), ("host fails", 0), ("coalesce", 0)],
+    *[("host answers", 0), ("host fails", 0)],
+]
 A_CLONE: Final = [("VM.clone", 0), ("host answers", 0), ("VDI.clone", 0), ("host answers", 0)]
 
 
 @settings(deadline=None)
 @example(TWO_STARTS)
 @example(A_CLONE)
+@example(MERGES)
 @example(A_SNAPSHOT_OF_A_GUEST)
 @example(A_REVERT)
 @example(A_REVERT_OF_A_GUEST)

@@ -14,8 +14,16 @@ from typing import Any, Final, NamedTuple
 from pool_master.core.apply.applies import applies
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import FenceDeviceFailed, HaPaused, HostsAwaited, HostSilent
-from pool_master.core.log.storage_events import SrPromised
+from pool_master.core.log.storage_events import SrPromised, VdiChainMeasured
 from pool_master.core.rules.alerts import alerts_of, last_alert
+from pool_master.core.rules.disks import LAYERS_MAX
+from pool_master.core.rules.merges import (
+    CHAIN_TOO_DEEP,
+    MERGE_FAILED,
+    disk_name,
+    failure_text,
+    retried_image,
+)
 from pool_master.core.rules.vm_traits import Trait, those
 from pool_master.core.rules.words import listed
 from pool_master.core.schema.units import format_size
@@ -31,7 +39,7 @@ from pool_master.core.state.alert import (
 from pool_master.core.state.changed import changed
 from pool_master.core.state.host import is_emulating
 from pool_master.core.state.pool import Pool, Touched
-from pool_master.core.state.storage import StorageOperationRecord, StorageTask
+from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vdi
 from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import moment_from_us
@@ -284,6 +292,9 @@ def _failed(pool: Pool, event: ev.TaskFailed) -> Raised:
     match event.error_info:
         case (UnsafeImage.code, UnsafeImage.status, image, why):
             text = f"{image} was not opened: {why}. See docs/how-to/runbook/unsafe-image.md."
+        case _ if image_left := retried_image(pool, pool.operations.get(event.task)):
+            text = failure_text(pool, image_left, event.error_info)
+            return _of_image(pool, image_left, MERGE_FAILED, text) if text else None
         case (SrBackendFailure.code, *_, why):
             return _without_storage(pool, pool.operations.get(event.task), why)
         case (PifConfigurationError.code, _, why):
@@ -296,6 +307,23 @@ def _failed(pool: Pool, event: ev.TaskFailed) -> Raised:
     elif isinstance(operation, StorageOperationRecord) and operation.sr in pool.srs:
         about = MessageClass.SR, pool.srs[operation.sr].uuid
     return Told("UNSAFE_IMAGE", 2, *about, text, image, is_once=True)
+
+
+def _of_image(pool: Pool, image: Vdi, name: str, text: str) -> Told:
+    sr = pool.srs[image.config.SR]
+    return Told(name, 3, MessageClass.SR, sr.uuid, text, image.uuid, is_once=True)
+
+
+def _chain_measured(pool: Pool, event: VdiChainMeasured) -> Raised:
+    disk = pool.vdis.get(event.vdi)
+    if disk is None or not event.is_deep or disk.config.SR not in pool.srs:
+        return None
+    text = (
+        f"The chain of {disk_name(pool, disk)} has {event.depth} images. Long chains are slow, and"
+        f" with {LAYERS_MAX} images or more, snapshots are full copies. Delete snapshots that you no"
+        " longer need, or see docs/how-to/runbook/disk-chains.md."
+    )
+    return _of_image(pool, disk, CHAIN_TOO_DEEP, text)
 
 
 def _without_storage(pool: Pool, operation: object, why: str) -> Raised:
@@ -463,6 +491,7 @@ ALERTS: Final[dict[type, Callable[[Pool, Any], Raised]]] = {
     HostsAwaited: _awaited,
     HaPaused: _paused_ha,
     SrPromised: _promised,
+    VdiChainMeasured: _chain_measured,
     ev.MasterElected: _elected,
     ev.PoolRestored: _restored,
     ev.SignInRefused: _guessed,

@@ -32,7 +32,7 @@ from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.replication import Replication, SiteReplication
 from pool_master.core.state.restart import Restart
 from pool_master.core.state.schedule import PowerOrder, SnapshotRun, Vmss
-from pool_master.core.state.storage import Pbd
+from pool_master.core.state.storage import MergeRetry, Pbd, Vdi
 from pool_master.core.state.task import Task
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import moment_from_us, moment_to_us
@@ -43,6 +43,7 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
     Downtime: ("since", "alerted_at"),
     Ejection: ("accepted_us",),
     Host: ("well_since_us", "lost_by_silence_at", "returns_until"),
+    MergeRetry: ("ended_at",),
     Pbd: ("scan_due",),
     PoolRecord: ("ha_restarts_held_until", "ha_paused_until"),
     Replication: ("not_before",),
@@ -178,6 +179,7 @@ _NESTED: Final[dict[type, tuple[str, ...]]] = {
     Evacuation: ("setbacks",),
     Host: ("away",),
     PoolRecord: ("schedules",),
+    Vdi: ("merge_retry",),
     Vm: ("replication", "site_replication", "downtime"),
 }
 

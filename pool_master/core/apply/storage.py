@@ -14,6 +14,7 @@ from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import Recorded
 from pool_master.core.rules.alerts import alerts_of
 from pool_master.core.rules.disks import device_names, vbds_of_vdi, vbds_of_vm
+from pool_master.core.rules.merges import CHAIN_TOO_DEEP, MERGE_FAILED
 from pool_master.core.rules.unknown_disks import note_gone
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
@@ -127,7 +128,28 @@ def _(pool: Pool, event: ev.VdiRebased, _recorded: Recorded, vdi: Vdi) -> Touche
         location=event.location or vdi.location,
         is_pristine=not (event.is_found or event.location),
     )
-    return pool.put(rebased)
+    # An image that lacked space for its commit may have been merged in the other direction.
+    return pool.put(rebased) + _forget_retry(pool, vdi.ref)
+
+
+def _forget_retry(pool: Pool, ref: VdiRef) -> Touched:
+    """Clear the failed merges of an image, and their alert, after its chain has changed."""
+    image = pool.vdis.get(ref)
+    if image is None or image.merge_retry is None:
+        return []
+    pool.put(changed(image, merge_retry=None))
+    return _drop_alerts(pool, MERGE_FAILED, image)
+
+
+def _drop_alerts(pool: Pool, name: str, vdi: Vdi) -> Touched:
+    over = [x.ref for x in pool.alerts.values() if (x.name, x.about) == (name, vdi.uuid)]
+    return [touched for ref in over for touched in pool.drop("message", ref)]
+
+
+@applies
+def _(pool: Pool, event: ev.VdiChainMeasured, _recorded: Recorded, vdi: Vdi) -> Touched:
+    pool.put(changed(vdi, is_deep=event.is_deep))
+    return [] if event.is_deep else _drop_alerts(pool, CHAIN_TOO_DEEP, vdi)
 
 
 @applies
@@ -184,7 +206,8 @@ def _drop_vdi(pool: Pool, ref: VdiRef) -> Touched:
     gone = pool.vdis.get(ref)
     if gone is None:
         return []
-    touched = pool.drop("VDI", ref)
+    touched = _forget_retry(pool, ref) + pool.drop("VDI", ref)
+    touched += _drop_alerts(pool, CHAIN_TOO_DEEP, gone) if gone.is_deep else []
     note_gone(pool, gone.config.SR, gone.location)
     vm = pool.vms.get(gone.image_of)
     if vm is not None and vm.suspend_VDI == ref:

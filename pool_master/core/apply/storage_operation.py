@@ -15,6 +15,7 @@ from pool_master.core.apply.vm import put_vm
 from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import Recorded, TaskFailed, TaskSucceeded
 from pool_master.core.rules.disks import layers_of, pbd_of
+from pool_master.core.rules.merges import after_failure, retried_image
 from pool_master.core.rules.unknown_disks import note_gone
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
@@ -57,7 +58,7 @@ VDI_MARKS: Final = {
     StorageTask.COPY: VdiOperation.COPY,
     StorageTask.COPY_LIVE: VdiOperation.COPY,
     StorageTask.MOVE: VdiOperation.MIRROR,
-    StorageTask.MERGE: VdiOperation.DESTROY,
+    StorageTask.MERGE: VdiOperation.UPDATE,
     StorageTask.MERGE_AT_REST: VdiOperation.UPDATE,
     StorageTask.RESIZE: VdiOperation.RESIZE,
     StorageTask.DESTROY: VdiOperation.DESTROY,
@@ -110,9 +111,9 @@ def _srs_of(operation: StorageOperationRecord) -> list[SrRef]:
 
 
 def _vdis_of(operation: StorageOperationRecord) -> list[VdiRef]:
-    return list(
-        dict.fromkeys((operation.vdi, *(new_disk.source for new_disk in operation.new_disks)))
-    )
+    arguments, sources = operation.arguments, (x.source for x in operation.new_disks)
+    locked = arguments.locked if isinstance(arguments, args.Merge) and not operation.step else ()
+    return list(dict.fromkeys((operation.vdi, *sources, *locked)))
 
 
 def _mark(pool: Pool, operation: StorageOperationRecord) -> Touched:
@@ -184,6 +185,8 @@ def end_storage_operation(
     if isinstance(event, TaskFailed) and event.error_info[:1] == (HostNotLive.code,):
         # The host had lost its lease, and looked no more at what it had begun.
         _note_unknown(pool, operation, now)
+    if isinstance(event, TaskFailed) and (image := retried_image(pool, operation)):
+        pool.put(changed(image, merge_retry=after_failure(pool, image, event.error_info, now)))
     for new_disk in operation.new_disks:
         for uuid in (new_disk.uuid, new_disk.base):
             note_gone(pool, new_disk.config.SR, uuid)

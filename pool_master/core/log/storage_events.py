@@ -133,6 +133,14 @@ class VdiMeasured(Event, frozen=True, kw_only=True):
     content: str = ""
 
 
+class VdiChainMeasured(Event, frozen=True, kw_only=True):
+    """The disk's chain of `depth` images has become deep enough for an alert, or is short again."""
+
+    vdi: VdiRef
+    depth: int
+    is_deep: bool
+
+
 class VdiReplaced(Event, frozen=True, kw_only=True):
     """The disk `by` took the place of this one in its VM, and this one's snapshots now belong to it."""
 

@@ -51,7 +51,7 @@ from pool_master.core.recovery.restart_waits import (
 )
 from pool_master.core.rules.affinity import place_of
 from pool_master.core.rules.defects import isolate
-from pool_master.core.rules.disks import attach_error
+from pool_master.core.rules.disks import attach_error, merge_error
 from pool_master.core.rules.needs import Awaited, StartOrder, awaited_by, start_order
 from pool_master.core.rules.placement import (
     choose_among,
@@ -380,7 +380,8 @@ class _Starts:
         if not _is_down(vm):
             is_awaited = delays_later_orders(pool, vm, now)
             return RestartAttempt.BUSY if is_awaited else RestartAttempt.LATER, NULL_HOST
-        if now < owed.not_before or restart_error(vm) is not None:
+        # The controller cancels a merge of the VM's disks.
+        if now < owed.not_before or restart_error(vm) or merge_error(pool, [vm.ref]):
             return RestartAttempt.LATER, NULL_HOST
         waits = awaited_by(pool, vm, since=owed.due_at, now=now)
         if waits is not Awaited.NOTHING and not is_overdue(owed, now):

@@ -4,7 +4,7 @@ Rules: pure functions of the Pool, shared by deciders, reconciler and `apply`, s
 attachments and the refusals always agree.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from pool_master.core.rules.responsiveness import reachable_hosts
@@ -13,6 +13,7 @@ from pool_master.core.schema.marshal import INT64
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import (
+    MERGES,
     Pbd,
     Sr,
     StorageOperationRecord,
@@ -319,21 +320,40 @@ def has_no_disk(vbd: Vbd) -> bool:
     return vbd.config.empty or vbd.config.VDI == NULL_VDI
 
 
-def attach_error(pool: Pool, vm: Vm) -> XenApiError | None:
-    """Return why a domain of the VM could not have all its disks now; None if it could."""
+def attach_error(pool: Pool, vm: Vm, *, ignores_merges: bool = False) -> XenApiError | None:
+    """Return why a domain of the VM could not have all its disks now; None if it could.
+
+    `ignores_merges` is for planning: a start cancels the merges in its way and waits for them.
+    """
     for vbd in vbds_of_vm(pool, vm.ref):
-        if not has_no_disk(vbd) and (error := disk_error(pool, vbd)):
+        if not has_no_disk(vbd) and (error := disk_error(pool, vbd, ignores_merges=ignores_merges)):
             return error
     return None
 
 
+def merge_error(pool: Pool, vms: Iterable[VmRef]) -> OtherOperationInProgress | None:
+    """Return an error that names the merges that have locked disks of these VMs, if any."""
+    disks = (vdi_in(pool, x) for vm in vms for x in vbds_of_vm(pool, vm) if not has_no_disk(x))
+    for disk in disks:
+        if marks := {x: mark for x, mark in disk.current_operations.items() if is_merge(pool, x)}:
+            return OtherOperationInProgress("VDI", disk.ref, marks)
+    return None
+
+
+def is_merge(pool: Pool, task: TaskRef) -> bool:
+    """Return whether the task is a merge in flight."""
+    operation = pool.operations.get(task)
+    return isinstance(operation, StorageOperationRecord) and operation.kind in MERGES
+
+
 def lasting_disk_error(pool: Pool, vm: Vm) -> XenApiError | None:
     """Return the same, but for what passes by itself: an operation on a disk, such as the snapshot for each copy."""
-    errors = [disk_error(pool, x) for x in vbds_of_vm(pool, vm.ref) if not has_no_disk(x)]
+    vbds = (vbd for vbd in vbds_of_vm(pool, vm.ref) if not has_no_disk(vbd))
+    errors = [disk_error(pool, vbd, ignores_merges=True) for vbd in vbds]
     return next((x for x in errors if x and not isinstance(x, OtherOperationInProgress)), None)
 
 
-def disk_error(pool: Pool, vbd: Vbd) -> XenApiError | None:
+def disk_error(pool: Pool, vbd: Vbd, *, ignores_merges: bool = False) -> XenApiError | None:
     """Return why the disk could not be attached to a domain of its VM now; None if it could."""
     vdi = pool.vdis[vbd.config.VDI]
     writes = vbd.config.mode is VbdMode.RW
@@ -344,7 +364,9 @@ def disk_error(pool: Pool, vbd: Vbd) -> XenApiError | None:
     if writes and vdi.config.read_only:
         return VdiReadonly(vdi.ref)
     if marks := {
-        task: mark for task, mark in vdi.current_operations.items() if _excludes(pool, task)
+        task: mark
+        for task, mark in vdi.current_operations.items()
+        if _excludes(pool, task, vbd) and not (ignores_merges and is_merge(pool, task))
     }:
         return OtherOperationInProgress("VDI", vdi.ref, marks)
     if is_held_against(pool, vdi, for_vm=vbd.config.VM, writes=writes):
@@ -352,14 +374,16 @@ def disk_error(pool: Pool, vbd: Vbd) -> XenApiError | None:
     return None
 
 
-def _excludes(pool: Pool, task: TaskRef) -> bool:
+def _excludes(pool: Pool, task: TaskRef, vbd: Vbd) -> bool:
     """Whether a disk can be attached only after this task.
 
-    If a guest ends while its disks are copied, the copy fails: a restart does not wait for it.
+    If a guest ends while it copies or merges its disks, that fails: a restart does not wait for it.
     """
     match pool.operations.get(task):
         case StorageOperationRecord(kind=StorageTask.COPY_LIVE):
             return False
+        case StorageOperationRecord(vm=vm, arguments=args.Merge(disk=disk)):
+            return (vm, disk) != (vbd.config.VM, vbd.config.VDI)
         case _:
             return True
 

@@ -202,7 +202,7 @@ def needs_of(pool: Pool, vm: Vm) -> Needs:
 
 def boot_error(pool: Pool, vm: Vm, host: HostRef) -> XenApiError | None:
     """Return why `vm` could not boot on `host`; None if it could (order: XenAPI reference 1.6)."""
-    return host_error(pool, needs_of(pool, vm), host) or attach_error(pool, vm)
+    return host_error(pool, needs_of(pool, vm), host) or attach_error(pool, vm, ignores_merges=True)
 
 
 def host_error(
@@ -327,7 +327,7 @@ def possible_hosts(pool: Pool, vm: Vm) -> list[HostRef]:
 
 def fitting_hosts(pool: Pool, vm: Vm) -> list[HostRef]:
     """Return the hosts for which `boot_error` returns None."""
-    if attach_error(pool, vm):
+    if attach_error(pool, vm, ignores_merges=True):
         return []
     needs = needs_of(pool, vm)
     return [host for host in pool.hosts if host_error(pool, needs, host) is None]
@@ -335,7 +335,7 @@ def fitting_hosts(pool: Pool, vm: Vm) -> list[HostRef]:
 
 def hosts_if_memory_freed(pool: Pool, vm: Vm) -> list[HostRef]:
     """Return the hosts on which the VM could boot now if other VMs freed their memory there."""
-    if attach_error(pool, vm):
+    if attach_error(pool, vm, ignores_merges=True):
         return []
     needs = needs_of(pool, vm)
     return [

@@ -291,10 +291,18 @@ class Provision(Arguments, frozen=True):
 
 
 class Merge(Arguments, frozen=True):
-    """The device name of the disk in the running domain, which has this incarnation."""
+    """A merge of images. In a live merge, the guest's incarnation has `disk` as the device `place`.
+
+    `is_pull`: the image is copied into its child, not committed into its parent. `locked` are all
+    disks that depend on the images. The host waits for `delay_s` before it starts.
+    """
 
     place: str
     incarnation: int
+    disk: VdiRef = NULL_VDI
+    is_pull: bool = False
+    locked: tuple[VdiRef, ...] = ()
+    delay_s: float = 0.0
 
 
 StorageArguments = (

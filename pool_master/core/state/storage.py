@@ -6,7 +6,7 @@ of the Pool. The user's settings of a disk or device are in VdiConfig and VbdCon
 
 from datetime import datetime
 from enum import StrEnum
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Final
 
 from msgspec import Struct
 
@@ -121,6 +121,20 @@ class VdiConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     tags: Annotated[tuple[str, ...], rw("user-specified tags for categorization purposes")] = ()
 
 
+class MergeRetry(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The unsuccessful attempts to merge or delete an unnecessary image.
+
+    `is_interrupted`: the last one, which ended at `ended_at`, gave way to another operation.
+    `awaited_free_bytes`: it lacked space, and is retried early once the SR has this much free.
+    """
+
+    ended_at: datetime = EPOCH
+    is_interrupted: bool = False
+    failures: int = 0
+    interruptions: int = 0
+    awaited_free_bytes: int = 0
+
+
 class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """VDI: a disk.
 
@@ -129,6 +143,7 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     `image_of`: the VM whose memory it was created for, or between whose disks it moved; the pool deletes it when that VM no
     longer needs it.
     `content`: the uuid of the image that was imported into it, while nobody has written to it since.
+    `is_deep`: an alert says that its chain has too many images.
     """
 
     ref: VdiRef
@@ -138,6 +153,8 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     is_incomplete: bool = False
     image_of: VmRef = NULL_VM
     content: str = ""
+    is_deep: bool = False
+    merge_retry: MergeRetry | None = None
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     current_operations: Annotated[
         dict[TaskRef, VdiOperation], runtime("what is being done to it, by task")
@@ -220,6 +237,9 @@ class StorageTask(StrEnum):
     DESTROY = "destroy"
     IMPORT = "import"
     EXPORT = "export"
+
+
+MERGES: Final = (StorageTask.MERGE, StorageTask.MERGE_AT_REST)
 
 
 class NewDisk(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -15,7 +15,14 @@ from pool_master.core.log.storage_events import (
     VdiMeasured,
     VdiRebased,
 )
-from pool_master.core.rules.disks import LAYERS_MAX, is_reset_for, layers_of, vbds_of_vm, vdi_in
+from pool_master.core.rules.disks import (
+    LAYERS_MAX,
+    is_reset_for,
+    layers_of,
+    merge_error,
+    vbds_of_vm,
+    vdi_in,
+)
 from pool_master.core.rules.sr_types import QCOW2
 from pool_master.core.rules.unknown_disks import BASE_COPY
 from pool_master.core.state import arguments as args
@@ -81,12 +88,15 @@ def accept_live(
     Raises:
         HostOffline: the VM's host is lost.
         OtherOperationInProgress: another such operation on this VM is running: its host does one at a time.
+            Or images of its disks are being merged.
         VdiOnBootModeIncompatibleWithOperation: what the guest writes does not reach one of the disks.
         OperationNotAllowed, SrOperationNotSupported: a disk cannot get an overlay, as its memory requires.
     """
     if pool.is_host_offline(vm):
         raise HostOffline(vm.resident_on)
     _assert_alone(pool, vm)
+    if error := merge_error(pool, [vm.ref]):
+        raise error
     if any(vbd.currently_attached and is_reset_for(vdi_in(pool, vbd), vbd) for vbd in vbds):
         raise VdiOnBootModeIncompatibleWithOperation()
     is_saved = vm.power_state is PowerState.SUSPENDED

@@ -6,7 +6,7 @@ Rule: whole disks are sent only if the client says so, by VM.migrate_send.
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import disks_of, reaches, vdi_in
+from pool_master.core.rules.disks import disks_of, merge_error, reaches, vdi_in
 from pool_master.core.rules.replicas import is_being_copied
 from pool_master.core.rules.vm_operations import operation_error
 from pool_master.core.schema.datamodel import EMPTY_MAP, operation
@@ -77,6 +77,8 @@ def _to_its_copy(
     ]
     if order is None or not left or not reaches(pool, host, order.sr):
         return []
+    if error := merge_error(pool, [vm.ref, order.replica]):
+        raise error
     if twins_there(pool, vm, [(vbd, order.sr) for vbd in left]):
         vdi_map = {vbd.config.VDI: order.sr for vbd in left}
         move = Relocation(vm.ref, {HOST: host}, vdi_map, vif_map=EMPTY_MAP, options=options)

@@ -13,7 +13,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.defects import despite_defects, failed_by_defect, named
-from pool_master.core.rules.disks import disks_of, vbds_of_vdi, vbds_of_vm, vdi_in
+from pool_master.core.rules.disks import disks_of, merge_error, vbds_of_vdi, vbds_of_vm, vdi_in
 from pool_master.core.rules.lookup import vm_of
 from pool_master.core.rules.remaking import Way, remade
 from pool_master.core.rules.scopes import with_rights_of
@@ -47,6 +47,8 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
     guard_vm(snapshot, VmOperation.REVERT)
     vm = vm_of(pool, snapshot.snapshot_of)
     guard_vm(vm, VmOperation.REVERTING)
+    if error := merge_error(pool, [vm.ref]):
+        raise error  # The old disks could not be deleted afterwards.
     new_disks = tuple(
         cloned_disk(pool, context, unused_vdi(pool, vdi_in(pool, vbd), VdiOperation.CLONE), number)
         for number, vbd in enumerate(disks_of(pool, snapshot))

@@ -21,7 +21,8 @@ from pool_master.core.log import schedule_events as cev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.clock import occurrence_id
 from pool_master.core.rules.defects import despite_defects, failed_by_defect
-from pool_master.core.rules.disks import disks_of, vbds_of_vdi, vdi_in
+from pool_master.core.rules.disks import disks_of, merge_error, vbds_of_vdi, vdi_in
+from pool_master.core.rules.merges import cancel_blocking_merges
 from pool_master.core.schema.sizes import SNAPSHOTS_MAX
 from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.changed import changed
@@ -136,7 +137,7 @@ def _next_turn(
             turn = SnapshotTurn(vm=vm.ref, snapshot=created_vm(own), task=own.task)
             return [*taken, _advanced(run, turn)]
     if own.now < run.advanced_at + BUSY_MAX:
-        return []
+        return list(dict.fromkeys(x for error in busy for x in cancel_blocking_merges(pool, error)))
     each = ((vm, replace(own, command_id=f"{own.command_id}/{vm.uuid}")) for vm in left)
     return [
         event
@@ -174,14 +175,18 @@ def _after_step(pool: Pool, run: SnapshotRun, turn: SnapshotTurn, own: Context) 
     if unused:
         try:
             events = destroy_vdi(pool, replace(own, label="VDI.destroy"), pool.vdis[unused[0]])
-        except OtherOperationInProgress:
+        except OtherOperationInProgress as error:
             if own.now < run.advanced_at + BUSY_MAX:
-                return []
+                return cancel_blocking_merges(pool, error)
             raise
         return [*events, _advanced(run, changed(turn, task=own.task, unused=unused[1:]))]
     old = None if new is None or run.is_cancelling else _too_old(pool, run, new, own.now)
     if old is None:
         return [cev.SnapshotTurnEnded(task=run.task, vm=turn.vm)]
+    if merging := merge_error(pool, [old.ref]):
+        if own.now < run.advanced_at + BUSY_MAX:
+            return cancel_blocking_merges(pool, merging)
+        raise merging
     # The snapshot goes before its disks, so that nobody reverts to half of it; but only if these can go, too.
     disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, old)]
     own_disks = [x for x in disks if x.is_a_snapshot and len(vbds_of_vdi(pool, x.ref)) == 1]

@@ -15,7 +15,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.storage_events import VdiDestroyed
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.compatibility import compatibility_error
-from pool_master.core.rules.disks import image_named
+from pool_master.core.rules.disks import image_named, merge_error
 from pool_master.core.rules.domains import acts_on, domain_left, has_machine, resumed
 from pool_master.core.rules.placement import boot_error, choose_host
 from pool_master.core.rules.vm_operations import operation_error
@@ -77,7 +77,7 @@ def resume(pool: Pool, context: Context, vm: Vm, start_paused: bool, force: bool
 
     XenAPI reference 1.3 and 1.7.
     """
-    if error := operation_error(vm, VmOperation.RESUME) or _memory_error(pool, vm):
+    if error := operation_error(vm, VmOperation.RESUME) or _resume_error(pool, vm):
         raise error
     unfit = () if force else tuple(h for h in pool.hosts if cpu_error(pool, vm, h))
     host = choose_host(pool, vm, context.chance, without=unfit)
@@ -98,7 +98,7 @@ def accept_resume_on(
     pool: Pool, context: Context, vm: Vm, host: Host, *, is_paused: bool, force: bool
 ) -> list[ev.Event]:
     """Return the events of VM.resume_on, after all of its checks except overcommit protection."""
-    if error := operation_error(vm, VmOperation.RESUME_ON) or _memory_error(pool, vm):
+    if error := operation_error(vm, VmOperation.RESUME_ON) or _resume_error(pool, vm):
         raise error
     error = boot_error(pool, vm, host.ref)
     if error is None and not force:
@@ -109,9 +109,9 @@ def accept_resume_on(
     return [accepted, *desired_after(vm, VmOperation.RESUME_ON)]
 
 
-def _memory_error(pool: Pool, vm: Vm) -> XenApiError | None:
+def _resume_error(pool: Pool, vm: Vm) -> XenApiError | None:
     is_there = vm.suspend_image or vm.suspend_VDI in pool.vdis
-    return None if is_there else VmHasNoSuspendVdi(vm.ref)
+    return merge_error(pool, [vm.ref]) if is_there else VmHasNoSuspendVdi(vm.ref)
 
 
 def _resume(

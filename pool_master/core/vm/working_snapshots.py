@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.disks import disks_of, vdi_in
+from pool_master.core.rules.disks import disks_of, is_merge, vdi_in
 from pool_master.core.state.backup import BackupAction, BackupSchedule, BackupWork
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
@@ -95,7 +95,9 @@ def delete_with_disks(pool: Pool, snapshot: Vm) -> ev.Event:
 def is_in_use(pool: Pool, snapshot: Vm) -> bool:
     """Return whether an operation, such as an export, uses a snapshot or one of its disks."""
     disks = (vdi_in(pool, vbd) for vbd in disks_of(pool, snapshot))
-    return bool(snapshot.current_operations) or any(disk.current_operations for disk in disks)
+    tasks = (task for disk in disks for task in disk.current_operations)
+    # A deletion cancels the merges that it has to wait for.
+    return bool(snapshot.current_operations) or not all(is_merge(pool, task) for task in tasks)
 
 
 def is_backing_up(pool: Pool, name: str) -> bool:

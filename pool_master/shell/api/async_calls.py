@@ -10,6 +10,7 @@ from pool_master.core.state.task import Task
 from pool_master.shell.api.caller import LeaderServices, ShellAnswers, caller_of_task
 from pool_master.shell.api.in_task import in_task
 from pool_master.shell.api.leader import LEADER_LOOK_S, Leader
+from pool_master.shell.api.merge_yield import cancel_merges_for
 from pool_master.shell.api.outcomes import ending, failed, outcome_of
 from pool_master.shell.api.requests import request_of
 from pool_master.shell.http.calls import Failure
@@ -99,6 +100,7 @@ class AsyncCalls:
                 # As of a result that is too large for the log.
                 decide = ending(Failure(error.description))
             except XenApiError as error:
+                await cancel_merges_for(error, services.writer)
                 pause_s = await pause_after(error, services.changes, pause_s, began)
             else:
                 return

@@ -23,6 +23,7 @@ from pool_master.shell.api.event_calls import watched_s
 from pool_master.shell.api.hidden import without_hidden
 from pool_master.shell.api.in_task import in_task
 from pool_master.shell.api.leader import LEADER_LOOK_S, Leader
+from pool_master.shell.api.merge_yield import cancel_merges_for
 from pool_master.shell.api.outcomes import has_succeeded, outcome_of, result_of
 from pool_master.shell.api.repeated import RepeatedCalls, call_id, first_with_key, keyed_id
 from pool_master.shell.api.requests import request_of
@@ -308,6 +309,7 @@ class Api:
                 if not caller.message.waits:
                     raise
                 services = self.leader.services or services
+                await cancel_merges_for(error, services.writer)
                 pause_s = await pause_after(error, services.changes, pause_s, began)
                 self.sessions.use(caller.session.ref)
 

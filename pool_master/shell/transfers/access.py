@@ -23,8 +23,10 @@ from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.deletion import is_briefly_busy
 from pool_master.core.storage.transfers import DiskTransfer, unused_task
 from pool_master.core.vm.transfers import TRANSFER, decide_begun, decide_given_up, is_kept
+from pool_master.shell.api.async_calls import RETRY_S_MIN
 from pool_master.shell.api.caller import LeaderServices, actor_of, rights_of
 from pool_master.shell.api.dispatch import TASK_WAIT_S, Api
+from pool_master.shell.api.merge_yield import cancel_merges_for
 from pool_master.shell.api.outcomes import failed, has_succeeded
 from pool_master.shell.api.requester import requester
 from pool_master.shell.hosts.host_disk import HostDisk, TransferBroken
@@ -206,13 +208,16 @@ class TransferCaller:
             with suppress(_BrieflyBusy):
                 return await self.submit(decide_when_free)
             # What keeps it busy is still being written to the log.
-            await self.services.changes.wait(request.vdi, TASK_WAIT_S)
+            await self.services.changes.wait(request.vdi, RETRY_S_MIN)
 
     async def until_free(self, vdi: VdiRef) -> None:
         """Wait while the disk's images are merged or snapshotted, which the client may not have begun."""
         changes = self.services.changes
         while is_briefly_busy(self.pool, vdi) and not changes.has_ended:
-            await changes.wait(vdi, TASK_WAIT_S)
+            busy = _BrieflyBusy("VDI", vdi, self.pool.vdis[vdi].current_operations)
+            await cancel_merges_for(busy, self.services.writer)
+            if is_briefly_busy(self.pool, vdi):
+                await changes.wait(vdi, RETRY_S_MIN)
 
     async def conclude(self, disk: HostDisk) -> None:
         """Let a host finish its answer to a client that was sent there, as soon as the result is in the log."""

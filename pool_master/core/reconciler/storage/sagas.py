@@ -8,7 +8,8 @@ from pool_master.core.log.context import Context
 from pool_master.core.reconciler.storage.new_disks import COPY_LIVE, MAKE, SNAPSHOT_LIVE
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
-from pool_master.core.storage.deletion import DESTROY, MERGE, MERGE_AT_REST
+from pool_master.core.storage.deletion import DESTROY
+from pool_master.core.storage.merges import MERGE
 from pool_master.core.storage.operations import StorageSaga
 from pool_master.core.storage.pbd import ATTACH, DETACH
 from pool_master.core.storage.sr import FORGET, SCAN
@@ -34,7 +35,7 @@ STORAGE_SAGAS: Final[Mapping[StorageTask, StorageSaga]] = {
     StorageTask.SNAPSHOT_LIVE: SNAPSHOT_LIVE,
     StorageTask.DESTROY: DESTROY,
     StorageTask.MERGE: MERGE,
-    StorageTask.MERGE_AT_REST: MERGE_AT_REST,
+    StorageTask.MERGE_AT_REST: MERGE,
     StorageTask.RESIZE: RESIZE,
     StorageTask.IMPORT: IMPORT,
     StorageTask.EXPORT: EXPORT,

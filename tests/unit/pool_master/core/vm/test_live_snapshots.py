@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
+from pool_master.core.log import storage_events as sev
 from pool_master.core.reconciler.commands import plan
 from pool_master.core.rules.disks import layers_of, names_below
 from pool_master.core.state.savepoint import decode_pool, encode_pool
@@ -35,6 +36,7 @@ from tests.support.facts import (
     task,
     vm_started,
 )
+from tests.support.merges import coalesce
 from tests.support.spec import Example
 from tests.support.storage import (
     OTHER_VDI,
@@ -173,11 +175,11 @@ def snapped_live(*names: str) -> tuple[Example, list[VmRef]]:
 
 
 def lose(example: Example, snapshot: VmRef) -> Example:
-    """Destroy a snapshot's disk."""
+    """Destroy a snapshot's disk, and run the coalescing controller."""
     (vbd,) = record(example, "VM", snapshot)["VBDs"]
     disk = record(example, "VBD", vbd)["VDI"]
     example = example.when_called("VDI.destroy", disk).then_so()
-    return host_did(example, example._commands).then_so()
+    return coalesce(host_did(example, example._commands).then_so())
 
 
 def test_images_that_no_snapshot_keeps_apart_are_merged_while_the_guest_runs() -> None:
@@ -226,7 +228,7 @@ def test_images_of_all_disks_are_merged_one_disk_after_another() -> None:
         example = host_did(example, example._commands).then_so()
 
     merged = list[str]()
-    while operations := example.pool.in_flight(StorageOperationRecord):
+    while operations := coalesce(example).pool.in_flight(StorageOperationRecord):
         ((_, command),) = plan(example.pool, [*operations])
         if isinstance(command.action, MergeImages):
             merged.append(command.action.device)
@@ -341,12 +343,9 @@ def test_a_scan_takes_no_merge_for_complete_whose_end_was_not_reported() -> None
 
 def test_the_lowest_images_are_merged_first_as_a_merge_may_have_ended_unseen() -> None:
     example, kept = snapped_live("first", "second", "third")
-    for snapshot in kept[:2]:
-        example = lose(example, snapshot)
-    example = example.and_given(ev.VmPaused(vm=VM))
-    for operation in list(example.pool.in_flight(StorageOperationRecord)):
-        example.and_given(ev.TaskFailed(task=operation, error_info=("VM_BAD_POWER_STATE",)))
-    example = lose(example.and_given(ev.VmUnpaused(vm=VM)), kept[2])
+    disks = [disk.ref for disk in example.pool.vdis.values() if disk.is_a_snapshot]
+    assert len(disks) == len(kept)
+    coalesce(example.and_given(*(sev.VdiDestroyed(vdi=disk) for disk in disks)))
 
     (merging,) = example.pool.in_flight(StorageOperationRecord).values()
     ((_, command),) = plan(example.pool, [merging.task])

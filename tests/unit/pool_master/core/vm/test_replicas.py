@@ -20,7 +20,7 @@ from pool_master.shell.log.changes import Changes
 from pool_master.shell.transfers.access import TransferCaller
 from shared.protocol.codec import EPOCH
 from shared.protocol.messages import CommandSucceeded
-from shared.protocol.storage import DeleteDisk, MergeImages
+from shared.protocol.storage import COALESCES, DeleteDisk, MergeImages
 from shared.xenapi.enums import HostOperation
 from shared.xenapi.refs import SrRef, VbdRef, VdiRef, VmRef, VtpmRef, derive_ref
 from tests.support.facts import (
@@ -30,10 +30,12 @@ from tests.support.facts import (
     POOL,
     VM,
     a_pool,
+    host_described,
     live_host,
     vm_created,
     vm_started,
 )
+from tests.support.merges import coalesce, running_merge
 from tests.support.spec import Example, given
 from tests.support.storage import (
     SR,
@@ -193,7 +195,7 @@ def _done(example: Example) -> Example:
 
 
 @pytest.mark.parametrize("is_snapshot", [True, False])
-def test_images_below_a_snapshot_are_merged_and_those_of_a_vm_that_may_start_are_not(
+def test_images_below_a_replica_are_merged_unless_a_running_vm_may_plug_its_disk(
     *, is_snapshot: bool
 ) -> None:
     example, names = merging(is_snapshot=is_snapshot)
@@ -219,13 +221,19 @@ def test_images_below_a_snapshot_are_merged_and_those_of_a_vm_that_may_start_are
 
 async def test_who_wants_what_a_disk_holds_waits_until_the_images_below_it_are_merged() -> None:
     example, _ = merging(is_snapshot=True)
-    changes, writer = Changes(), SimpleNamespace(pool=example.pool)
+
+    async def submit(proposal: Any) -> None:
+        example.record(proposal.decide(example.pool))
+
+    changes, writer = Changes(), SimpleNamespace(pool=example.pool, term=1, submit=submit)
+    writer.tail, writer.context = SimpleNamespace(position=1), lambda _, x: example.next_context(x)
     services: Any = SimpleNamespace(changes=changes, writer=writer)
     nobody: Any = None
     caller = TransferCaller(nobody, services, nobody, nobody, "export")
     waiting = asyncio.create_task(caller.until_free(COPY))
     await asyncio.wait({waiting}, timeout=0.01)
     assert not waiting.done()
+    assert running_merge(example).is_cancelling
     writer.pool = _done(example).pool
     changes.wake(COPY)
     await waiting
@@ -247,7 +255,8 @@ def merging(*, is_snapshot: bool) -> tuple[Example, list[str]]:
         example = example.and_given(vbd_created(VbdRef("OpaqueRef:own"), vdi=COPY, userdevice="5"))
     example = example.when_called("VDI.destroy", other).then_so()
     names = [example.pool.vdis[x].location for x in (COPY, top, base)]
-    return host_did(example, example._commands, host=2).then_so(), names
+    example = host_did(example, example._commands, host=2).then_so()
+    return coalesce(example.and_given(host_described(2, capabilities=(COALESCES,)))), names
 
 
 @pytest.mark.parametrize("is_stopped_in_order", [False, True])

@@ -3,7 +3,6 @@
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
@@ -13,12 +12,13 @@ from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.vm.protection import decide_late_copies
 from shared.protocol.messages import CommandSucceeded
-from shared.protocol.storage import DeleteDisk, MergeImages
+from shared.protocol.storage import COALESCES, DeleteDisk, MergeImages
 from shared.xenapi.refs import VdiRef
 from shared.xenapi.work import FailoverWork, ReplicaWork
-from tests.support.facts import HOST, VM, a_pool, vm_created, vm_started
+from tests.support.facts import HOST, VM, a_pool, host_described, vm_created, vm_started
+from tests.support.merges import an_image, coalesce
 from tests.support.spec import Example, given
-from tests.support.storage import VDI, a_disk, host_did, record, vdi_created
+from tests.support.storage import VDI, a_disk, host_did, record
 from tests.support.vms import vm_record
 from tests.support.work import queued
 
@@ -116,11 +116,6 @@ def test_a_copy_that_went_back_to_what_it_had_when_it_ran_here_is_released_too()
     assert "start" in record(example, "VM", copy)["allowed_operations"]
 
 
-def an_image(name: str, below: str = "", *, managed: bool = False) -> sev.VdiCreated:
-    made = vdi_created(VdiRef(name), parent=VdiRef(below or "OpaqueRef:NULL"))
-    return replace(made, managed=managed)
-
-
 def merging(example: Example) -> Any:
     """What the host is to do next."""
     (operation,) = example.pool.in_flight(StorageOperationRecord)
@@ -146,11 +141,10 @@ def test_images_of_old_copies_are_merged_though_newer_ones_are_built_on_them(
     )
     example = example.when_called("VDI.destroy", "old replica").then_so()
     example = host_did(example, example._commands).then_so()
-    if not is_copy:
-        assert not example.pool.in_flight(StorageOperationRecord)
-        return
+    coalesce(example.and_given(host_described(1, capabilities=(COALESCES,))))
     action = merging(example)
     assert isinstance(action, MergeImages)
+    assert bool(action.delay_s) != is_copy, "only a VM that can start is likely to be used soon"
     names = [example.pool.vdis[VdiRef(x)].location for x in ("third", "second", "first")]
     assert [action.above, action.top, action.base] == names
     (begun,) = example.pool.in_flight(StorageOperationRecord).values()

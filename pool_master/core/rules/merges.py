@@ -1,0 +1,233 @@
+"""Which images are unnecessary, how each is merged, and when a failed merge is retried (ADR 64).
+
+An image that is no disk and has exactly one child is unnecessary: no disk reads it except through
+that child. Either the child is committed into it, or it is pulled into the child. Neither changes
+what any disk reads, or which images lie between two snapshots.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Final
+
+from pool_master.core.log.events import CancelRequested, Event
+from pool_master.core.rules.disks import children_of, may_be_built_on, vbds_of_vdi
+from pool_master.core.rules.sr_types import QCOW2
+from pool_master.core.schema.units import format_size
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import (
+    MERGES,
+    MergeRetry,
+    StorageOperationRecord,
+    StorageTask,
+    Vdi,
+)
+from pool_master.core.state.vm import Vm
+from shared.protocol.codec import EPOCH
+from shared.xenapi.errors import (
+    OtherOperationInProgress,
+    SrFull,
+    TaskCancelled,
+    VmBadPowerState,
+    XenApiError,
+)
+from shared.xenapi.refs import VdiRef
+
+MERGE_FAILED: Final = "DISK_MERGE_FAILED"
+CHAIN_TOO_DEEP: Final = "DISK_CHAIN_TOO_DEEP"
+# After a merge was interrupted, no merge starts for this long, so that the waiting call goes first.
+YIELD_PAUSE: Final = timedelta(seconds=0.5)
+RETRY_DELAY: Final = timedelta(seconds=10)
+RETRY_DELAY_MAX: Final = timedelta(hours=1)
+# An alert is raised after this many failures, or interruptions, of the same merge.
+FAILURES_TOLERATED: Final = 2
+INTERRUPTIONS_TOLERATED: Final = 20
+# A larger image is pulled into a disk only if the disk may hide this share of it. Otherwise every
+# nightly backup would copy the whole disk to gain almost nothing.
+SMALL_IMAGE_BYTES: Final = 1 << 30
+PULL_GAIN_SHARE_MIN: Final = 0.1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MergePlan:
+    """A merge of `lower` and its only child `upper`: a commit, or a pull into `upper`."""
+
+    lower: Vdi
+    upper: Vdi
+    is_pull: bool
+
+    @property
+    def removed(self) -> Vdi:
+        """The image that is deleted after the merge."""
+        return self.lower if self.is_pull else self.upper
+
+
+def only_child(pool: Pool, image: Vdi) -> Vdi | None:
+    """Return the child of an image that is no disk and certainly has no other child."""
+    if image.managed or len(children := children_of(pool, image.ref)) != 1:
+        return None
+    return None if may_be_built_on(pool, image) else pool.vdis[VdiRef(children[0])]
+
+
+def plan_merge(pool: Pool, lower: Vdi, *, is_live: bool) -> MergePlan | None:
+    """Return the merge of an image with its only child; None if none is possible or worthwhile.
+
+    The active image is never committed. libvirt can pull only into the active image.
+    """
+    upper = only_child(pool, lower)
+    if upper is None or (lower.format, upper.format) != (QCOW2, QCOW2):
+        return None
+    lower_bytes, upper_bytes = lower.physical_utilisation, upper.physical_utilisation
+    if upper.managed:
+        is_cheap = lower_bytes <= max(SMALL_IMAGE_BYTES, upper_bytes / PULL_GAIN_SHARE_MIN)
+        is_worthwhile = is_cheap and not upper.is_pristine
+        return MergePlan(lower=lower, upper=upper, is_pull=True) if is_worthwhile else None
+    if not children_of(pool, upper.ref) or may_be_built_on(pool, upper):
+        return None
+    return MergePlan(
+        lower=lower, upper=upper, is_pull=not is_live and 2 * lower_bytes < upper_bytes
+    )
+
+
+def images_above(pool: Pool, image: Vdi) -> list[Vdi]:
+    """Return the image, and all images and disks that depend on it."""
+    found = {image.ref: image}
+    waiting = [image]
+    while waiting:
+        refs = (VdiRef(ref) for ref in children_of(pool, waiting.pop().ref))
+        children = [pool.vdis[ref] for ref in refs if ref not in found]
+        found |= {child.ref: child for child in children}
+        waiting += children
+    return list(found.values())
+
+
+def vms_with(pool: Pool, disks: list[Vdi]) -> Iterator[Vm]:
+    """Yield the VMs and snapshots that have one of these disks, attached or not."""
+    refs = (vbd.config.VM for disk in disks for vbd in vbds_of_vdi(pool, disk.ref))
+    return (pool.vms[ref] for ref in refs if ref in pool.vms)
+
+
+def merges_in_flight(pool: Pool) -> list[StorageOperationRecord]:
+    """Return all merges that have not ended."""
+    return [x for x in pool.in_flight(StorageOperationRecord).values() if x.kind in MERGES]
+
+
+def cancel_merge(merge: StorageOperationRecord) -> list[Event]:
+    """Return the event that cancels a merge, unless it only has to delete the merged image."""
+    return [] if merge.is_cancelling or merge.step else [CancelRequested(task=merge.task)]
+
+
+def cancel_blocking_merges(pool: Pool, error: XenApiError) -> list[Event]:
+    """Return the events that cancel the merges because of which an operation was refused."""
+    tasks = error.tasks if isinstance(error, OtherOperationInProgress) else ()
+    return [
+        event
+        for merge in (merges_in_flight(pool) if tasks else ())
+        if merge.task in tasks
+        for event in cancel_merge(merge)
+    ]
+
+
+# --- retries
+
+
+def retried_image(pool: Pool, operation: object) -> Vdi | None:
+    """Return the image that the controller retries if this operation fails; None for others."""
+    if not isinstance(operation, StorageOperationRecord) or operation.sr not in pool.srs:
+        return None
+    image = pool.vdis.get(operation.vdi)
+    is_ours = operation.kind in {*MERGES, StorageTask.DESTROY}
+    return image if is_ours and image is not None and not image.managed else None
+
+
+def after_failure(pool: Pool, image: Vdi, error_info: tuple[str, ...], now: datetime) -> MergeRetry:
+    """Return the retry state of an image whose merge or deletion has ended with this error."""
+    before = image.merge_retry or MergeRetry()
+    is_interrupted = error_info[:1] in {(TaskCancelled.code,), (VmBadPowerState.code,)}
+    shortage = _shortage(error_info)
+    return MergeRetry(
+        ended_at=now,
+        is_interrupted=is_interrupted,
+        failures=before.failures + (not is_interrupted),
+        interruptions=before.interruptions + is_interrupted,
+        awaited_free_bytes=0 if shortage is None else _awaited_free(pool, image, *shortage),
+    )
+
+
+def _shortage(error_info: tuple[str, ...]) -> tuple[int, int] | None:
+    """Return the bytes needed and available, if the error is SR_FULL."""
+    match error_info:
+        case (SrFull.code, needed, available) if all(x.isdecimal() for x in (needed, available)):
+            return int(needed[:18]), int(available[:18])
+        case _:
+            return None
+
+
+def _free_bytes(pool: Pool, image: Vdi) -> int:
+    sr = pool.srs.get(image.config.SR)
+    return 0 if sr is None else max(0, sr.physical_size - sr.physical_utilisation)
+
+
+def _awaited_free(pool: Pool, image: Vdi, needed: int, available: int) -> int:
+    # The logged free space may be outdated and too high, so the merge's own need is a bound too.
+    free = _free_bytes(pool, image)
+    return max(free + 1, min(needed, free + needed - available))
+
+
+def is_retry_due(pool: Pool, image: Vdi, now: datetime) -> bool:
+    """Return whether the image may be merged or deleted now, considering earlier attempts."""
+    retry = image.merge_retry
+    if retry is None or 0 < retry.awaited_free_bytes <= _free_bytes(pool, image):
+        return True
+    if retry.is_interrupted:
+        delay = RETRY_DELAY if retry.interruptions > INTERRUPTIONS_TOLERATED else YIELD_PAUSE
+    elif retry.failures == 1 and not retry.awaited_free_bytes:
+        delay = YIELD_PAUSE  # Most first failures are a migration or suspend of the guest.
+    else:
+        delay = min(RETRY_DELAY * 2 ** min(max(0, retry.failures - 2), 10), RETRY_DELAY_MAX)
+    return not _is_within(retry.ended_at, delay, now)
+
+
+def is_yielding(image: Vdi, now: datetime) -> bool:
+    """Return whether the image's merge has just been interrupted for another operation."""
+    retry = image.merge_retry
+    return (
+        retry is not None and retry.is_interrupted and _is_within(retry.ended_at, YIELD_PAUSE, now)
+    )
+
+
+def _is_within(since: datetime, delay: timedelta, now: datetime) -> bool:
+    # A clock that was set back ends the wait instead of extending it.
+    return since <= now < since + delay
+
+
+def failure_text(pool: Pool, image: Vdi, error_info: tuple[str, ...]) -> str:
+    """Return the alert for this failure of an image's merge; empty while it is only retried."""
+    retry = after_failure(pool, image, error_info, EPOCH)
+    disks = [each for each in images_above(pool, image) if each.managed]
+    disk = min(disks, key=lambda each: each.is_a_snapshot, default=image)
+    sr = pool.srs[image.config.SR].name_label
+    subject = f"The merge of unnecessary images of {disk_name(pool, disk)} on {sr}"
+    if shortage := _shortage(error_info):
+        needed, available = map(format_size, shortage)
+        return (
+            f"{subject} needs {needed}, but only {available} are available. It is retried"
+            f" automatically. Free some space; `vmpool sr usage '{sr}'` shows what uses it."
+        )
+    if retry.is_interrupted and retry.interruptions > INTERRUPTIONS_TOLERATED:
+        return (
+            f"{subject} was interrupted {retry.interruptions} times by other operations. To let it"
+            " finish, pause the snapshots, backups and replication of the disk."
+        )
+    if not retry.is_interrupted and retry.failures > FAILURES_TOLERATED:
+        return (
+            f"{subject} has failed {retry.failures} times: {' '.join(filter(None, error_info))}."
+            " It is retried automatically. See docs/how-to/runbook/disk-chains.md."
+        )
+    return ""
+
+
+def disk_name(pool: Pool, disk: Vdi) -> str:
+    """Return a disk's name for an alert, with the name of its VM."""
+    name, vm = disk.config.name_label or disk.uuid, next(vms_with(pool, [disk]), None)
+    return f"disk {name}" if vm is None else f"disk {name} of {vm.config.name_label}"

@@ -1,0 +1,265 @@
+"""The controller that merges unnecessary images, whatever left them behind (ADR 64).
+
+Problem: every snapshot adds an image to a disk's chain. Unless images are merged after their
+snapshots are deleted, the chain grows without limit and their space is never released.
+
+Mechanism: in each round, the controller plans a merge for every unnecessary image
+(rules/merges.py). If one running guest depends on the image, its QEMU merges it. If none does, any
+host of the SR merges it offline. Nothing but the state is remembered, so a new leader continues.
+
+Safety: a merge locks every disk that depends on its images, and starts only if none is locked. An
+operation that needs such a disk cancels the merge, and waits until its host has reported the end or
+has been declared lost (I17).
+"""
+
+from collections import Counter
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from pool_master.core.apply.transaction import Draft
+from pool_master.core.ha.planner import ALIVE
+from pool_master.core.log import events as ev
+from pool_master.core.log import storage_events as sev
+from pool_master.core.log.context import Context
+from pool_master.core.rules.defects import despite_defects
+from pool_master.core.rules.disks import (
+    children_of,
+    hosts_reaching,
+    is_reset_for,
+    layers_of,
+    may_be_built_on,
+    vbds_of_vdi,
+)
+from pool_master.core.rules.merges import (
+    MergePlan,
+    cancel_merge,
+    images_above,
+    is_retry_due,
+    is_yielding,
+    merges_in_flight,
+    only_child,
+    plan_merge,
+    vms_with,
+)
+from pool_master.core.rules.replicas import is_disk_of_replica
+from pool_master.core.rules.storage_operations import sr_operation_error
+from pool_master.core.state import arguments as args
+from pool_master.core.state.changed import changed
+from pool_master.core.state.evacuation import Evacuation
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vbd, Vdi
+from pool_master.core.state.vm import Vm
+from pool_master.core.storage.live_disks import OVERLAYS
+from pool_master.core.storage.operations import begin_storage
+from pool_master.core.storage.suspend_images import discarded
+from shared.protocol.codec import EPOCH, moment_from_us
+from shared.protocol.storage import COALESCES
+from shared.xenapi.enums import StorageOperation, VbdMode
+from shared.xenapi.refs import NULL_VDI, NULL_VM, HostRef, PbdRef, SrRef, VdiRef
+
+LABEL: Final = "VDI.merge"
+OFFLINE_MERGES_PER_HOST_MAX: Final = 2
+# Clients often use a disk right after deleting its snapshot, which would only cancel the merge.
+OFFLINE_DELAY_S: Final = 2.0
+# A chain with this many unnecessary images is merged without the delay and the limit per host.
+URGENT_IMAGES: Final = 8
+# The depth at which an alert is raised. From LAYERS_MAX on, snapshots are full copies.
+ALERT_DEPTH: Final = 20
+# The same for the replica of another pool's VM, which has one image for each restore point.
+# libvirt opens at most 200 images.
+REPLICA_ALERT_DEPTH: Final = 100
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Merge:
+    """A merge that could start: the disks that it locks, and the VBD of a live merge."""
+
+    plan: MergePlan
+    disks: list[Vdi]
+    vbd: Vbd | None
+    depth: int
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """Merges that were tried before go last; otherwise the lowest, which copy least."""
+        retry = self.plan.removed.merge_retry
+        return 0 if retry is None else retry.failures + retry.interruptions, self.depth
+
+
+def decide_merges(pool: Pool, context: Context, *, follows: VdiRef = NULL_VDI) -> list[ev.Event]:
+    """Return the events that cancel merges that are in the way, and start those that are possible.
+
+    Args:
+        follows: An image whose merge has just ended. Only merges in its tree are started, without
+            a delay.
+    """
+    running = merges_in_flight(pool)
+    events = [x for merge in running if _is_in_the_way(pool, merge) for x in cancel_merge(merge)]
+    images = [vdi for vdi in pool.vdis.values() if not vdi.managed]
+    if any(is_yielding(image, context.now) for image in images):
+        return events
+    if follows in pool.vdis:
+        images = images_above(pool, layers_of(pool, pool.vdis[follows])[-1])
+    left = [image.ref for image in images if _is_left_over(pool, image, context)]
+    events += discarded(pool, left, context.command_id)
+    merges = [
+        merge
+        for image in images
+        if only_child(pool, image) and (merge := _possible_merge(pool, image, context))
+    ]
+    if not merges:
+        return events
+    draft = Draft(pool, context)
+    draft.add(*events)
+    for merge in sorted(merges, key=lambda merge: merge.rank):
+        begin = partial(_begin, draft.pool, merge, context, is_delayed=follows == NULL_VDI)
+        draft.add(*despite_defects(draft.pool, f"merge of {merge.plan.removed.uuid}", begin))
+    return draft.events
+
+
+def _is_left_over(pool: Pool, image: Vdi, context: Context) -> bool:
+    """Return whether the pool has tried to delete this image, and should try again."""
+    is_unused = image.merge_retry is not None and not children_of(pool, image.ref)
+    return is_unused and not may_be_built_on(pool, image) and is_retry_due(pool, image, context.now)
+
+
+def _possible_merge(pool: Pool, lower: Vdi, context: Context) -> _Merge | None:
+    """Return the merge of an image with its only child, unless their users prevent it now."""
+    if plan_merge(pool, lower, is_live=False) is None:
+        return None
+    images = images_above(pool, lower)
+    if any(x.current_operations or x.missing or x.image_of != NULL_VM for x in images):
+        return None
+    disks = [image for image in images if image.managed]
+    vms = list(vms_with(pool, disks))
+    if any(vm.current_operations or _is_needed(pool, vm) for vm in vms):
+        return None
+    vbds = [vbd for disk in disks for vbd in vbds_of_vdi(pool, disk.ref)]
+    live = [vbd for vbd in vbds if pool.vms[vbd.config.VM].power_state in ALIVE]
+    if len(live) > 1 or (live and not _is_only_writer(pool, live[0])):
+        return None
+    plan = plan_merge(pool, lower, is_live=bool(live))
+    assert plan is not None, "a guest changes only the direction"
+    # Replication snapshots such a disk again soon, and compares it with its last replica by image.
+    is_replicated = any(_owner(pool, vm).replication for vm in vms)
+    if plan.upper.managed and (is_replicated or is_disk_of_replica(pool, plan.upper)):
+        return None
+    vbd, depth = live[0] if live else None, len(layers_of(pool, lower))
+    is_due = is_retry_due(pool, plan.removed, context.now)
+    return _Merge(plan=plan, disks=disks, vbd=vbd, depth=depth) if is_due else None
+
+
+def _is_only_writer(pool: Pool, vbd: Vbd) -> bool:
+    """Return whether the guest has this disk's own image open for writing."""
+    disk = pool.vdis[vbd.config.VDI]
+    is_attached = vbd.currently_attached and not pool.operations_on(vbd.ref)
+    return is_attached and vbd.config.mode is VbdMode.RW and not is_reset_for(disk, vbd)
+
+
+def _owner(pool: Pool, vm: Vm) -> Vm:
+    return pool.vms.get(vm.snapshot_of, vm)
+
+
+def _is_needed(pool: Pool, vm: Vm) -> bool:
+    """Return whether the pool itself is about to start, move or fail over the VM or its owner."""
+    owner = _owner(pool, vm)
+    if owner.power_state in ALIVE:
+        return pool.is_host_offline(owner) or _is_evacuated(pool, owner.resident_on)
+    restart = pool.restarts.get(owner.ref)
+    return restart is not None and not restart.is_given_up
+
+
+def _is_evacuated(pool: Pool, host: HostRef) -> bool:
+    return any(each.host == host for each in pool.in_flight(Evacuation).values())
+
+
+def _is_in_the_way(pool: Pool, merge: StorageOperationRecord) -> bool:
+    image = pool.vdis.get(merge.vdi)
+    vms = [] if image is None else list(vms_with(pool, images_above(pool, image)))
+    # A running VM that was given one of the disks needs it at its next reboot.
+    has_other_guest = any(vm.power_state in ALIVE and vm.ref != merge.vm for vm in vms)
+    is_needed = any(_is_needed(pool, vm) for vm in vms)
+    return has_other_guest or is_needed or _is_evacuated(pool, merge.host)
+
+
+def _begin(pool: Pool, merge: _Merge, context: Context, *, is_delayed: bool) -> list[ev.Event]:
+    """Return the event that starts the merge, unless it must wait for a host or another merge."""
+    plan, vbd = merge.plan, merge.vbd
+    sr = pool.srs[plan.lower.config.SR]
+    locked = tuple(disk.ref for disk in merge.disks)
+    others = (x.arguments for x in merges_in_flight(pool) if isinstance(x.arguments, args.Merge))
+    if any(not set(locked).isdisjoint(other.locked) for other in others):
+        return []
+    if sr_operation_error(pool, sr, StorageOperation.VDI_DESTROY) or _awaits_scan(pool, sr.ref):
+        return []
+    if vbd is None:
+        host, delay_s = _offline_host(pool, merge)
+        arguments = args.Merge(place="", incarnation=0, delay_s=delay_s * is_delayed)
+        kind, vm = StorageTask.MERGE_AT_REST, NULL_VM
+    else:
+        guest = pool.vms[vbd.config.VM]
+        host = guest.resident_on if _can_merge_live(pool, guest, plan) else None
+        arguments = args.Merge(place=vbd.device, incarnation=guest.incarnation, disk=vbd.config.VDI)
+        kind, vm = StorageTask.MERGE, guest.ref
+    if host is None:
+        return []
+    accepted = begin_storage(
+        f"{context.command_id}/merge/{plan.removed.uuid}",
+        LABEL,
+        kind,
+        host=host,
+        sr=sr.ref,
+        vdi=plan.removed.ref,
+        vm=vm,
+        arguments=changed(arguments, is_pull=plan.is_pull, locked=locked),
+    )
+    return [accepted]
+
+
+def _awaits_scan(pool: Pool, sr: SrRef) -> bool:
+    """Return whether a scan is about to start: it needs a moment without operations on the SR."""
+    pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked("SR.PBDs", sr))
+    now, hosts = moment_from_us(pool.time_us), hosts_reaching(pool, [sr])
+    return any(EPOCH < pbd.scan_due <= now and pbd.host in hosts for pbd in pbds)
+
+
+def _can_merge_live(pool: Pool, vm: Vm, plan: MergePlan) -> bool:
+    host = pool.hosts[vm.resident_on]
+    # An agent of version 0.1.0 can only commit an image that has one child.
+    is_simple = not plan.is_pull and len(children_of(pool, plan.upper.ref)) == 1
+    is_able = OVERLAYS in host.capabilities and (is_simple or COALESCES in host.capabilities)
+    is_idle = all(merge.vm != vm.ref for merge in merges_in_flight(pool))
+    return is_able and is_idle and not host.is_unresponsive
+
+
+def _offline_host(pool: Pool, merge: _Merge) -> tuple[HostRef | None, float]:
+    """Return the host for an offline merge, if one is available, and the delay in seconds."""
+    chain = images_above(pool, layers_of(pool, merge.plan.lower)[-1])
+    is_urgent = sum(only_child(pool, image) is not None for image in chain) >= URGENT_IMAGES
+    load = Counter(each.host for each in merges_in_flight(pool) if each.vm == NULL_VM)
+    hosts = [
+        host
+        for host in (pool.hosts[x] for x in hosts_reaching(pool, [merge.plan.lower.config.SR]))
+        if COALESCES in host.capabilities
+        and (is_urgent or load[host.ref] < OFFLINE_MERGES_PER_HOST_MAX)
+        if not (host.is_unresponsive or host.stops_for or _is_evacuated(pool, host.ref))
+    ]
+    best = min(hosts, key=lambda host: (not host.enabled, load[host.ref]), default=None)
+    own = [disk for disk in merge.disks if not is_disk_of_replica(pool, disk)]
+    can_start = any(not vm.is_a_snapshot for vm in vms_with(pool, own))
+    return best.ref if best else None, OFFLINE_DELAY_S if can_start and not is_urgent else 0.0
+
+
+def decide_deep_chains(pool: Pool, _context: Context) -> list[ev.Event]:
+    """Return an event for each disk whose chain has become too deep, or is short again."""
+    events: list[ev.Event] = []
+    for disk in pool.vdis.values():
+        if disk.managed and not disk.is_a_snapshot and (disk.is_deep or disk.parent != NULL_VDI):
+            depth = len(layers_of(pool, disk))
+            is_deep = depth >= ALERT_DEPTH and (
+                depth >= REPLICA_ALERT_DEPTH or not is_disk_of_replica(pool, disk)
+            )
+            if is_deep != disk.is_deep:
+                events.append(sev.VdiChainMeasured(vdi=disk.ref, depth=depth, is_deep=is_deep))
+    return events

@@ -1,0 +1,17 @@
+"""Cancels the background merges that a client's call is waiting for (ADR 64)."""
+
+from contextlib import suppress
+from functools import partial
+
+from pool_master.core.rules.merges import cancel_blocking_merges
+from pool_master.shell.log.writer import Proposal, Writer
+from shared.xenapi.errors import XenApiError
+
+
+async def cancel_merges_for(error: XenApiError, writer: Writer) -> None:
+    """Cancel the merges that caused this refusal, if any; the caller then waits and retries."""
+    if not cancel_blocking_merges(writer.pool, error):
+        return
+    context = writer.context(f"yield/{writer.term}/{writer.tail.position}", "merge cancellation")
+    with suppress(XenApiError):  # The next refusal cancels them again.
+        await writer.submit(Proposal.of(context, partial(cancel_blocking_merges, error=error)))
