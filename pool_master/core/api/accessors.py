@@ -38,7 +38,7 @@ from pool_master.core.schema.query_language import parse_query, text_of
 from pool_master.core.schema.ranges import with_ranges
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.table import Records, Table
-from shared.protocol.schedule_settings import with_zones
+from shared.protocol.schedule_settings import SCHEDULE_KEYS, with_zones
 from shared.protocol.setting_values import meant_by
 from shared.protocol.settings import NEEDS, settings_of
 from shared.xenapi.errors import HandleInvalid, InvalidValue, MapDuplicateKey, UuidInvalid
@@ -337,7 +337,7 @@ def _check_settings(
 
 def _with_zones(pool: Pool, model: ClassModel, field: Field, held: Any, given: Any) -> Any:
     """Return the value to store for a field: in `other_config`, new times of day get their zone."""
-    if field.name != "other_config":
+    if field.name != "other_config" or model.name not in SCHEDULE_KEYS:
         return given
     return with_zones(model.name, given, held=held, pool_zone=pool.record.time_zone)
 
