@@ -1,7 +1,7 @@
 """Backups on S3, or wherever else restic reaches: each is complete in itself, and any machine can go on with them.
 
 A copy of restic's holds one backup, as a folder of `store.py` with nothing else in it. Its tags say of which VM it is, and
-when it was made: so one question lists all. Whether it boots, or is pinned, is said by later copies without images.
+when it was made: so one question lists all. Later copies without images record boot tests, pins and damage.
 
 Rules: restic sends only what its repository lacks, but reads all of a disk. No copy needs another one, so none can be lost
 with it. Its tags never change: restic does that only while nobody else has a lock, and that of a machine that has died is
@@ -22,7 +22,8 @@ import msgspec
 from msgspec import Struct
 
 from cli.backup.copy import NoRepository, add_copy, restic
-from cli.backup.description import SEQUENCE_MAX, Backup, Disk, Proof, is_made, is_name, unproven_of
+from cli.backup.damage import Damage, DamagedBackup
+from cli.backup.description import FORMAT, Backup, Disk, Proof, is_made, is_name, unproven_of
 from cli.backup.listing import Item, Listing, Problem, listing_of
 from cli.backup.space import NoSpace, claim_directory
 from cli.backup.store import Busy, FolderWriter, Incomplete, Store
@@ -31,6 +32,7 @@ from cli.engine.run import Mode
 from client.errors import Failed
 from client.output.render import Terminal
 from client.pool_client import PoolClient
+from shared.protocol.restore_points import SEQUENCE_MAX
 from shared.xenapi.vm_keys import MADE
 
 T = TypeVar("T")
@@ -39,8 +41,15 @@ T = TypeVar("T")
 HOST: Final = "vmpool"
 # The tag of a copy that says whether a backup of this VM has booted.
 TRIED: Final = "tried"
+REASON_MAX: Final = 200
 # The tag of a copy that pins a backup of this VM, or unpins it. The one with the highest `number` counts.
 PIN: Final = "pin"
+# The tag of a copy that records the damage of a backup of this VM, or clears it. The highest `number` counts.
+DAMAGED: Final = "damaged"
+# Failures of `restic restore` that do not mean damage.
+_TRANSIENT: Final = re.compile(
+    r"no space left|quota|connection|timeout|dial tcp|denied", re.IGNORECASE
+)
 # How restic names a snapshot that it has left out of its list.
 _UNREADABLE: Final = re.compile(r'(?:load snapshot |Ignoring ")([0-9a-f]{8})')
 
@@ -133,7 +142,7 @@ class Bucket:
         self._copies, self._notes = {}, {}
         for each in msgspec.json.decode(listed, type=list[_Copy] | None) or []:
             said = each.said
-            owner = next((said[key] for key in ("vm", TRIED, PIN) if key in said), None)
+            owner = next((said[key] for key in ("vm", TRIED, PIN, DAMAGED) if key in said), None)
             if owner is None:
                 continue
             if not (is_name(owner) and is_made(said.get("made", ""))):
@@ -159,20 +168,121 @@ class Bucket:
             sequence=_number(copy.said, "sequence"),
             backup=backup,
             problem=problem,
-            is_pinned=self._last_pin(vm, made).get("pinned") == "true",
+            is_pinned=self._last_note(PIN, vm, made).get("pinned") == "true",
         )
 
-    def _last_pin(self, vm: str, made: str) -> dict[str, str]:
-        pins = (note.said for note in self._notes.get((vm, made), ()) if PIN in note.said)
-        return max(pins, key=lambda x: (_number(x, "number"), x.get("pinned", "")), default={})
+    def _last_note(self, kind: str, vm: str, made: str) -> dict[str, str]:
+        notes = (note.said for note in self._notes.get((vm, made), ()) if kind in note.said)
+        return max(notes, key=lambda x: (_number(x, "number"), x.get("pinned", "")), default={})
+
+    def _add_note(self, kind: str, about: Backup | Item, **said: str) -> None:
+        """Add a snapshot that supersedes the earlier notes of this kind. Unlike a change of tags, it needs no lock."""
+        number = _number(self._last_note(kind, about.vm, about.made), "number") + 1
+        tags = _tags({kind: about.vm, "made": about.made, "number": str(number)} | said)
+        with self.staged() as store:
+            add_copy(self.name, store.folder, *_options(tags))
+        self._notes.setdefault((about.vm, about.made), []).append(_Copy("", tags))
 
     def pin(self, item: Item, *, is_pinned: bool) -> None:
-        """Make retention keep a backup, or release it. This adds a snapshot, so it needs no exclusive lock."""
+        """Make retention keep a backup, or release it."""
         if item.is_pinned != is_pinned:
-            number = _number(self._last_pin(item.vm, item.made), "number") + 1
-            said = {"made": item.made, "number": str(number), "pinned": str(is_pinned).lower()}
-            with self.staged() as store:
-                add_copy(self.name, store.folder, *_options(_tags({PIN: item.vm} | said)))
+            self._add_note(PIN, item, pinned=str(is_pinned).lower())
+
+    def damage(self, vm: str) -> list[Damage]:
+        """Return the recorded damage of a VM's backups, according to the last listing."""
+        notes = (
+            (made, self._last_note(DAMAGED, vm, made))
+            for owner, made in self._copies
+            if owner == vm
+        )
+        return [
+            Damage(backup=made, file=note.get("file", ""), reason=note["reason"], affected=(made,))
+            for made, note in notes
+            if note.get("reason")
+        ]
+
+    def _record_damage(self, backup: Backup, found: Sequence[Damage]) -> None:
+        """Record that a backup is damaged, or is intact again, unless the repository says so already."""
+        if bool(found) != bool(self._last_note(DAMAGED, backup.vm, backup.made).get("reason")):
+            said = {"file": found[0].file, "reason": found[0].reason[:REASON_MAX]} if found else {}
+            self._add_note(DAMAGED, backup, **said)
+
+    def check(self, mbit: int) -> str:
+        """Let restic read and verify all data in the repository; return its complaint, or "".
+
+        The check takes no lock, so that it blocks no backup. A concurrent prune can therefore cause a false complaint.
+        """
+        try:
+            restic(self.name, "check", "--read-data", "--no-lock", _limit("download", mbit))
+        except Failed as error:
+            return str(error)[: 5 * REASON_MAX]
+        return ""
+
+    def scrub(self, vm: str, *, mbit: int = 0, is_suspect: bool) -> list[Damage]:
+        """Fetch and verify a VM's backups that are recorded as damaged, or all if the repository `is_suspect`.
+
+        Raises:
+            Failed: a backup could not be fetched, for another reason than damage.
+        """
+        backups = self.backups(vm)
+        damaged = {damage.backup for damage in self.damage(vm)}
+        for backup in backups:
+            if is_suspect or backup.made in damaged:
+                self._verify(backup, mbit)
+        return self.damage(vm)
+
+    def _verify(self, backup: Backup, mbit: int = 0) -> list[Damage]:
+        """Fetch one backup, verify it, and record the result."""
+        if (backup.vm, backup.made) not in self._copies:
+            return []
+        with self.staged() as store:
+            found = self._fetch(backup, store, mbit) or store.scrub(backup.vm)
+        self._record_damage(backup, found)
+        return found
+
+    def _fetch(self, backup: Backup, store: Store, mbit: int = 0) -> list[Damage]:
+        """Fetch a backup into an empty store, and return the damage that restic has found.
+
+        Raises:
+            Failed: the failure has another cause, or the backup was deleted meanwhile.
+        """
+        copy = self._copies[backup.vm, backup.made]
+        options = ("--no-lock", _limit("download", mbit), "--target", str(store.folder))
+        root, needed = store.claims_directory, self.bytes_used(backup)
+        try:
+            with claim_directory(root, store.path(backup), needed=needed) as claim:
+                restic(self.name, "restore", copy.id, *options, check=claim.check)
+        except NoSpace:
+            raise
+        except Failed as error:
+            is_listed = any(x.made == backup.made for x in self.listing(backup.vm).items)
+            if _TRANSIENT.search(str(error)) or not is_listed:
+                raise
+            file, reason = (
+                f"restic snapshot {copy.id[:8]}",
+                str(error).partition(f"{self.name}: ")[2],
+            )
+            return [
+                Damage(
+                    backup=backup.made,
+                    file=file,
+                    reason=reason[:REASON_MAX] or "unreadable",
+                    affected=(backup.made,),
+                )
+            ]
+        return []
+
+    def assert_intact(self, backup: Backup) -> None:
+        """Read a new backup back if its predecessor is damaged: restic reuses damaged data instead of uploading it again.
+
+        Raises:
+            Failed: it is damaged too.
+        """
+        before = [x.made for x in self.listing(backup.vm).items if x.made != backup.made][-1:]
+        is_suspect = any(damage.backup in before for damage in self.damage(backup.vm))
+        if is_suspect and (found := self._verify(backup)):
+            advice = f"Repair the repository {self.name}: see `restic check --read-data`"
+            raise DamagedBackup(backup.name, found, advice)
 
     def backups(self, vm: str = "*") -> list[Backup]:
         """Return the readable backups of all VMs, or of one, with each VM's oldest first."""
@@ -200,12 +310,14 @@ class Bucket:
             "vm": backup.vm,
             "made": backup.made,
             "sequence": str(backup.sequence),
+            "task": backup.task,
+            "format": str(backup.format),
             "name": backup.name,
             "size": str(sum(disk.size for disk in backup.disks)),
             "stored": str(store.bytes_used(backup)),
         }
-        tags, kib = _tags(said), mbit * 1_000_000 // (8 * 1024)
-        options = (*_options(tags), f"--limit-upload={kib}")
+        tags = _tags(said)
+        options = (*_options(tags), _limit("upload", mbit))
         with shown(terminal, f"Sending {backup.name} to {self.name}") as on_moved:
             add_copy(self.name, store.folder, *options, on_moved=on_moved)
         self._copies[backup.vm, backup.made] = _Copy("", tags)
@@ -217,16 +329,12 @@ class Bucket:
         """
         copy = self._copies[backup.vm, backup.made]
         with self.staged() as store:
-            root, needed = store.claims_directory, self.bytes_used(backup)
-            try:
-                with claim_directory(root, store.path(backup), needed=needed) as claim:
-                    target = ("--target", str(store.folder))
-                    restic(self.name, "restore", copy.id, "--no-lock", *target, check=claim.check)
-            except NoSpace:
-                raise
-            except Failed:
+            if found := self._fetch(backup, store):
+                # The keys may allow reading only.
+                with suppress(Failed):
+                    self._record_damage(backup, found)
                 if not (force and any(x.has_checksums for x in store.backups(backup.vm))):
-                    raise
+                    raise DamagedBackup(backup.name, found, "Choose another backup with --made")
             fetched = store.listing(backup.vm).items
             if [item.made for item in fetched] != [backup.made]:
                 raise Failed(f"the restic snapshot {copy.id[:8]} in {self.name} lacks its backup")
@@ -234,6 +342,9 @@ class Bucket:
             try:
                 return use(store, whole)
             finally:
+                if whole.has_checksums and (found := store.damage(backup.vm)):
+                    with suppress(Failed):
+                        self._record_damage(backup, found)
                 for now in store.backups(backup.vm):
                     if now != whole:
                         self._note(store, now)
@@ -282,18 +393,23 @@ class BucketWriter(FolderWriter):
     """Writes the backup of one VM to a store on this machine, whole, and sends that."""
 
     mode = Mode.FULL
+    _follows_damage = False
 
     def __init__(self, client: PoolClient, terminal: Terminal, bucket: Bucket) -> None:
         super().__init__(client, terminal, bucket.identity, bucket.staged())
         self._bucket = bucket
 
-    def _last_sequence(self, vm: str, _earlier: Sequence[Item]) -> int:
-        return super()._last_sequence(vm, self._bucket.listing(vm).items)
+    def _sequence(self, vm: str, earlier: Sequence[Item]) -> int:
+        listing = self._bucket.listing(vm)
+        self._follows_damage = bool(self._bucket.damage(vm))
+        return super()._sequence(vm, [*earlier, *listing.items])
 
     def complete(self) -> Backup:
         """Send that store."""
         backup = super().complete()
         self._bucket.send(self._store, backup, self._terminal, mbit=self.rate_limit.mbit)
+        if self._follows_damage:
+            self._bucket.assert_intact(backup)
         return backup
 
 
@@ -306,6 +422,11 @@ def _number(said: dict[str, str], key: str, number_max: int = SEQUENCE_MAX) -> i
     """Return the value of a numeric tag; 0 if the tag is missing or invalid."""
     value = said.get(key, "")
     return min(int(value), number_max) if re.fullmatch(r"[0-9]{1,19}", value) else 0
+
+
+def _limit(direction: str, mbit: int) -> str:
+    """Return restic's option that limits uploads or downloads; 0 is unlimited."""
+    return f"--limit-{direction}={mbit * 1_000_000 // (8 * 1024)}"
 
 
 def _options(tags: tuple[str, ...]) -> list[str]:
@@ -328,6 +449,8 @@ def _backup_in(said: dict[str, str], trials: list[dict[str, str]]) -> Backup:
         name=said["name"],
         made=said["made"],
         sequence=_number(said, "sequence"),
+        task=said.get("task", ""),
+        format=_number(said, "format") or FORMAT,
         record={},
         disks=(Disk(vdi="all", name="", size=int(said["size"]), snapshot=""),),
         proof=Proof(at=last["booted"], sign="") if "booted" in last else None,

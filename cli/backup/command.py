@@ -5,25 +5,21 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
 from rich.text import Text
 
+from cli.backup import maintenance
 from cli.backup.copy import REPOSITORY, copy
 from cli.backup.description import Backup, Disk
 from cli.backup.in_pool import (
-    DaysKept,
-    HoursKept,
-    MonthsKept,
     OnlyTags,
     OnlyVms,
     ScheduleOption,
-    WeeksKept,
     chosen_in_pool,
     files_in_pool,
-    list_in_pool,
     restore_in_pool,
     run_in_pool,
     verify_in_pool,
@@ -31,13 +27,15 @@ from cli.backup.in_pool import (
 from cli.backup.jobs import (
     all_vms,
     back_up_each,
+    backups_to_prove,
     chosen_backup,
     has_backups,
     interruptible,
     named_vms,
-    outdated,
     prove_each,
 )
+from cli.backup.options import PLACES, VARIABLE, BackedUpVm, FromOption, MadeOption, ToOption
+from cli.backup.pool_records import report_problems
 from cli.backup.restore import PartialRestore, restore
 from cli.backup.schedule import schedule
 from cli.backup.store import Store
@@ -52,50 +50,17 @@ from client.output.render import Terminal, table
 from client.output.sizes import format_size, parse_end
 from client.pool_client import PoolClient
 from client.reports import COPIED, NOT_PROVEN, Attempts, report
-from shared.protocol.retention import Retention
-from shared.protocol.time_zones import format_time
 from shared.xenapi.vm_keys import BACKUP_FAILED
 
 if TYPE_CHECKING:
     from cli.backup.files import Entry
 
 app = typer.Typer(
-    no_args_is_help=True, help="Backups of VMs: schedule, run, list, restore, verify, prune."
+    no_args_is_help=True,
+    help="Backups of VMs: schedule, run, list, restore, verify, prune, scrub, pin.",
 )
 app.command()(schedule)
-
-VARIABLE: Final = "VMPOOL_BACKUPS"
-PLACES: Final = "DIR|s3://BUCKET/PATH"
-ToOption = Annotated[
-    BackupTarget | None,
-    typer.Option(
-        "--to",
-        parser=target_named,
-        metavar=PLACES,
-        envvar=VARIABLE,
-        help="Where the backups go; else where the pool makes its own.",
-    ),
-]
-FromOption = Annotated[
-    BackupTarget | None,
-    typer.Option(
-        "--from",
-        parser=target_named,
-        metavar=PLACES,
-        envvar=VARIABLE,
-        help="Where the backups are; else the pool's own.",
-    ),
-]
-BackedUpVm = Annotated[
-    str, typer.Argument(metavar="VM", help="Name or uuid of the VM as it was backed up.")
-]
-MadeOption = Annotated[
-    str,
-    typer.Option(
-        metavar="TIME",
-        help="Not the last backup, but that of this time or day, as `list` shows it.",
-    ),
-]
+app.command("list")(maintenance.list_backups)
 
 NetworkOption = Annotated[
     str, typer.Option(metavar="NAME", help="Network for its interfaces; else those it had.")
@@ -166,8 +131,11 @@ def run(
             # Only a pool that has never made any is sure that they are the first ones.
             if is_new or not has_backups(client):
                 to.begin()
+            _report_skipped(client, terminal, to)
             with to.adding():
-                back_up_each(attempts, to, vms, lambda backup: done.append(_row(to, backup)))
+                back_up_each(
+                    attempts, to, vms, lambda x: done.append(maintenance.backup_row(to, x))
+                )
                 if copy_to and isinstance(to, Store):
                     copy(to, copy_to)
                     report(client, COPIED, f"{to.name} is copied to {copy_to}.")
@@ -175,55 +143,12 @@ def run(
     attempts.end("not backed up")
 
 
-@app.command("list")
-def list_backups(
-    context: typer.Context,
-    *,
-    source: FromOption = None,
-    as_json: JsonFlag = False,
-) -> None:
-    """List backups."""
-    terminal = Terminal(is_json=as_json)
-    if source is None:
-        with pool_of(context) as client:
-            list_in_pool(client, terminal)
-        return
-    rows = [_row(source, backup) for backup in source.backups()]
-    if terminal.is_json:
-        terminal.show(rows)
-        return
-    made = table("VM", "MADE", "DISKS", "STORED", "BOOTED", right=("DISKS", "STORED"))
-    for row in rows:
-        made.add_row(
-            Text(row["name"]),
-            row["made"],
-            format_size(row["size"]),
-            format_size(row["stored"]),
-            _outcome(row),
-        )
-    terminal.out.print(made)
-
-
-def _outcome(row: dict[str, Any]) -> Text:
-    """Return whether a copy has booted."""
-    if row["booted"]:
-        return Text(row["booted"], style="green")
-    return (
-        Text(f"failed {row['failed']}", style="red") if row["failed"] else Text("not tried", "dim")
-    )
-
-
-def _row(target: BackupTarget, backup: Backup) -> dict[str, Any]:
-    return {
-        "vm": backup.vm,
-        "name": backup.name,
-        "made": backup.made,
-        "size": sum(disk.size for disk in backup.disks),
-        "stored": target.bytes_used(backup),
-        "booted": format_time(backup.proof.at) if backup.proof else "",
-        "failed": format_time(backup.failed) if backup.failed else "",
-        "folder": str(target.path(backup)) if isinstance(target, Store) else target.name,
-    }
+def _report_skipped(client: PoolClient, terminal: Terminal, target: BackupTarget) -> None:
+    """Print the unreadable items of a target, and raise alerts. They do not prevent new backups."""
+    problems = target.listing().problems
+    report_problems(client, problems)
+    for problem in problems:
+        terminal.remark(f"skipped: {problem.text}", "yellow")
 
 
 def _show_files(terminal: Terminal, found: "list[Entry] | Path") -> None:
@@ -418,45 +343,23 @@ def verify(
             verify_in_pool(client, terminal, vms or [], schedule_name)
         return
     proven = list[dict[str, str]]()
-    backups = (
-        [chosen_backup(source, vm, made) for vm in vms] if vms else source.unproven()[:at_most]
-    )
     with pool_of(context) as client, interruptible("no copy is left"):
         attempts = Attempts(client, terminal, NOT_PROVEN)
         with attempts.each(), source.checking():
+            backups = backups_to_prove(attempts, source, vms or [], made)[
+                : None if vms else at_most
+            ]
             signs = Signs(expected=expect, port=port, seconds_max=timeout)
             proven = prove_each(attempts, source, backups, signs)
     terminal.show({"proven": proven, "failed": attempts.failed})
     attempts.end("not proven")
 
 
-@app.command()
-def prune(
-    *,
-    source: FromOption = None,
-    keep_hourly: HoursKept = 0,
-    keep_daily: DaysKept = 0,
-    keep_weekly: WeeksKept = 0,
-    keep_monthly: MonthsKept = 0,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only show what would be deleted.")
-    ] = False,
-    as_json: JsonFlag = False,
-) -> None:
-    """Delete old backups. The last one of each VM always stays, and the others stay whole."""
-    terminal = Terminal(is_json=as_json)
-    if not keep_hourly + keep_daily + keep_weekly + keep_monthly:
-        raise Misused("say what to keep, as --keep-daily 7 --keep-weekly 4")
-    if source is None:
-        raise Misused("--from says where; of its own backups the pool keeps what its schedule says")
-    retention = Retention(
-        hourly=keep_hourly, daily=keep_daily, weekly=keep_weekly, monthly=keep_monthly
-    )
-    count, old = len(source.backups()), outdated(source, retention)
-    if not dry_run:
-        with interruptible("the next `vmpool backup prune` continues"):
-            source.remove(old)
-    terminal.show([{"vm": x.vm, "name": x.name, "made": x.made} for x in old])
-    for backup in old:
-        terminal.say(f"{backup.name} {backup.made}")
-    terminal.remark(f"{len(old)} of {count} backups {'would be' if dry_run else 'are'} deleted")
+for command in (
+    maintenance.prune,
+    maintenance.scrub,
+    maintenance.pin,
+    maintenance.unpin,
+    maintenance.delete,
+):
+    app.command()(command)

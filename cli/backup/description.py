@@ -10,14 +10,13 @@ from msgspec import Meta, Struct
 from cli.engine.snapshots import Snapshot, plain
 from client.lookup import pool_uuid
 from client.pool_client import NULL, PoolClient
+from shared.protocol.restore_points import SEQUENCE_MAX
 from shared.xenapi.vm_keys import MADE
 
 DESCRIPTION: Final = "backup.json"
 FORMAT: Final = 1
 # Version 0.1.0 reads this format too, and preserves the number when it rewrites a description.
 FORMAT_WITH_CHECKSUMS: Final = 2
-# The pool gets sequence numbers as XML-RPC integers.
-SEQUENCE_MAX: Final = 2**31 - 1
 _NAME: Final = re.compile(r"\w[\w-]{0,99}", re.ASCII)
 
 
@@ -47,7 +46,7 @@ class Backup(Struct, frozen=True, kw_only=True):
 
     `pool` is the uuid of the pool that had the VM. `vtpm` is what its TPM held, base64-encoded; None if it had none.
     `failed` is when a copy was to boot, and has not. `sequence` is higher for each later backup of the VM, regardless of
-    the clock; it is 0 in the backups of older versions.
+    the clock; it is 0 in the backups of older versions. `task` is the uuid of the pool's task that made it, if any.
     """
 
     format: int = FORMAT
@@ -56,6 +55,7 @@ class Backup(Struct, frozen=True, kw_only=True):
     made: str
     record: dict[str, Any]
     sequence: Annotated[int, Meta(ge=0, le=SEQUENCE_MAX)] = 0
+    task: str = ""
     pool: str = ""
     disks: tuple[Disk, ...] = ()
     vbds: tuple[dict[str, Any], ...] = ()

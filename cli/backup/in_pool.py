@@ -1,6 +1,8 @@
 """Backups as the pool makes them by itself: the commands where no folder is named."""
 
 import io
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -9,14 +11,18 @@ import typer
 from rich.text import Text
 
 from cli.backup.jobs import all_vms
+from cli.backup.states import describe_state
 from cli.disks.contents import show_new_vm
-from client.errors import NotFound
+from client.errors import Failed, NotFound, Refused
 from client.lookup import find
 from client.output.progress import carry_out
 from client.output.render import Terminal, table
 from client.pool_client import NULL, PoolClient
+from client.reports import why
 from client.transfers import read
+from shared.protocol.restore_points import RestorePoint, points_of
 from shared.xenapi.paths import BACKUP_FILES_PATH
+from shared.xenapi.vm_keys import backups_of
 
 if TYPE_CHECKING:
     from cli.backup.files import Entry
@@ -47,23 +53,30 @@ def run_in_pool(
 
 def list_in_pool(client: PoolClient, terminal: Terminal) -> None:
     """List the backups that the pool knows."""
-    found = sorted(client.call("VM_backup.get_all_records").values(), key=lambda x: x["name_label"])
+    records = client.call("VM_backup.get_all_records").values()
+    found = [(record, point) for record in records for point in points_of(record)]
+    found.sort(key=lambda x: (x[0]["name_label"], x[0]["VM_uuid"], x[1].order))
     rows = [
         {
             "vm": each["VM_uuid"],
             "name": each["name_label"],
-            "made": made,
+            "made": point.made,
             "schedule": each["schedule"],
-            "state": state,
+            "state": each["backups"][point.made],
+            "checksums": point.checksums,
+            "pinned": point.pinned,
+            "damage": point.damage,
         }
-        for each in found
-        for made, state in sorted(each["backups"].items())
+        for each, point in found
     ]
     terminal.show(rows)
-    made = table("VM", "MADE", "SCHEDULE", "BOOTED")
-    for row in rows:
+    made = table("VM", "MADE", "SCHEDULE", "BOOTED", "STATE")
+    for row, (_, point) in zip(rows, found, strict=True):
         name, schedule_name = Text(row["name"]), Text(row["schedule"])
-        made.add_row(name, row["made"], schedule_name, Text(row["state"], STYLES[row["state"]]))
+        state = Text(describe_state(point), "red" if point.damage else "")
+        made.add_row(
+            name, point.made, schedule_name, Text(row["state"], STYLES[row["state"]]), state
+        )
     if not terminal.is_json:
         terminal.out.print(made)
 
@@ -121,12 +134,76 @@ def verify_in_pool(
         for ref, record in client.call("VM_backup.get_all_records").items()
         if schedule_name in {"", record["schedule"]}
     }
-    unproven = [ref for ref, x in records.items() if x["backups"][max(x["backups"])] != "booted"]
-    named = [ref for vm in vms for ref in _backups_of(client, vm, schedule_name)]
-    for ref in named or unproven:
+    unproven = [
+        ref for ref, x in records.items() if x["backups"][points_of(x)[-1].made] != "booted"
+    ]
+    failed: list[str] = []
+    for ref in _named(client, terminal, vms, schedule_name, failed=failed) if vms else unproven:
         name = records[ref]["name_label"]
-        carry_out(client, terminal, "VM_backup.verify", ref, doing=f"Booting a copy of {name}")
-        terminal.say(f"The last backup of {name} boots.", "green")
+        with _continuing(client, terminal, name, failed):
+            carry_out(client, terminal, "VM_backup.verify", ref, doing=f"Booting a copy of {name}")
+            terminal.say(f"The last backup of {name} boots.", "green")
+    if failed:
+        raise Failed(f"not proven: {', '.join(failed)}")
+
+
+def scrub_in_pool(
+    client: PoolClient, terminal: Terminal, vms: list[str], schedule_name: str
+) -> None:
+    """Have the pool scrub the backups of these VMs, or of all VMs, one schedule after another."""
+    records, failed = client.call("VM_backup.get_all_records"), list[str]()
+    refs = _named(client, terminal, vms, schedule_name, failed=failed) if vms else list(records)
+    chosen = [records[ref] for ref in refs if schedule_name in {"", records[ref]["schedule"]}]
+    if not (chosen or failed):
+        raise NotFound("the pool has no backups to scrub: see `vmpool backup list`")
+    for name in sorted({record["schedule"] for record in chosen}):
+        uuids = [record["VM_uuid"] for record in chosen if record["schedule"] == name]
+        with _continuing(client, terminal, backups_of(name), failed):
+            carry_out(client, terminal, "VM_backup.scrub", name, uuids, doing="Scrubbing")
+            terminal.say(f"{backups_of(name)}: no damage found", "green")
+    if failed:
+        raise Failed(f"damaged or not scrubbed: {', '.join(failed)}")
+
+
+def delete_in_pool(
+    client: PoolClient,
+    vm: str,
+    schedule_name: str,
+    choose: Callable[[Sequence[RestorePoint]], list[str]],
+) -> list[str]:
+    """Have the pool delete the backups of a VM that `choose` names in each schedule, and return their names."""
+    terminal, chosen, failed = Terminal(), list[str](), list[str]()
+    for ref, record in _backups_of(client, vm, schedule_name).items():
+        if names := choose(points_of(record)):
+            chosen += names
+            with _continuing(client, terminal, backups_of(record["schedule"]), failed):
+                carry_out(client, terminal, "VM_backup.delete", ref, names, doing="Deleting")
+    if failed:
+        raise Failed(f"not deleted: {', '.join(failed)}")
+    return chosen
+
+
+def _named(
+    client: PoolClient, terminal: Terminal, vms: list[str], schedule_name: str, *, failed: list[str]
+) -> list[str]:
+    """Return the VM_backup references of these VMs. A VM without backups is added to `failed`."""
+    refs: list[str] = []
+    for vm in vms:
+        with _continuing(client, terminal, vm, failed):
+            refs += _backups_of(client, vm, schedule_name)
+    return refs
+
+
+@contextmanager
+def _continuing(
+    client: PoolClient, terminal: Terminal, name: str, failed: list[str]
+) -> Iterator[None]:
+    """Print a failure of the block and add `name` to `failed`, so that the caller's loop continues."""
+    try:
+        yield
+    except (Refused, NotFound, Failed) as error:
+        terminal.remark(f"{name}: {why(client, error)}", "red")
+        failed.append(name)
 
 
 def chosen_in_pool(client: PoolClient, vm: str, schedule_name: str, made: str) -> tuple[str, str]:
@@ -136,12 +213,13 @@ def chosen_in_pool(client: PoolClient, vm: str, schedule_name: str, made: str) -
         NotFound: there is none.
     """
     records = _backups_of(client, vm, schedule_name)
-    found = [(each, ref) for ref, record in records.items() for each in record["backups"]]
-    fitting = [(each, ref) for each, ref in found if each.startswith(made)]
+    found = sorted(
+        (x.order, x.made, ref) for ref, record in records.items() for x in points_of(record)
+    )
+    fitting = [(ref, each) for _, each, ref in found if each.startswith(made)]
     if not fitting:
-        raise NotFound(f"{vm} has no backup of {made}: the last is of {max(found)[0]}")
-    chosen, ref = max(fitting)
-    return ref, chosen
+        raise NotFound(f"{vm} has no backup of {made}: the last is of {found[-1][1]}")
+    return fitting[-1]
 
 
 def _backups_of(client: PoolClient, vm: str, schedule_name: str) -> dict[str, Any]:

@@ -12,20 +12,21 @@ from cli.backup.store import SNAPSHOT, Store
 from cli.backup.targets import BackupTarget
 from cli.backup.verify import Signs, prove
 from cli.engine.run import copy_vm
-from client.errors import Failed, Interrupted, NotFound
+from client.errors import Failed, Interrupted, NotFound, failing_as
 from client.lookup import find
 from client.output.render import Terminal
 from client.output.sizes import format_size
 from client.patience import despite_changes
 from client.pool_client import PoolClient
 from client.reports import PROVEN, Attempts, report
-from shared.protocol.retention import Retention
 from shared.xenapi.vm_keys import BACKED_UP, BACKUP_CHECK
 
 NAMED_MAX: Final = 10
 
 
-def back_up(client: PoolClient, terminal: Terminal, vm: str, target: BackupTarget) -> Backup:
+def back_up(
+    client: PoolClient, terminal: Terminal, vm: str, target: BackupTarget, *, task: str = ""
+) -> Backup:
     """Add a backup of the VM to the target; begin anew if the master changes meanwhile.
 
     Raises:
@@ -33,7 +34,9 @@ def back_up(client: PoolClient, terminal: Terminal, vm: str, target: BackupTarge
     """
 
     def once() -> Backup:
-        return copy_vm(client, terminal, vm, target.writer(client, terminal))
+        writer = target.writer(client, terminal)
+        writer.task = task
+        return copy_vm(client, terminal, vm, writer)
 
     return despite_changes(client, once, terminal.remark)
 
@@ -50,12 +53,14 @@ def back_up_each(
     target: BackupTarget,
     vms: Mapping[str, Mapping[str, Any]],
     on_made: Callable[[Backup], None],
+    *,
+    task: str = "",
 ) -> None:
-    """Back up VMs, given by reference with their records."""
+    """Back up VMs, given by reference with their records. The backups record the uuid of the pool's `task`."""
     client, terminal = attempts.client, attempts.terminal
     for ref, record in vms.items():
-        with attempts.each(record["name_label"], record["uuid"]):
-            backup = back_up(client, terminal, ref, target)
+        with attempts.each(record["name_label"], record["uuid"]), failing_as(target.name):
+            backup = back_up(client, terminal, ref, target, task=task)
             size = format_size(target.bytes_used(backup))
             text = f"{backup.name} is backed up to {target.where(backup)} ({size})."
             # A master that changes now is no reason to call the backup failed.
@@ -74,13 +79,19 @@ def prove_each(
     client, terminal = attempts.client, attempts.terminal
     proven = []
     for backup in backups:
-        with attempts.each(f"{backup.name} {backup.made}", backup.vm):
+        with attempts.each(f"{backup.name} {backup.made}", backup.vm), failing_as(target.name):
 
             def boot(store: Store, backup: Backup) -> Proof:
                 whole = partial(prove, client, terminal, store, backup, signs)
                 return despite_changes(client, whole, terminal.remark)
 
-            proof = target.using(backup, boot)
+            try:
+                proof = target.using(backup, boot)
+            except (LookupError, TypeError, AttributeError) as error:
+                # Nothing has verified the records in a description without checksums.
+                if backup.has_checksums:
+                    raise
+                raise Failed(f"its description is invalid: {error!r}") from error
             text = f"The backup of {backup.name} of {backup.made} boots: {proof.sign}."
             report(client, PROVEN, text, vm=backup.vm)
             terminal.say(text, "green")
@@ -88,14 +99,18 @@ def prove_each(
     return proven
 
 
-def outdated(target: BackupTarget, retention: Retention) -> Sequence[Backup]:
-    """Return the backups that need not be kept."""
-    backups = target.backups()
-    kept = {
-        vm: retention.kept(backup.moment for backup in backups if backup.vm == vm)
-        for vm in {backup.vm for backup in backups}
-    }
-    return [backup for backup in backups if backup.moment not in kept[backup.vm]]
+def backups_to_prove(
+    attempts: Attempts, target: BackupTarget, vms: Sequence[str], made: str
+) -> list[Backup]:
+    """Return the chosen backups of these VMs, or all unproven ones. Each item that is skipped is a failed attempt."""
+    found = []
+    for vm in vms:
+        with attempts.each(vm):
+            found.append(chosen_backup(target, vm, made))
+    for problem in [] if vms else target.listing().problems:
+        with attempts.each(problem.vm or target.name):
+            raise Failed(problem.text)
+    return found if vms else target.unproven()
 
 
 def named_vms(client: PoolClient, attempts: Attempts, names: list[str]) -> dict[str, Any]:

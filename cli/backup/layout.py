@@ -17,11 +17,12 @@ from typing import Final
 import msgspec
 
 from cli.backup.checksums import DamagedFile, checked_manifest
-from cli.backup.description import DESCRIPTION, SEQUENCE_MAX, Backup, is_made, is_name
+from cli.backup.description import DESCRIPTION, Backup, is_made, is_name
 from cli.backup.file_io import read_file
 from cli.backup.listing import Item, Listing, Problem, listing_of
 from client.errors import failing_as
 from shared.protocol.names import is_uuid
+from shared.protocol.restore_points import SEQUENCE_MAX
 
 DRAFT: Final = ".part"
 SEQUENCE: Final = "sequence-{}"
@@ -29,7 +30,7 @@ PINNED: Final = "pinned"
 DELETED: Final = "deleted.json"
 # A description includes the state of the VM's TPM.
 DESCRIPTION_BYTES_MAX: Final = 32 << 20
-_SEQUENCE: Final = re.compile(SEQUENCE.format(r"(\d{1,10})"), re.ASCII)
+_SEQUENCE: Final = re.compile(SEQUENCE.format(r"(\d{1,15})"), re.ASCII)
 
 
 def read_listing(store: Path, vm: str = "*") -> Listing:

@@ -9,14 +9,12 @@ number, which an older version has written, is positioned by its timestamp.
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
-from typing import Final
+from datetime import UTC, datetime
 
 from cli.backup.description import Backup
 from client.errors import Failed
+from shared.protocol.restore_points import CLOCK_TOLERANCE
 from shared.xenapi.vm_keys import MADE
-
-CLOCK_TOLERANCE: Final = timedelta(hours=1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,10 +50,15 @@ class Item:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Problem:
-    """Something in a target that was skipped. `text` names it; `vm` is the uuid of its VM, if that is known."""
+    """Something in a target that was skipped. `text` names it; `vm` is the uuid of its VM, if that is known.
+
+    `is_postponed` marks a deletion that only has to wait for a scrub.
+    """
 
     text: str
     vm: str = ""
+    may_hide_backup: bool = True
+    is_postponed: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 import typer
 
 from cli.backup.in_pool import OnlyTags, OnlyVms
-from cli.backup.jobs import outdated
+from cli.backup.states import outdated
 from cli.backup.store import Store
 from cli.backup.targets import target_named
 from client.confirmation import confirm, confirm_edit
@@ -167,7 +167,7 @@ def _confirm_adoption(name: str, old: Settings, given: Settings, *, is_confirmed
         return
     new = old | given
     kept = {key: int(new.get(f"keep_{key}", usual)) for key, usual in KEPT_DEFAULTS.items()}
-    if deleted := outdated(store, Retention(**kept)):
+    if deleted := outdated(store, store.listing(), Retention(**kept), trusts_clock=True):
         share = f"{len(deleted)} of the {len(store.backups())} backups in {directory}"
         confirm(f"The schedule's next run will delete {share}.", is_confirmed=is_confirmed)
 

@@ -41,7 +41,6 @@ from cli.backup.damage import (
 )
 from cli.backup.description import (
     DESCRIPTION,
-    SEQUENCE_MAX,
     Backup,
     Disk,
     backup_of,
@@ -71,6 +70,7 @@ from client.output.render import Terminal
 from client.pool_client import PoolClient
 from client.transfers import receive
 from shared.protocol.disk_images import QCOW2
+from shared.protocol.restore_points import SEQUENCE_MAX, points_of
 from shared.protocol.settings import BACKUP_RATE
 from shared.protocol.sr_places import LVM
 from shared.xenapi.vm_keys import BACKUP_SNAPSHOT, MADE
@@ -86,6 +86,7 @@ IDENTITY: Final = "store.json"
 IDENTITY_COPY: Final = "store.json.bak"
 IDENTITY_BYTES_MAX: Final = 4_096
 SCRATCH: Final = ".scratch-"
+SCRUBBING: Final = ".scrubbing"
 INTRODUCTION: Final = "README.txt"
 # What a new folder may hold: a file system's own folder, and what a process that was killed here has begun with.
 NEW: Final = ("lost+found", INTRODUCTION, f".{IDENTITY}")
@@ -232,6 +233,27 @@ class Store:
             yield
 
     @contextmanager
+    def scrubbing(self, vm: str) -> Iterator[None]:
+        """Keep the backups of one VM from being deleted during the block. A scrub takes hours, so it blocks nothing else.
+
+        Raises:
+            Busy: another scrub or a prune is running.
+        """
+        with ExitStack() as stack:
+            # A prune checks the lock and reads the name while it excludes all readers.
+            with self.reading():
+                stack.enter_context(self._locked(SCRUBBING, fcntl.LOCK_EX))
+                write_atomically(self.folder / f"{SCRUBBING}-vm", vm.encode())
+            yield
+
+    def _vm_being_scrubbed(self) -> str:
+        """Return the uuid of the VM that a scrub is reading; "" if there is none."""
+        with suppress(Busy), self._locked(SCRUBBING, fcntl.LOCK_SH):
+            return ""
+        with failing_as(f"a scrub is running in {self.folder}, and its VM is unknown"):
+            return read_file(self.folder / f"{SCRUBBING}-vm", IDENTITY_BYTES_MAX).decode()
+
+    @contextmanager
     def browsing(self) -> Iterator[Callable[[], bool]]:
         """Like `reading`, for a helper VM; yield a function that reports a waiting prune.
 
@@ -293,7 +315,9 @@ class Store:
         found, path = read_listing(self.folder, vm), self.folder / IDENTITY
         if vm != "*" or _identity_in(path):
             return found
-        problem = Problem(text=f"{path} is missing or damaged: the next backup rewrites it")
+        problem = Problem(
+            text=f"{path} is missing or damaged: the next backup rewrites it", may_hide_backup=False
+        )
         return Listing(found.items, (*found.strays, problem))
 
     def backups(self, vm: str = "*") -> list[Backup]:
@@ -339,7 +363,7 @@ class Store:
     def scrub(self, vm: str, pace: Callable[[int], None] = lambda _size: None) -> list[Damage]:
         """Verify all data of a VM's backups, record the result, and return the damage.
 
-        The caller holds `reading`. `pace` is called with the size of each read, and may sleep or raise.
+        The caller holds `scrubbing` or `reading`. `pace` is called with the size of each read, and may sleep or raise.
 
         Raises:
             Failed: QEMU could not run, or the result could not be stored.
@@ -433,8 +457,12 @@ class Store:
 
         with self._locked(".reading", fcntl.LOCK_EX):
             begun = {path.parent.parent.name for path in self.folder.glob(f"*/*Z/{DELETED}")}
-            prunings = {}
+            prunings, scrubbed = {}, self._vm_being_scrubbed()
             for vm in sorted(begun | {backup.vm for backup in backups}):
+                if vm == scrubbed:
+                    text = f"backups in {self.folder / vm} are being scrubbed: delete them later"
+                    problems.append(Problem(text=text, vm=vm, is_postponed=True))
+                    continue
                 with isolated(vm):
                     prunings[vm] = self._delete(vm, {x.made for x in backups if x.vm == vm})
             # Merges need space, so they follow all deletions.
@@ -470,6 +498,8 @@ class FolderWriter:
     """Writes the backup of one VM to a store: of each disk an image with what has changed, built on that of the last one."""
 
     mode = Mode.INCREMENTAL
+    # The uuid of the pool's task that makes the backup.
+    task = ""
     _store: Store
     _backup: Backup
     _draft: Path
@@ -493,8 +523,8 @@ class FolderWriter:
         store = self._store = cleanup.enter_context(self._opened)
         vm = snapshot.vm["uuid"]
         earlier = store.listing(vm).items
-        sequence = min(self._last_sequence(vm, earlier) + 1, SEQUENCE_MAX)
-        self._backup = backup_of(self._client, snapshot, store.next_name(vm), sequence)
+        backup = backup_of(self._client, snapshot, store.next_name(vm), self._sequence(vm, earlier))
+        self._backup = msgspec.structs.replace(backup, task=self.task)
         self._draft = cleanup.enter_context(store.draft(vm, self._backup.made))
         last = earlier[-1] if earlier else None
         self._bases, damage = find_bases(store.folder / vm, last, self._backup.disks)
@@ -504,9 +534,16 @@ class FolderWriter:
             self._terminal.remark(f"{name}: {describe_damage(damage)}. {action}", "yellow")
             report_damage(self._client, vm, name, damage, action)
 
-    def _last_sequence(self, vm: str, earlier: Sequence[Item]) -> int:
-        """Return the highest sequence number among the VM's backups."""
-        return max((item.sequence for item in earlier), default=0)
+    def _sequence(self, vm: str, earlier: Sequence[Item]) -> int:
+        """Return a number above those of the VM's backups here and in all schedules of the pool.
+
+        It is at least the Unix time, like a hybrid logical clock. That orders it against targets which the pool does not
+        know at present.
+        """
+        records = self._client.call("VM_backup.get_all_records_where", f'field "VM_uuid" = "{vm}"')
+        known = [point.sequence for record in records.values() for point in points_of(record)]
+        last = max([*known, *(item.sequence for item in earlier)], default=0)
+        return min(max(last + 1, int(time.time())), SEQUENCE_MAX)
 
     def held(self, disk: SnapshotDisk) -> ResumePoint:
         """Return the snapshot that the last image of a disk equals."""

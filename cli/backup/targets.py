@@ -9,10 +9,10 @@ from typing import Final, Protocol, TypeVar
 from urllib.parse import quote
 
 from cli.backup.bucket import Bucket
+from cli.backup.damage import Damage
 from cli.backup.description import Backup
 from cli.backup.listing import Item, Listing
-from cli.backup.store import Store
-from cli.engine.run import Writer
+from cli.backup.store import FolderWriter, Store
 from client.errors import Misused
 from client.output.render import Terminal
 from client.pool_client import PoolClient
@@ -64,6 +64,10 @@ class BackupTarget(Protocol):
         """Return the backups of all VMs, or of one, including those that cannot be read."""
         ...
 
+    def damage(self, vm: str) -> list[Damage]:
+        """Return the known damage of a VM's backups, after `listing`. No disk data is read."""
+        ...
+
     def pin(self, item: Item, *, is_pinned: bool) -> None:
         """Make retention keep a backup, or release it."""
         ...
@@ -84,7 +88,7 @@ class BackupTarget(Protocol):
         """Return how much space its images need."""
         ...
 
-    def writer(self, client: PoolClient, terminal: Terminal) -> Writer[Backup]:
+    def writer(self, client: PoolClient, terminal: Terminal) -> FolderWriter:
         """Return what writes the backup of one VM there."""
         ...
 

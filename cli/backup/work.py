@@ -6,35 +6,39 @@ under the task already are then left out, and what was made of a VM that is half
 
 import os
 import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from cli.backup.copy import REPOSITORY, copy
+from cli.backup.damage import abbreviate, describe_damage
 from cli.backup.description import Backup
-from cli.backup.jobs import back_up_each, chosen_backup, outdated, prove_each
+from cli.backup.jobs import back_up_each, chosen_backup, chosen_item, prove_each
+from cli.backup.listing import Problem
+from cli.backup.locks import patiently, when_free
+from cli.backup.pool_records import PoolRecords, report_problems
 from cli.backup.processes import NOT_DONE, in_processes
 from cli.backup.restore import PartialRestore, restore
-from cli.backup.store import Busy, Store
+from cli.backup.scrub_job import scrub_each
+from cli.backup.states import outdated
+from cli.backup.store import Busy, Incomplete, Store
 from cli.backup.targets import BackupTarget, target_named
 from cli.backup.verify import Signs, remove_marked
-from client.errors import EXIT_UNREACHABLE, Failed, Unreachable
+from cli.engine.rate_limit import RateLimit
+from client.errors import EXIT_UNREACHABLE, Failed, Unreachable, failing_as
 from client.output.render import Terminal
 from client.pool_client import NULL, PoolClient, logged_in
 from client.reports import COPIED, NOT_PROVEN, Attempts, report
 from client.settings import Target
 from machine.work.backups import share_and_folder
+from shared.protocol.restore_points import points_of
 from shared.protocol.retention import Retention
-from shared.protocol.settings import RESTORES
+from shared.protocol.settings import RESTORES, SCRUB_RATE
 from shared.xenapi.vm_keys import BACKUP_FAILED, backups_of
 from shared.xenapi.work import SCAN, TargetWork
 
-# How long another process may keep the folder: an NFS server keeps the locks of a machine that has died for 90 s.
-BUSY_S_MAX: Final = 300.0
-BUSY_PAUSE_S: Final = 1.0
 TOLD_S_MIN: Final = 3.0
 
 
@@ -102,21 +106,14 @@ class Worker:
         Raises:
             Failed: the target is not there, or holds something else.
         """
-        records = self.client.call("VM_backup.get_all_records").values()
-        known = {
-            record["VM_uuid"]: record["backups"]
-            for record in records
-            if record["schedule"] == self.schedule
-        }
         self.target.assert_there()
-        if not known:
+        if not self._records.known():
             self.target.begin()
-        found: dict[str, list[Backup]] = {vm: [] for vm in known}
-        for backup in self.target.backups():
-            found.setdefault(backup.vm, []).append(backup)
-        for vm, backups in found.items():
-            if states_of(backups) != known.get(vm):
-                self._introduce(vm, backups)
+        self._records.update()
+
+    @property
+    def _records(self) -> PoolRecords:
+        return PoolRecords(self.client, self.target, self.schedule)
 
     def carry_out(self, work: TargetWork) -> str:
         """Do it, and return the result of its task.
@@ -127,6 +124,12 @@ class Worker:
         actions: dict[str, Callable[[TargetWork], str]] = {SCAN: self._scan, "run": self._run}
         actions |= {"restore": self._restore, "verify": self._verify}
         actions |= dict.fromkeys(("list", "take"), self._read_files)
+        actions |= {
+            "pin": self._pin,
+            "unpin": self._pin,
+            "delete": self._delete,
+            "scrub": self._scrub,
+        }
         return actions[work.action](work)
 
     def _scan(self, _work: TargetWork) -> str:
@@ -150,8 +153,9 @@ class Worker:
         with attempts.each(), patiently(self.target.adding):
             self._back_up(attempts, vms, work)
             if isinstance(self.target, Store) and (repository := os.environ.get(REPOSITORY)):
-                copy(self.target, repository)
-                report(self.client, COPIED, f"{self.target.name} is copied to {repository}.")
+                with attempts.each(f"the copy of {self.target.name}"):
+                    copy(self.target, repository)
+                    report(self.client, COPIED, f"{self.target.name} is copied to {repository}.")
         if work.is_scheduled:
             self._prove(terminal, self.target.unproven()[: int(schedule["verify"])])
         attempts.end("not backed up")
@@ -168,7 +172,9 @@ class Worker:
             with logged_in(self.pool) as client:
                 steps = StepsTerminal(on_progress, 1 if is_folder else 2)
                 own, tell = self._attempts(client, steps), replace(self, client=client)._tell
-                back_up_each(own, self.target, {ref: vms[ref]}, lambda made: tell(made.vm))
+                back_up_each(
+                    own, self.target, {ref: vms[ref]}, lambda made: tell(made.vm), task=work.id
+                )
             return not own.failed
 
         at_once = work.at_once if is_folder else 1
@@ -184,14 +190,14 @@ class Worker:
                     raise Failed(f"the process of its backup has ended with {code}")
 
     def _wanted(self, work: TargetWork) -> dict[str, Any]:
-        """Return the records of the VMs that are to be backed up, and were not yet since the task began."""
+        """Return the records of the VMs that are to be backed up, and were not yet under this task."""
         uuids = {*filter(None, work.vms.split(","))}
         refs = (
             {*self.client.call("VM_backup.get_scheduled_VMs", self.schedule)}
             if not uuids
             else set()
         )
-        done = {backup.vm for backup in self.target.backups() if backup.made >= work.since}
+        done = {backup.vm for backup in self.target.backups() if backup.task == work.id}
         return {
             ref: vm
             for ref, vm in self.client.call("VM.get_all_records").items()
@@ -199,16 +205,23 @@ class Worker:
         }
 
     def _prune(self, schedule: dict[str, str]) -> None:
-        """Make room. That somebody reads from the folder is no reason to make no backups."""
+        """Apply the retention, unless the pool's clock is suspect. A failure does not stop the backups."""
         periods = ("hourly", "daily", "weekly", "monthly")
-        kept = {name: int(schedule[f"keep_{name}"]) for name in periods}
-        old = outdated(self.target, Retention(**kept))
+        retention = Retention(**{name: int(schedule[f"keep_{name}"]) for name in periods})
+        old = outdated(self.target, self.target.listing(), retention, trusts_clock=True)
+        if self.client.call("pool.get_retention_hold", *self.client.call("pool.get_all")):
+            return
         try:
-            self.target.remove(old)
+            with failing_as(self.target.name):
+                self.target.remove(old)
         except Busy:
             return
-        for vm in {backup.vm for backup in old}:
-            self._tell(vm)
+        except Incomplete as error:
+            report_problems(self.client, (x for x in error.problems if not x.is_postponed))
+        except Failed as error:
+            report_problems(self.client, [Problem(text=f"the prune has failed: {error}")])
+        if old:
+            self._records.update()
 
     def _restore(self, work: TargetWork) -> str:
         client, task = self.client, work.task
@@ -275,40 +288,51 @@ class Worker:
 
     def _last(self, work: TargetWork) -> Backup:
         """Return the backup that is meant: the VM's last one, if none is named."""
+        known = self._records.known(work.vms).get(work.vms)
+        if known and not work.made:
+            # The newest backup that the pool knows must not have disappeared.
+            newest = points_of(known)[-1].made
+            chosen_item(self.target.listing(work.vms), work.vms, newest, self.target.name)
         return chosen_backup(self.target, work.vms, work.made, force=work.force)
 
     def _tell(self, vm: str) -> None:
-        self._introduce(vm, self.target.backups(vm))
+        self._records.update(vm)
 
-    def _introduce(self, vm: str, backups: list[Backup]) -> None:
-        name = backups[-1].name if backups else ""
-        states = states_of(backups)
-        self.client.call("VM_backup.introduce", vm, name, states, self.schedule)
+    def _pin(self, work: TargetWork) -> str:
+        item = chosen_item(self.target.listing(work.vms), work.vms, work.made, self.target.name)
+        when_free(partial(self.target.pin, item, is_pinned=work.action == "pin"))
+        self._tell(work.vms)
+        return ""
 
+    def _delete(self, work: TargetWork) -> str:
+        names = work.made.split(",")
+        # After a change of the leader, some may be deleted already.
+        items = [item for item in self.target.listing(work.vms).items if item.made in names]
+        try:
+            when_free(partial(self.target.remove, items))
+        except Incomplete as error:
+            if own := [problem for problem in error.problems if problem.vm == work.vms]:
+                raise Incomplete(own) from error
+        finally:
+            self._records.update(work.vms, deleted=names)
+        return ""
 
-def states_of(backups: list[Backup]) -> dict[str, str]:
-    """Return when backups were made, and whether a copy of the VM has booted from them, as the pool calls it."""
-    return {
-        backup.made: "booted" if backup.proof else "failed" if backup.failed else "unproven"
-        for backup in backups
-    }
-
-
-@contextmanager
-def patiently(lock: Callable[[], AbstractContextManager[None]]) -> Iterator[None]:
-    """Hold a lock of the store as soon as nobody else does.
-
-    Raises:
-        Busy: that takes too long.
-    """
-    deadline = time.monotonic() + BUSY_S_MAX
-    with ExitStack() as stack:
-        while True:
-            try:
-                stack.enter_context(lock())
-                break
-            except Busy:
-                if time.monotonic() > deadline:
-                    raise
-            time.sleep(BUSY_PAUSE_S)
-        yield
+    def _scrub(self, work: TargetWork) -> str:
+        """Scrub the VMs that are left. The pool removes each from the work when it is reported as scrubbed."""
+        vms, known = [*filter(None, work.vms.split(","))], self._records.known()
+        terminal, found = TaskTerminal(self.client, work.task, len(vms)), list[str]()
+        self.target.assert_there()
+        for result in scrub_each(self.target, vms, RateLimit(SCRUB_RATE), self.client):
+            name = known.get(result.vm, {}).get("name_label") or result.vm or self.target.name
+            if result.error:
+                found.append(f"the scrub of {name} has failed: {result.error}")
+                report_problems(self.client, [Problem(text=found[-1], vm=result.vm)])
+                continue
+            if result.damage:
+                found.append(f"{name}: {describe_damage(result.damage)}")
+            self._tell(result.vm)
+            self.client.call("VM_backup.report_scrub", result.vm, self.schedule)
+            terminal.progressed(result.vm, 1.0)
+        if found:
+            raise Failed(abbreviate(found, "; "))
+        return ""

@@ -33,9 +33,10 @@ class RateLimit:
     _free_at: float = 0.0
     _turn: Lock = field(default_factory=Lock)
 
-    def wait(self, here: PoolClient, sent: int) -> None:
-        """Return once the transfers may go on after so many more bytes, which `here` has sent."""
-        self._look(here)
+    def wait(self, here: PoolClient | None, sent: int) -> None:
+        """Return once the transfers may go on after so many more bytes, which `here` has sent. None keeps the rate."""
+        if here is not None:
+            self._look(here)
         if self.mbit:
             with self._turn:
                 now, part = time.monotonic(), self.mbit / self._parts

@@ -181,6 +181,12 @@ BACKUP_RATE: Final = Setting(
     default=0,
     doc="how fast the backup of each VM may be sent, all its disks together; 0: as fast as it goes",
 )
+SCRUB_RATE: Final = Setting(
+    key="backup-scrub-mbit",
+    values=whole("Mbit a second"),
+    default=400,
+    doc="how fast the scrub of each schedule may read its backups; 0: unlimited",
+)
 PARALLEL_DISKS: Final = Setting(
     key="parallel-disks",
     values=whole("disks"),
@@ -324,6 +330,7 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     REPLICATION_KEEP_LOST,
     SITE_REPLICATION_RATE,
     BACKUP_RATE,
+    SCRUB_RATE,
     PARALLEL_DISKS,
     PARALLEL_COPIES,
     SITE_KEEP,

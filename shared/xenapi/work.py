@@ -45,7 +45,7 @@ class Work(Struct, frozen=True, kw_only=True, tag_field="kind"):
 
 
 class TargetWork(Work, frozen=True, kw_only=True, tag="backups"):
-    """An `action` with the backups in a schedule's `target`: SCAN, or under a `task` what VM_backup was asked for `since`.
+    """An `action` with the backups in a schedule's `target`: SCAN, or under a `task` what VM_backup was asked for.
 
     `vms` has uuids, with commas between; `at_once` of them may be backed up at the same time.
     """
@@ -54,7 +54,6 @@ class TargetWork(Work, frozen=True, kw_only=True, tag="backups"):
     schedule: str = ""
     target: str = ""
     task: str = ""
-    since: str = ""
     vms: str = ""
     at_once: int = 1
     made: str = ""

@@ -15,6 +15,7 @@ import pytest
 
 from cli.backup import store as store_module
 from cli.backup.description import Backup
+from cli.backup.in_pool import chosen_in_pool
 from cli.backup.jobs import back_up, back_up_each
 from cli.backup.store import SNAPSHOT, Store
 from cli.backup.verify import remove_marked
@@ -29,6 +30,7 @@ from client.output.render import Terminal
 from client.pool_client import NULL, PoolClient, logged_in
 from client.reports import Attempts
 from client.transfers import receive
+from shared.protocol.restore_points import points_of
 from shared.protocol.settings import RESTORES
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.vm_keys import BACKUP_FAILED
@@ -396,6 +398,44 @@ def test_the_queue_shows_what_waits_and_a_backup_that_is_cancelled_there_ends(
     until(lambda: not xenapi.task.get_work(), what="the second has had its turn")
     assert (xenapi.task.get_status(second), len(store.backups())) == ("success", 1)
     xenapi.pool.set_backup_schedule(own, {})
+
+
+def test_the_pool_orders_backups_without_the_clock_and_isolates_an_unreadable_one(
+    pool: RunningPool,
+    client: PoolClient,
+    xenapi: Any,
+    vm: str,
+    tmp_path: Path,
+) -> None:
+    (own,), store, uuid = xenapi.pool.get_all(), Store(tmp_path), xenapi.VM.get_uuid(vm)
+    store.begin()
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(Store, "next_name", lambda *_: "2999-01-01T00-00-00Z")
+        future = back_up(client, Terminal(is_json=True), vm, store)
+    other = xenapi.VM.clone(vm, "other")
+    xenapi.pool.set_backup_schedule(own, {"target": str(tmp_path)})
+    xenapi.VM_backup.run([vm])
+    _, last = store.backups(uuid)
+    ref, chosen = chosen_in_pool(client, "kept", "", "")
+    assert chosen == last.made < future.made
+
+    (store.path(last) / "backup.json").write_bytes(b"")
+    xenapi.VM_backup.run([other])
+    assert [backup.name for backup in store.backups(xenapi.VM.get_uuid(other))] == ["other"]
+    assert last.made in messages(xenapi, "VM_BACKUP_DAMAGED")[-1]
+    assert last.made in vmpool(pool, "backup", "restore", "kept", code=1).stderr
+    assert last.made in vmpool(pool, "backup", "scrub", code=1).stderr
+    assert all(
+        "1970" not in str(x["scrubbed"]) for x in xenapi.VM_backup.get_all_records().values()
+    )
+
+    xenapi.VM_backup.pin(ref, future.made)
+    xenapi.VM_backup.delete(ref, [last.made])
+    (point,) = points_of(xenapi.VM_backup.get_record(ref))
+    assert (point.made, point.pinned, point.checksums) == (future.made, True, True)
+    assert messages(xenapi, "VM_BACKUP_ITEM_SKIPPED") == []
+    xenapi.pool.set_backup_schedule(own, {})
+    vmpool(pool, "vm", "destroy", other, "--yes")
 
 
 def test_a_vm_that_a_dead_machine_has_restored_is_not_restored_again(

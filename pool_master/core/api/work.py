@@ -34,7 +34,7 @@ from shared.protocol.settings import PARALLEL_COPIES
 from shared.xenapi.enums import PowerState, Role
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import TaskRef, VmRef, derive
-from shared.xenapi.vm_keys import MADE, SITE_WANTED, backups_of
+from shared.xenapi.vm_keys import SITE_WANTED, backups_of
 from shared.xenapi.work import (
     SCAN,
     AnyWork,
@@ -50,6 +50,7 @@ from shared.xenapi.work import (
 BACKUP_FAILED: Final = "BACKUP_FAILED"
 # Of each schedule; what adds or checks backups locks its target, and so is alone.
 READERS_MAX: Final = 3
+_READING: Final = (BackupAction.RESTORE, BackupAction.LIST, BackupAction.TAKE)
 
 # Entries, each with how many of its lane may run at once.
 Entries = Iterator[tuple[AnyWork, int]]
@@ -223,7 +224,6 @@ def _backups(pool: Pool) -> Entries:
             schedule=name,
             target=target_of(settings_of(pool.record, name)),
             task=ref,
-            since=f"{task.created:{MADE}}",
             vms=",".join(asked.vms),
             at_once=PARALLEL_COPIES.of(pool.record.other_config),
             made=asked.made,
@@ -234,5 +234,5 @@ def _backups(pool: Pool) -> Entries:
             path=asked.path,
             is_scheduled=asked.is_scheduled,
         )
-        is_alone = asked.action in {BackupAction.RUN, BackupAction.VERIFY}
+        is_alone = asked.action not in _READING
         yield work, 0 if name in unscanned else 1 if is_alone else READERS_MAX

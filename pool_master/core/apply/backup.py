@@ -4,7 +4,14 @@ from pool_master.core.apply.applies import applies
 from pool_master.core.apply.begun_task import begin_task
 from pool_master.core.log import backup_events as bev
 from pool_master.core.log.events import Recorded
-from pool_master.core.state.backup import BackupSchedule, BackupWork, Scheduled, VmBackup
+from pool_master.core.state.backup import (
+    SCRUB_INTERVAL,
+    BackupAction,
+    BackupSchedule,
+    BackupWork,
+    Scheduled,
+    VmBackup,
+)
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.pool_record import PoolRecord
@@ -84,6 +91,9 @@ def _(pool: Pool, event: bev.BackupWorkAccepted, recorded: Recorded) -> Touched:
         if is_scheduled and (known := record.schedules.get(event.schedule)):
             begun = {event.schedule: changed(known, due=event.due)}
             pool.put(changed(record, schedules={**record.schedules, **begun}))
+        if event.action is BackupAction.SCRUB and (known := record.schedules.get(event.schedule)):
+            begun = {event.schedule: changed(known, scrub_begun=moment_from_us(recorded.time_us))}
+            pool.put(changed(record, schedules={**record.schedules, **begun}))
     pool.operations[event.task] = BackupWork(
         task=event.task,
         action=event.action,
@@ -101,10 +111,15 @@ def _(pool: Pool, event: bev.BackupWorkAccepted, recorded: Recorded) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: bev.VmBackupsSeen, _recorded: Recorded) -> Touched:
+def _(pool: Pool, event: bev.VmBackupsSeen, recorded: Recorded) -> Touched:
     ref = ref_of_backups(event.uuid, event.schedule)
     if not event.backups:
         return pool.drop("VM_backup", ref)
+    known = pool.vm_backups.get(ref)
+    scrub_due = known.scrub_due if known else EPOCH
+    # Events of older versions have no details. Their backups are not overdue right after an update.
+    if scrub_due == EPOCH and event.details:
+        scrub_due = moment_from_us(recorded.time_us) + SCRUB_INTERVAL
     seen = VmBackup(
         ref=ref,
         uuid=derive(event.uuid, event.schedule) if event.schedule else event.uuid,
@@ -112,5 +127,18 @@ def _(pool: Pool, event: bev.VmBackupsSeen, _recorded: Recorded) -> Touched:
         schedule=event.schedule,
         name_label=event.name_label,
         backups=event.backups,
+        details=event.details,
+        scrubbed=known.scrubbed if known else EPOCH,
+        scrub_due=scrub_due,
     )
     return pool.put(seen)
+
+
+@applies
+def _(pool: Pool, event: bev.VmBackupsScrubbed, recorded: Recorded) -> Touched:
+    for task, work in list(pool.in_flight(BackupWork).items()):
+        if (work.schedule, work.action) == (event.schedule, BackupAction.SCRUB):
+            pool.operations[task] = changed(work, vms=tuple(x for x in work.vms if x != event.uuid))
+    known = pool.vm_backups.get(ref_of_backups(event.uuid, event.schedule))
+    now = moment_from_us(recorded.time_us)
+    return pool.put(changed(known, scrubbed=now, scrub_due=now + SCRUB_INTERVAL)) if known else []

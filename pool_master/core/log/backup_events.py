@@ -43,6 +43,14 @@ class VmBackupsSeen(Event, frozen=True, kw_only=True):
     schedule: str = ""
     name_label: str = ""
     backups: dict[str, BackupState] = NO_ENTRIES
+    details: dict[str, dict[str, str]] = {}  # noqa: RUF012 - msgspec copies it, and omits it if empty
+
+
+class VmBackupsScrubbed(Event, frozen=True, kw_only=True):
+    """All backups of the VM with this uuid in a schedule's target were read and verified."""
+
+    uuid: str
+    schedule: str = ""
 
 
 class BackupsScanned(Event, frozen=True, kw_only=True):

@@ -4,13 +4,15 @@ The backups themselves are outside of the pool, in a place of their own for each
 restored.
 """
 
-from datetime import datetime
+from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Final
 
 from msgspec import Struct
 
 from pool_master.core.schema.datamodel import NO_ENTRIES, runtime
+from shared.protocol.codec import EPOCH
+from shared.protocol.restore_points import RestorePoint, points_in
 from shared.protocol.time_zones import UTC_NAME
 from shared.xenapi.enums import BackupState
 from shared.xenapi.refs import (
@@ -23,6 +25,8 @@ from shared.xenapi.refs import (
     TaskRef,
     VmBackupRef,
 )
+
+SCRUB_INTERVAL: Final = timedelta(days=21)
 
 
 class BackupSchedule(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -50,6 +54,7 @@ class Scheduled(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
 
     `scanned_in` is the term of the last leader whose machine has looked which backups its target has. `store` is the
     identity of that target, which names the working snapshots; empty until the first scan.
+    `scrub_begun` is when its last scrub began.
     """
 
     settings: BackupSchedule
@@ -57,6 +62,7 @@ class Scheduled(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     due: datetime
     scanned_in: int = -1
     store: str = ""
+    scrub_begun: datetime = EPOCH
 
 
 class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -73,6 +79,20 @@ class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         dict[str, BackupState],
         runtime("when each backup was made (UTC), and whether a copy of the VM has booted from it"),
     ] = NO_ENTRIES
+    details: Annotated[
+        dict[str, dict[str, str]],
+        runtime(
+            "for each backup: sequence (higher for later backups), utc_offset_s, checksums, pinned,"
+            " damage and unreadable; a missing key means 0, false or empty"
+        ),
+    ] = NO_ENTRIES
+    scrubbed: Annotated[datetime, runtime("when the last scrub ended; 1970 for never")] = EPOCH
+    scrub_due: Annotated[datetime, runtime("when the next scrub is due")] = EPOCH
+
+    @property
+    def points(self) -> list[RestorePoint]:
+        """The restore points, the oldest first."""
+        return points_in(self.backups, self.details)
 
 
 class BackupAction(StrEnum):
@@ -83,6 +103,10 @@ class BackupAction(StrEnum):
     VERIFY = "verify"
     LIST = "list"
     TAKE = "take"
+    PIN = "pin"
+    UNPIN = "unpin"
+    DELETE = "delete"
+    SCRUB = "scrub"
 
 
 class BackupWork(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=True):
@@ -91,6 +115,7 @@ class BackupWork(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     `schedule` names the one whose target it is about, `vms` are uuids. A restored VM gets its disks in `sr`, and the name
     `new_name`; files are listed or taken at `path`. `is_scheduled`: old backups are deleted first, and copies booted at the
     end. `force`: the readable data of a damaged backup is restored.
+    A deletion has several names in `made`, separated by commas. A scrub has the VMs in `vms` that are left.
     """
 
     host: ClassVar[HostRef] = NULL_HOST

@@ -6,7 +6,6 @@ can delete, or build on, what another one keeps.
 
 import re
 from datetime import datetime, time, timedelta
-from itertools import chain
 from typing import Final
 
 import msgspec
@@ -14,10 +13,9 @@ import msgspec
 from pool_master.core.apply.backup import ref_of_backups, settings_of, target_of
 from pool_master.core.log import backup_events as bev
 from pool_master.core.log import events as ev
-from pool_master.core.rules.alerts import alerts_of
 from pool_master.core.rules.calls import call
 from pool_master.core.schema.datamodel import command
-from pool_master.core.state.backup import BackupSchedule, BackupWork
+from pool_master.core.state.backup import BackupSchedule, BackupWork, VmBackup
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.vm import Vm
@@ -32,6 +30,7 @@ from pool_master.core.vm.working_snapshots import (
 from shared.protocol.codec import EPOCH
 from shared.protocol.names import is_folder, is_share
 from shared.protocol.recurrence import Recurrence
+from shared.protocol.restore_points import last_usable
 from shared.protocol.sr_places import FOLDERS, place_of, share_of
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
@@ -207,17 +206,25 @@ def is_late(pool: Pool, name: str, vm: Vm, now: datetime) -> bool:
     schedule = known.settings
     moment = last_due(schedule, now - max(HOUR, schedule.every_hours * HOUR / 4))
     made = pool.vm_backups.get(ref_of_backups(vm.uuid, name))
-    return moment >= known.since and made is not None and max(made.backups) < f"{moment:{MADE}}"
+    return moment >= known.since and made is not None and last_made(made, now) < f"{moment:{MADE}}"
+
+
+def last_made(record: VmBackup | None, now: datetime) -> str:
+    """Return the name of the newest backup that is intact and not dated in the future; "" if there is none."""
+    point = last_usable(record.points, now) if record else None
+    return point.made if point else ""
 
 
 def made_again(pool: Pool, name: str, now: datetime) -> str:
     """Return when the schedule's last backup was made, if that is good news for people who were told of none; else ""."""
-    told = (
-        alerts_of(pool, x, pool.record.uuid, name) for x in (BACKUP_FAILED, BACKUP_LATE, BACKED_UP)
-    )
-    last = max(chain.from_iterable(told), key=lambda alert: alert.timestamp, default=None)
-    if last is None or last.name == BACKED_UP or late_backups(pool, name, now):
+    names, about = (BACKUP_FAILED, BACKUP_LATE, BACKED_UP), (pool.record.uuid, name)
+    told = [x for x in pool.alerts.values() if x.name in names and (x.obj_uuid, x.about) == about]
+    if not told or told[-1].name == BACKED_UP or late_backups(pool, name, now):
         return ""
-    known = (each.backups for each in pool.vm_backups.values() if each.schedule == name)
-    made = max((max(backups) for backups in known if backups), default="")
-    return made if made > f"{last.timestamp:{MADE}}" else ""
+    known = (each for each in pool.vm_backups.values() if each.schedule == name)
+    made = max((last_made(each, now) for each in known), default="")
+    since, schedule = told[-1].timestamp, settings_of(pool.record, name)
+    if since > now and schedule and schedule.time:
+        # The alert was raised while the clock was ahead.
+        since = last_due(schedule, now)
+    return made if made > f"{since:{MADE}}" else ""

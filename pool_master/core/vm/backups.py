@@ -8,19 +8,22 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Any, Final
 
+import msgspec
+
 from pool_master.core.apply.backup import ref_of_backups, settings_of
 from pool_master.core.log import backup_events as bev
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import network_of, sr_of, vm_of
-from pool_master.core.schema.datamodel import command, operation, query
+from pool_master.core.schema.datamodel import EMPTY_MAP, command, operation, query
 from pool_master.core.state.backup import BackupAction, VmBackup
 from pool_master.core.state.pool import Pool
 from pool_master.core.vm.backup_schedules import last_due
 from pool_master.core.vm.creation import vm_of_task
 from pool_master.core.vm.working_snapshots import is_backed_up, is_backing_up
 from shared.protocol.names import checked, is_uuid
+from shared.protocol.restore_points import points_in
 from shared.xenapi.enums import BackupState, Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from shared.xenapi.refs import NULL_NETWORK, NULL_SR, NetworkRef, SrRef, VmRef, is_null
@@ -93,6 +96,57 @@ def read_files(
     return _work(pool, context, action, self.schedule, vms, made=made, path=path)
 
 
+@call(operation, role=Role.POOL_OPERATOR)
+def pin(pool: Pool, context: Context, self: VmBackup, made: str) -> list[ev.Event]:
+    """Pin a backup, so that retention keeps it. The pin is stored with the backup."""
+    return _change(pool, context, self, action=BackupAction.PIN, names=(made,))
+
+
+@call(operation, role=Role.POOL_OPERATOR)
+def unpin(pool: Pool, context: Context, self: VmBackup, made: str) -> list[ev.Event]:
+    """Unpin a backup, so that retention may delete it."""
+    return _change(pool, context, self, action=BackupAction.UNPIN, names=(made,))
+
+
+@call(operation, role=Role.POOL_OPERATOR)
+def delete(pool: Pool, context: Context, self: VmBackup, made: tuple[str, ...]) -> list[ev.Event]:
+    """Delete backups, which may be damaged. The task fails if one is pinned, or if a damaged backup depends on it."""
+    return _change(pool, context, self, action=BackupAction.DELETE, names=made)
+
+
+def _change(
+    pool: Pool, context: Context, self: VmBackup, *, action: BackupAction, names: tuple[str, ...]
+) -> list[ev.Event]:
+    for made in names or ("",):
+        if made not in self.backups:
+            raise InvalidValue("made", made)
+    joined = ",".join(dict.fromkeys(names))
+    return _work(pool, context, action, self.schedule, (self.VM_uuid,), made=joined)
+
+
+@call(operation, role=Role.POOL_OPERATOR)
+def scrub(
+    pool: Pool, context: Context, schedule: str = "", VM_uuids: tuple[str, ...] = ()
+) -> list[ev.Event]:
+    """Read all data of a schedule's backups, or only of these VMs, and compare it with its checksums.
+
+    The task fails if a backup is damaged. The pool also does this automatically every three weeks.
+    """
+    name = schedule or _first(pool)
+    known = [record.VM_uuid for record in pool.vm_backups.values() if record.schedule == name]
+    for uuid in VM_uuids:
+        if ref_of_backups(uuid, name) not in pool.vm_backups:
+            raise InvalidValue("VM_uuids", uuid)
+    return _work(pool, context, BackupAction.SCRUB, name, VM_uuids or known)
+
+
+@call(command, role=Role.POOL_OPERATOR)
+def report_scrub(pool: Pool, uuid: str, schedule: str = "") -> list[ev.Event]:
+    """Record that the backups of a VM were scrubbed. The leader's machine calls this."""
+    is_known = ref_of_backups(uuid, schedule) in pool.vm_backups
+    return [bev.VmBackupsScrubbed(uuid=uuid, schedule=schedule)] if is_known else []
+
+
 def _work(
     pool: Pool,
     context: Context,
@@ -124,10 +178,12 @@ def introduce(
     name_label: str,
     backups: dict[str, BackupState],
     schedule: str = "",
+    *,
+    details: dict[str, dict[str, str]] = EMPTY_MAP,
 ) -> list[ev.Event]:
     """Tell the pool which backups of a VM a schedule's target has: by the time when they were made, as 2026-12-24T02-00-00Z.
 
-    It changes nothing there. Without any, the pool forgets the VM's backups.
+    It changes nothing there. Without any, the pool forgets the VM's backups. `details` is the value of that field.
     """
     checked(uuid, is_uuid, "uuid")
     for made in backups:
@@ -135,11 +191,20 @@ def introduce(
             datetime.strptime(made, MADE)  # noqa: DTZ007 - only its form counts
         except ValueError as error:
             raise InvalidValue("backups", made) from error
+    try:
+        details = {x.made: x.details for x in points_in(backups, details) if x.made in details}
+    except msgspec.ValidationError as error:
+        raise InvalidValue("details", str(error)) from error
     known = pool.vm_backups.get(ref_of_backups(uuid, schedule))
-    is_known = known and (known.name_label, known.backups) == (name_label, backups)
+    seen = (name_label, backups, details)
+    is_known = known and (known.name_label, known.backups, known.details) == seen
     if is_known or not (known or backups) or schedule not in pool.record.schedules:
         return []
-    return [bev.VmBackupsSeen(uuid=uuid, schedule=schedule, name_label=name_label, backups=backups)]
+    return [
+        bev.VmBackupsSeen(
+            uuid=uuid, schedule=schedule, name_label=name_label, backups=backups, details=details
+        )
+    ]
 
 
 @call(command, role=Role.POOL_OPERATOR)

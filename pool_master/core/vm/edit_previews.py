@@ -20,10 +20,11 @@ from pool_master.core.vm.backup_schedules import edited_schedule
 from pool_master.core.vm.held_replicas import complete_replicas, surplus_replicas
 from pool_master.core.vm.snapshot_runs import retained_by
 from pool_master.core.vm.working_snapshots import released_by_edit
+from shared.protocol.codec import moment_from_us
 from shared.protocol.ranges import RETAINED_SNAPSHOTS_RANGE, UNCHANGED
+from shared.protocol.restore_points import expired
 from shared.protocol.retention import Retention
 from shared.xenapi.refs import VmRef
-from shared.xenapi.vm_keys import MADE
 
 
 @call(query, of="pool")
@@ -39,7 +40,8 @@ def preview_set_backup_schedule(
     records = [each for each in pool.vm_backups.values() if each.schedule == name]
     deleted = 0
     if old is not None and new is not None and target_of(old) == target_of(new):
-        deleted = sum(len(_kept(old, each) - _kept(new, each)) for each in records)
+        now = moment_from_us(pool.time_us)
+        deleted = sum(len(_expired(new, x, now) - _expired(old, x, now)) for x in records)
     return {
         "restore_points": sum(len(each.backups) for each in records),
         "deleted": deleted,
@@ -47,19 +49,17 @@ def preview_set_backup_schedule(
     }
 
 
-def _kept(schedule: BackupSchedule, record: VmBackup) -> set[str]:
-    """Return the backups of a VM that survive the schedule's next run. Only timed runs delete any."""
+def _expired(schedule: BackupSchedule, record: VmBackup, now: datetime) -> set[str]:
+    """Return the backups of a VM that the schedule's next run deletes. Only timed runs delete any."""
     if not schedule.time:
-        return {*record.backups}
+        return set()
     retention = Retention(
         hourly=schedule.keep_hourly,
         daily=schedule.keep_daily,
         weekly=schedule.keep_weekly,
         monthly=schedule.keep_monthly,
     )
-    names = sorted(record.backups, reverse=True)
-    moments = [datetime.strptime(f"{made}+0000", f"{MADE}%z") for made in names]
-    return {names[number] for number in retention.among(moments)}
+    return {point.made for point in expired(record.points, retention, now)}
 
 
 @call(query, of="VMSS")

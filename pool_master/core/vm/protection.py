@@ -4,7 +4,7 @@ Rule: whether a replica that the pool orders is late is decided here alone, and 
 """
 
 from collections.abc import Iterator
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -25,8 +25,9 @@ from pool_master.core.vm.backup_schedules import is_late, next_due
 from pool_master.core.vm.replication import hosts_of_copy, next_at, shown_time
 from pool_master.core.vm.working_snapshots import is_backed_up
 from shared.protocol.codec import EPOCH, moment_from_us
+from shared.protocol.restore_points import RestorePoint, last_usable
 from shared.xenapi.enums import MessageClass
-from shared.xenapi.vm_keys import MADE, REPLICA_OF, backups_of, late_after_s
+from shared.xenapi.vm_keys import REPLICA_OF, backups_of, late_after_s
 
 COPY_LATE: Final = "VM_REPLICATION_LATE"
 
@@ -72,15 +73,25 @@ def copies_of(pool: Pool, vm: Vm) -> Iterator[Copy]:
     """Yield what is kept of a VM, or is to be: on another host, in another pool, and by each schedule for backups."""
     for order in orders_of(vm):
         place = place_of(pool, order)
-        yield Copy(place, order.moment, next_at(order), order.is_late, order.size, order.problem)
+        is_gone = isinstance(order, Replication) and order.replica not in pool.vms
+        moment = EPOCH if is_gone else order.moment
+        yield Copy(place, moment, next_at(order), order.is_late, order.size, order.problem)
     now = moment_from_us(pool.time_us)
     for name, scheduled in pool.record.schedules.items() if pool.pools else ():
         known = pool.vm_backups.get(ref_of_backups(vm.uuid, name))
         if known or is_backed_up(scheduled.settings, vm):
-            made = max(known.backups, default="") if known else ""
-            moment = datetime.strptime(f"{made}+0000", f"{MADE}%z") if made else EPOCH
-            due = next_due(scheduled.settings, now)
-            yield Copy(backups_of(name), moment, due, is_late(pool, name, vm, now))
+            moment, problem = _state_of(known.points if known else [], now)
+            due, late = next_due(scheduled.settings, now), is_late(pool, name, vm, now)
+            yield Copy(backups_of(name), moment, due, late, problem=problem)
+
+
+def _state_of(points: list[RestorePoint], now: datetime) -> tuple[datetime, str]:
+    """Return the time of the newest usable restore point, or EPOCH, and the problem with the newest backup."""
+    usable, problem = last_usable(points, now), ""
+    if points and points[-1] is not usable:
+        state = "is damaged" if points[-1].damage else "is dated in the future"
+        problem = f"The newest backup, {points[-1].made}, {state}"
+    return usable.moment.astimezone(UTC) if usable else EPOCH, problem
 
 
 def orders_of(vm: Vm) -> list[Order]:

@@ -1,24 +1,27 @@
-"""Begins the backups of VMs that the pool's schedules make due, and tells people which are late."""
+"""Begins the backups and scrubs that the pool's schedules make due, and tells people which are late."""
 
+from collections.abc import Callable
 from datetime import date, datetime
 from typing import Final
 
 import structlog
 
 from pool_master.core.log.context import Context
-from pool_master.core.log.events import Actor, ActorKind
+from pool_master.core.log.events import Actor, ActorKind, Event
 from pool_master.core.rules.clock import occurrence_id
 from pool_master.core.rules.words import listed
-from pool_master.core.state.backup import BackupSchedule
+from pool_master.core.state.pool import Pool
 from pool_master.core.vm.backup_schedules import last_due, late_backups, made_again
+from pool_master.core.vm.backup_scrubs import decide_scrub, overdue_scrubs
 from pool_master.core.vm.backups import decide_scheduled
 from pool_master.shell.leader.log_check import raise_alert
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.jobs import periodic
 from shared.protocol.codec import moment_from_us
+from shared.protocol.settings import SCRUB_RATE
 from shared.protocol.time_zones import format_time
 from shared.xenapi.errors import XenApiError
-from shared.xenapi.vm_keys import BACKED_UP, BACKUP_LATE, MADE, backups_of
+from shared.xenapi.vm_keys import BACKED_UP, BACKUP_LATE, MADE, SCRUB_OVERDUE, backups_of
 
 log = structlog.get_logger(__name__)
 
@@ -39,12 +42,15 @@ async def look_after_backups(writer: Writer, told: Told) -> None:
         now = moment_from_us(writer.now_us())
         with writer.defects.within(backups_of(name)):
             if scheduled.settings.time:
-                await _begin(writer, name, scheduled.settings, now)
+                due = occurrence_id(writer.pool, f"{last_due(scheduled.settings, now):{MADE}}")
+                context = _context(writer, f"backup/{name}/{due}", "Scheduled backup", now)
+                await _begin(writer, context, name, decide_scheduled)
                 late = late_backups(writer.pool, name, now)
                 day, known = told.get(name, (now.date(), set()))
                 if late and not (day == now.date() and known.issuperset(late)):
                     await _tell(writer, name, last_due(scheduled.settings, now), late)
                     told[name] = now.date(), {*late}
+            await _look_after_scrubs(writer, name, now)
             if made := made_again(writer.pool, name, now):
                 text = f"{backups_of(name)}: they are made again, the last at {made}."
                 command_id = f"{BACKED_UP}/{name}/{made}"
@@ -63,18 +69,31 @@ async def _tell(writer: Writer, name: str, due: datetime, late: list[str]) -> No
     await raise_alert(writer, BACKUP_LATE, identity, text, about=name, priority=PRIORITY)
 
 
-async def _begin(writer: Writer, name: str, schedule: BackupSchedule, now: datetime) -> None:
-    occurrence = occurrence_id(writer.pool, f"{last_due(schedule, now):{MADE}}")
-    context = Context(
-        command_id=f"backup/{name}/{occurrence}",
-        now=now,
-        actor=Actor(ActorKind.MASTER, writer.pool.master),
-        label="Scheduled backup",
-    )
-    if not decide_scheduled(writer.pool, context, name):
+async def _look_after_scrubs(writer: Writer, name: str, now: datetime) -> None:
+    """Begin the scrub that is due, and raise an alert each day while one is overdue."""
+    context = _context(writer, f"scrub/{name}/{now:{MADE}}", "Scheduled scrub", now)
+    await _begin(writer, context, name, decide_scrub)
+    if overdue := overdue_scrubs(writer.pool, name, now):
+        text = (
+            f"{backups_of(name)}: the backups of {listed(overdue, NAMED_MAX)} were not scrubbed for more than a month."
+            f" Run `vmpool backup scrub` to see why, or raise the pool setting {SCRUB_RATE.key} if the scrub is too slow."
+        )
+        identity = f"{SCRUB_OVERDUE}/{name}/{now.date()}"
+        await raise_alert(writer, SCRUB_OVERDUE, identity, text, about=name, priority=PRIORITY)
+
+
+def _context(writer: Writer, command_id: str, label: str, now: datetime) -> Context:
+    actor = Actor(ActorKind.MASTER, writer.pool.master)
+    return Context(command_id=command_id, now=now, actor=actor, label=label)
+
+
+async def _begin(
+    writer: Writer, context: Context, name: str, decide: Callable[[Pool, Context, str], list[Event]]
+) -> None:
+    if not decide(writer.pool, context, name):
         return
     proposal = Proposal(
-        lambda pool: decide_scheduled(pool, context, name),
+        lambda pool: decide(pool, context, name),
         context.actor,
         context.command_id,
         "schedule",

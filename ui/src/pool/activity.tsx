@@ -11,7 +11,12 @@ export const BACKUP_WORK: Record<string, string> = {
   "VM_backup.restore": "Restoring a VM",
   "VM_backup.read_files": "Reading files of a backup",
   "VM_backup.verify": "Booting a copy of a VM",
+  "VM_backup.pin": "Pinning a backup",
+  "VM_backup.unpin": "Unpinning a backup",
+  "VM_backup.delete": "Deleting backups",
+  "VM_backup.scrub": "Scrubbing backups",
   "Scheduled backup": "Scheduled backup",
+  "Scheduled scrub": "Scheduled scrub",
 };
 
 export function RunningTasks() {

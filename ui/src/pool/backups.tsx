@@ -3,7 +3,7 @@
 import { computed, signal, useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { followDevices, past, records } from "../api/live";
-import type { Ref, Vm, VmBackup } from "../api/records";
+import type { Ref, Vm } from "../api/records";
 import { may } from "../api/role";
 import { attempt, isUnderWay, messageOf, run } from "../api/tasks";
 import { call, NULL_REF } from "../api/xenapi";
@@ -16,7 +16,7 @@ import { NumberField } from "../number-field";
 import { formatMoment, zoneOffset } from "../time";
 import { BackupFiles } from "./backup-files";
 import { BACKUP_WORK, TaskRow } from "./activity";
-import { backupsOf, dayOfBackup } from "./columns";
+import { backupsOf, dayOfBackup, restorePointsOf, type RestorePoint } from "./columns";
 import { isNamed, query } from "./search";
 import { TimeZoneField } from "./time-zone";
 import { byName, compare, guests, linkTo, pool, timeOf } from "./view";
@@ -30,12 +30,6 @@ const STATES = {
 };
 
 type Schedule = Record<string, string>;
-
-/** One backup; two schedules may have made theirs in the same second. */
-interface Made {
-  made: string;
-  by: VmBackup;
-}
 
 /** A VM, or one of which only backups are left. */
 interface Row {
@@ -82,6 +76,7 @@ function Scheduled({ name, schedule }: { name: string; schedule: Schedule }) {
       <span>{name && <strong>{name}: </strong>}{inWords(schedule)}</span>
       <div class="actions">
         <button disabled={!!past.value} aria-label={`Change${called}`} onClick={() => (edited.value = name)}>Change</button>
+        <button disabled={!!past.value} aria-label={`Scrub${called}`} title="Read all backups and verify their checksums." onClick={() => void run("Scrub backups", "VM_backup.scrub", name)}>Scrub</button>
         <button class="primary" disabled={!!past.value} aria-label={`Back up now${called}`} onClick={() => void run("Back up", "VM_backup.run", [], name)}>
           Back up now
         </button>
@@ -258,12 +253,13 @@ const momentOf = (made: string): string =>
 const HOUR_MS = 3_600_000;
 
 /** What explains why a VM has no newer backup, which it should have by now; undefined if it is as it should be. */
-function lateBy(vm: Vm | undefined, kept: Made[]): Ref | undefined {
+function lateBy(vm: Vm | undefined, kept: RestorePoint[]): Ref | undefined {
   if (!vm || past.value) return undefined;
   for (const [name, schedule] of schedules()) {
     const { time, tags, VMs } = schedule;
     const isMeant = !(tags || VMs) || VMs?.split(",").includes(vm.uuid) || vm.tags.some((tag) => tags?.split(",").includes(tag));
-    const last = kept.find(({ by }) => by.schedule === name);
+    const horizon = new Date(Date.now() + HOUR_MS).toISOString().replaceAll(":", "-");
+    const last = kept.find(({ by, damage, made }) => by.schedule === name && !damage && made < horizon);
     if (time && isMeant && (last?.made ?? "") < lastDue(schedule)) return last?.by.ref ?? vm.ref;
   }
   return undefined;
@@ -283,17 +279,22 @@ function lastDue({ time, time_zone = "UTC", every_hours }: Schedule): string {
 /** It is given no more than it shows, so that it is drawn again only when that has changed. */
 function BackupRow({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) {
   const chosen = useSignal("");
-  const kept = (backupsOf.value.get(uuid) ?? []).flatMap((by) => Object.keys(by.backups).map((made): Made => ({ made, by })));
-  kept.sort((one, other) => compare(other.made, one.made));
-  const keyOf = ({ made, by }: Made) => `${made}/${by.schedule}`;
+  const kept = restorePointsOf(uuid);
+  const keyOf = ({ made, by }: RestorePoint) => `${made}/${by.schedule}`;
   const last = kept[0];
   const one = kept.find((each) => keyOf(each) === chosen.value) ?? last;
   const state = one && STATES[one.by.backups[one.made]!];
   const isLastOfItsSchedule = one && one === kept.find(({ by }) => by === one.by);
   const late = lateBy(vm, kept);
   const isReading = useSignal(false);
+  const pin = one?.isPinned ? "Unpin" : "Pin";
 
-  async function restore({ made, by }: Made) {
+  async function remove({ made, by }: RestorePoint) {
+    const detail = `The damaged backup of ${momentOf(made)} is deleted, including its readable data.`;
+    if (await ask({ title: `Delete a backup of ${name}?`, detail, verb: "Delete", isHarsh: true })) await run(`Delete a backup of ${name}`, "VM_backup.delete", by.ref, [made]);
+  }
+
+  async function restore({ made, by }: RestorePoint) {
     const text = { label: "Name of the new VM", value: vm ? `${name} restored` : name };
     const answer = await ask({ title: `Restore ${name}?`, detail: `As it was on ${momentOf(made)}. It becomes ${vm ? "a second VM beside this one, with new MAC addresses" : "the same VM again"}, and does not run yet.`, verb: "Restore", text });
     if (answer) await run(`Restore ${name}`, "VM_backup.restore", by.ref, made, answer.text, NULL_REF);
@@ -310,10 +311,15 @@ function BackupRow({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) 
       <div class="actions">
         {one ? (
           <>
-            <span class={state === STATES.failed ? "lacking" : "detail"} title={state!.title}>{state!.label}</span>
+            {one.damage ? (
+              <span class="lacking" title={one.damage}>damaged</span>
+            ) : (
+              <span class={state === STATES.failed ? "lacking" : "detail"} title={state!.title}>{state!.label}</span>
+            )}
+            {!one.damage && !one.hasChecksums && <span class="badge" title="An older version made this backup. A restore cannot verify its data.">no checksums</span>}
             <select aria-label={`Backup of ${name}`} value={keyOf(one)} onChange={(event) => (chosen.value = event.currentTarget.value)}>
               {kept.map((each) => (
-                <option key={keyOf(each)} value={keyOf(each)}>{momentOf(each.made)}{each.by.schedule && ` · ${each.by.schedule}`}</option>
+                <option key={keyOf(each)} value={keyOf(each)}>{momentOf(each.made)}{each.by.schedule && ` · ${each.by.schedule}`}{each.damage && " · damaged"}{each.isPinned && " · pinned"}</option>
               ))}
             </select>
             <Allowed to="VM_backup.restore">
@@ -322,6 +328,10 @@ function BackupRow({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) 
               <button disabled={!!past.value || !isLastOfItsSchedule} aria-label={`Boot a copy of ${name}`} onClick={() => void run(`Boot a copy of ${name}`, "VM_backup.verify", one.by.ref)}>
                 Boot a copy
               </button>
+              <button disabled={!!past.value} aria-label={`${pin} the backup of ${name}`} title="Retention keeps a pinned backup." onClick={() => void run(`${pin} a backup of ${name}`, `VM_backup.${pin.toLowerCase()}`, one.by.ref, one.made)}>
+                {pin}
+              </button>
+              {one.damage && <button class="harsh" disabled={!!past.value} aria-label={`Delete the backup of ${name}`} onClick={() => void remove(one)}>Delete</button>}
             </Allowed>
           </>
         ) : (

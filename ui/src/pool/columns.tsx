@@ -2,7 +2,7 @@
 
 import { computed, signal } from "@preact/signals";
 import { records } from "../api/live";
-import type { Vm } from "../api/records";
+import type { Vm, VmBackup } from "../api/records";
 import { Choice } from "../form";
 import { isForVms, loadOfVm } from "./load";
 import { change, formatBytes, formatDuration, guests, memoryOf, nameOf, place, timeOf } from "./view";
@@ -132,15 +132,28 @@ function diskOf(vm: Vm): number {
 /** By the VMs' uuids: one record for each schedule. */
 export const backupsOf = computed(() => Map.groupBy(records.vm_backup.value.values(), (backup) => backup.VM_uuid));
 
-const lastBackups = computed(() => {
-  const last = new Map<string, string>();
-  for (const { VM_uuid, backups } of records.vm_backup.value.values()) {
-    let latest = last.get(VM_uuid) ?? "";
-    for (const made in backups) if (made > latest) latest = made;
-    last.set(VM_uuid, latest);
-  }
-  return last;
-});
+/** One backup; two schedules may have made theirs in the same second. */
+export interface RestorePoint {
+  made: string;
+  by: VmBackup;
+  sequence: number;
+  damage: string;
+  isPinned: boolean;
+  hasChecksums: boolean;
+}
 
-/** The day of a VM's last backup; "" for never. */
+/** The backups of a VM by all schedules, the one that was made last first, regardless of their dates. */
+export const restorePointsOf = (uuid: string): RestorePoint[] =>
+  (backupsOf.value.get(uuid) ?? [])
+    .flatMap((by) =>
+      Object.keys(by.backups).map((made) => {
+        const { sequence = "0", damage = "", pinned, checksums } = by.details?.[made] ?? {};
+        return { made, by, sequence: Number(sequence), damage, isPinned: !!pinned, hasChecksums: !!checksums };
+      }),
+    )
+    .sort((one, other) => other.sequence - one.sequence || (one.made < other.made ? 1 : one.made > other.made ? -1 : 0));
+
+const lastBackups = computed(() => new Map([...backupsOf.value.keys()].map((uuid) => [uuid, restorePointsOf(uuid).find(({ damage }) => !damage)?.made])));
+
+/** The day of a VM's last intact backup; "" for never. */
 export const dayOfBackup = (uuid: string): string => lastBackups.value.get(uuid)?.slice(0, 10) ?? "";

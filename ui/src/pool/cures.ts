@@ -32,6 +32,9 @@ const VIEWS: Record<string, [label: string, view: Place["view"]]> = {
   PIF_PLUG_FAILED: ["See the networks", "networks"],
   POOL_RESTORED: ["See the hosts", ""],
   VM_BACKUP_FAILED: ["See the backups", "backups"],
+  VM_BACKUP_DAMAGED: ["See the backups", "backups"],
+  VM_BACKUP_ITEM_SKIPPED: ["See the backups", "backups"],
+  VM_BACKUP_SCRUB_OVERDUE: ["See the backups", "backups"],
   VM_BACKUP_LATE: ["See the backups", "backups"],
   VM_BACKUP_NOT_PROVEN: ["See the backups", "backups"],
 };

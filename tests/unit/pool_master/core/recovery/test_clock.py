@@ -36,6 +36,8 @@ DAY_S: Final = 24 * HOUR_S
 MONTH_S: Final = 30 * DAY_S
 # Stored times that a step of the clock leaves unchanged.
 DATES: Final = {
+    # backup_scrubs.py tolerates dates in the future.
+    *("Scheduled.scrub_begun", "VmBackup.scrubbed", "VmBackup.scrub_due"),
     "Alert.timestamp",
     "ClockStatus.alerted_at",
     "ClockSteps.arrived_at",

@@ -1,0 +1,69 @@
+"""Scrubs the backups of several VMs. A failure affects only its own VM."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from cli.backup.bucket import Bucket
+from cli.backup.damage import Damage
+from cli.backup.locks import patiently
+from cli.backup.store import Store
+from cli.backup.targets import BackupTarget
+from cli.engine.rate_limit import RateLimit
+from client.errors import Failed, failing_as
+from client.pool_client import PoolClient
+
+PASSES_MAX: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Scrubbed:
+    """The result for one VM, or for the whole target if `vm` is empty. `error` says why it is incomplete."""
+
+    vm: str
+    damage: Sequence[Damage] = ()
+    error: str = ""
+
+
+def scrub_each(
+    target: BackupTarget, vms: Sequence[str], rate: RateLimit, client: PoolClient | None = None
+) -> Iterator[Scrubbed]:
+    """Scrub the VMs with these uuids, and yield each result. With `client`, the rate follows the pool's setting.
+
+    Raises:
+        CliError: the target is unreadable as a whole.
+    """
+    scrub: Callable[[str], list[Damage]]
+    if not vms:
+        return
+    if isinstance(target, Bucket):
+        rate.wait(client, 0)
+        # Backups share their data in the repository, so restic reads it once for all of them.
+        if problem := target.check(rate.mbit):
+            yield Scrubbed("", error=problem)
+        scrub = partial(target.scrub, mbit=rate.mbit, is_suspect=bool(problem))
+    else:
+        assert isinstance(target, Store)
+        scrub = partial(_scrub_directory, target, partial(rate.wait, client))
+    for vm in vms:
+        try:
+            with failing_as(target.name):
+                result = Scrubbed(vm, scrub(vm))
+        except Failed as error:
+            result = Scrubbed(vm, error=str(error))
+        yield result
+
+
+def _scrub_directory(store: Store, pace: Callable[[int], None], vm: str) -> list[Damage]:
+    """Scrub one VM, and again if a backup was added meanwhile, which may build on damage that was not known yet."""
+    damage: list[Damage] = []
+    with patiently(partial(store.scrubbing, vm)):
+        for _ in range(PASSES_MAX):
+            before = store.listing(vm)
+            if before.strays and not before.items:
+                raise Failed(before.strays[0].text)
+            damage = store.scrub(vm, pace)
+            if not damage or len(store.listing(vm).items) == len(before.items):
+                break
+    return damage

@@ -1,0 +1,59 @@
+"""Decides when the backups of a VM are scrubbed: read completely and compared with their checksums.
+
+The pool records for each VM and schedule when the next scrub is due, so a new leader continues with the VMs that are
+left. A scrub is due after three weeks, which leaves ten days to finish it within a month.
+"""
+
+from datetime import datetime, timedelta
+from typing import Final
+
+from pool_master.core.log import backup_events as bev
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.state.backup import SCRUB_INTERVAL, BackupAction, BackupWork, VmBackup
+from pool_master.core.state.pool import Pool
+from shared.protocol.codec import EPOCH
+from shared.protocol.restore_points import CLOCK_TOLERANCE
+
+GRACE_PERIOD: Final = timedelta(days=10)
+# The minimum time between the starts of two scrubs of a schedule.
+RETRY_DELAY: Final = timedelta(hours=6)
+
+
+def decide_scrub(pool: Pool, context: Context, name: str) -> list[ev.Event]:
+    """Return the event that begins the scrub of the schedule's VMs that are due, the longest overdue first."""
+    scheduled, now = pool.record.schedules.get(name), context.now
+    if scheduled is None or abs(now - scheduled.scrub_begun) < RETRY_DELAY:
+        return []
+    works = pool.in_flight(BackupWork).values()
+    if any((work.schedule, work.action) == (name, BackupAction.SCRUB) for work in works):
+        return []
+    due = sorted((x for x in _records(pool, name) if _is_due(x, now)), key=lambda x: x.scrub_due)
+    if not due:
+        return []
+    accepted = bev.BackupWorkAccepted(
+        task=context.task,
+        task_uuid=context.task_uuid,
+        name_label=context.label,
+        action=BackupAction.SCRUB,
+        schedule=name,
+        vms=tuple(record.VM_uuid for record in due),
+    )
+    return [accepted]
+
+
+def overdue_scrubs(pool: Pool, name: str, now: datetime) -> list[str]:
+    """Return the names of the VMs whose backups were not scrubbed for a month; none while the clock is suspect."""
+    if pool.record.retention_hold:
+        return []
+    overdue = (x for x in _records(pool, name) if now - x.scrub_due > GRACE_PERIOD)
+    return [record.name_label or record.VM_uuid for record in overdue]
+
+
+def _records(pool: Pool, name: str) -> list[VmBackup]:
+    return [x for x in pool.vm_backups.values() if x.schedule == name and x.scrub_due != EPOCH]
+
+
+def _is_due(record: VmBackup, now: datetime) -> bool:
+    """Return whether the due date has come, or was set by a clock that was ahead."""
+    return not now < record.scrub_due <= now + SCRUB_INTERVAL + CLOCK_TOLERANCE

@@ -1,0 +1,146 @@
+"""Prune, scrub, pin and delete with --from: damage affects only its own VM, and no intact restore point is lost."""
+
+import json
+import os
+import shutil
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from typer.testing import CliRunner
+
+from cli.backup.bucket import Bucket
+from cli.backup.command import app
+from cli.backup.damage import DamagedBackup
+from cli.backup.description import DESCRIPTION
+from cli.backup.scrub_job import scrub_each
+from cli.backup.store import Incomplete, Store
+from cli.engine.rate_limit import RateLimit
+from client.errors import CliError
+from client.output.render import Terminal
+from shared.protocol.settings import SCRUB_RATE
+from tests.support.backup_store import BackedUpVm, flip_guest_byte
+
+pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
+WEB: Final = "1e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
+
+
+@pytest.fixture
+def vms(tmp_path: Path) -> tuple[BackedUpVm, BackedUpVm]:
+    """Two VMs with two backups each."""
+    store = Store(tmp_path / "backups")
+    store.begin()
+    both = BackedUpVm(store), BackedUpVm(store, WEB, "web")
+    for vm in both:
+        for number in (1, 2):
+            vm.back_up({number: number})
+    return both
+
+
+def run(vm: BackedUpVm, *words: str, fails: bool = False) -> Any:
+    result = CliRunner().invoke(app, [*words, "--from", vm.store.name])
+    assert isinstance(result.exception, CliError) if fails else not result.exception, result.output
+    return result
+
+
+def days(vm: BackedUpVm) -> list[int]:
+    return [int(item.made[8:10]) for item in vm.store.listing(vm.uuid).items]
+
+
+def test_a_lost_description_is_reported_and_kept_until_it_is_deleted(
+    vms: tuple[BackedUpVm, BackedUpVm],
+) -> None:
+    db, web = vms
+    (db.store.path(db.history[0][0]) / DESCRIPTION).unlink()
+    rows = json.loads(run(db, "list", "--json", fails=True).stdout)
+    assert [(row["name"], bool(row["damage"])) for row in rows] == [
+        *(("db1", True), ("db1", False), ("web", False), ("web", False))
+    ]
+    assert DESCRIPTION in run(db, "prune", "--keep-daily", "1", fails=True).stderr.replace("\n", "")
+    assert (days(db), days(web)) == ([1, 2], [2])
+
+    run(db, "delete", "db1", "--damaged", fails=True)
+    assert days(db) == [1, 2], "it was not confirmed"
+    run(db, "delete", "db1", "--damaged", "--yes")
+    last, _ = db.history[-1]
+    assert (days(db), db.restored(last)) == ([2], db.expected(last))
+    run(db, "list")
+
+
+def test_a_scrub_names_damage_and_retention_then_keeps_the_last_intact_backup(
+    vms: tuple[BackedUpVm, BackedUpVm],
+) -> None:
+    db, web = vms
+    last, _ = db.history[-1]
+    flip_guest_byte(db.image(last), 2 << 16)
+    scrubbed = run(db, "scrub", fails=True)
+    assert last.made in scrubbed.stderr
+    assert "web: no damage found" in scrubbed.stdout
+    run(web, "pin", "web", "--made", "2020-01-01")
+    run(db, "prune", "--keep-daily", "1")
+    assert (days(db), days(web)) == ([1, 2], [1, 2])
+    listed = run(db, "list").stdout
+    assert ("damaged" in listed, "pinned" in listed) == (True, True)
+
+    db.back_up({})
+    run(web, "unpin", "web", "--made", "2020-01-01")
+    run(db, "prune", "--keep-daily", "1")
+    assert (days(db), days(web)) == ([3], [2])
+
+
+def test_a_scrub_postpones_only_the_prune_of_its_own_vm(vms: tuple[BackedUpVm, BackedUpVm]) -> None:
+    db, web = vms
+    with db.store.scrubbing(db.uuid):
+        with db.store.adding():
+            pass
+        with pytest.raises(Incomplete) as raised:
+            db.store.remove([vm.history[0][0] for vm in vms])
+    assert [(x.vm, x.is_postponed) for x in raised.value.problems] == [(db.uuid, True)]
+    assert (days(db), days(web)) == ([1, 2], [2])
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(shutil.which("restic") is None, reason="there is no restic")
+def test_a_restic_repository_is_pinned_scrubbed_and_listed_despite_damage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RESTIC_PASSWORD", "secret")
+    monkeypatch.setenv("RESTIC_CACHE_DIR", str(tmp_path / "cache"))
+    repository = tmp_path / "repository"
+    bucket = Bucket(str(repository), tmp_path / "here")
+    bucket.begin()
+
+    def send(vm: BackedUpVm, value: int) -> set[Path]:
+        """Add a backup, and return the repository's new files."""
+        before = {*repository.rglob("*")}
+        with bucket.staged() as vm.store:
+            bucket.send(vm.store, vm.back_up({1: value}), Terminal(is_json=True))
+        return {path for path in repository.rglob("*") if path.is_file()} - before
+
+    db, web = BackedUpVm(Store(tmp_path)), BackedUpVm(Store(tmp_path), WEB, "web")
+    of_web, of_db = send(web, 1), send(db, 2)
+    (item,) = bucket.listing(WEB).items
+    bucket.pin(item, is_pinned=True)
+    with pytest.raises(Incomplete, match="pinned"):
+        bucket.remove([item])
+
+    # Only the pack with the tree is in restic's cache.
+    cached = {path.name for path in (tmp_path / "cache").rglob("*")}
+    (pack,) = (x for x in of_db if x.parent.parent.name == "data" and x.name not in cached)
+    pack.chmod(0o600)
+    pack.write_bytes(os.urandom(pack.stat().st_size))
+    whole, *results = scrub_each(bucket, [db.uuid, WEB], RateLimit(SCRUB_RATE))
+    assert "check" in whole.error
+    assert [(x.error, len(x.damage)) for x in results] == [("", 1), ("", 0)]
+    send(db, 2)
+    with pytest.raises(DamagedBackup, match="Repair"):
+        bucket.assert_intact(db.history[-1][0])
+
+    (snapshot,) = (path for path in of_web if path.parent.name == "snapshots")
+    shutil.rmtree(tmp_path / "cache")
+    snapshot.chmod(0o600)
+    snapshot.write_bytes(b"junk")
+    listing = bucket.listing()
+    assert [item.vm for item in listing.items] == [db.uuid] * 2
+    assert [snapshot.name[:8] in problem.text for problem in listing.problems] == [True]
+    assert len(bucket.damage(db.uuid)) == 2
