@@ -19,6 +19,7 @@ from cli.backup.checked_nbd import serve_checked
 from cli.backup.description import Backup, Disk
 from cli.backup.file_reader import TRUNCATED
 from cli.backup.helper_vms import BackupId, read_path
+from cli.backup.space import claim_directory
 from cli.backup.store import Store
 from cli.backup.targets import BackupTarget
 from client.errors import Failed
@@ -109,7 +110,11 @@ def send(client: PoolClient, work: TargetWork, target: BackupTarget, backup: Bac
     """
     path, takes = work.path, work.action == "take"
     with tempfile.TemporaryFile(dir=target.folder) as found:
-        name = _name_of(path, read_path(backup_id(target, backup), path, output=found, takes=takes))
+        wanted, spool = backup_id(target, backup), Path(f"/proc/self/fd/{found.fileno()}")
+        # A listing is small, and must stay possible when the directory is full.
+        with claim_directory(target.folder, *([spool] if takes else [])) as claim:
+            kind = read_path(wanted, path, output=found, takes=takes, check=claim.check)
+        name = _name_of(path, kind)
         size = found.seek(0, os.SEEK_END)
         found.seek(0)
         whose = {"work": work.task, "name": name}

@@ -18,7 +18,7 @@ import stat
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,6 +36,9 @@ SLOT_TIMEOUT_S: Final = 300.0
 STOP_TIMEOUT_S: Final = 60.0
 # A directory can hold terabytes.
 REQUEST_TIMEOUT_S: Final = 86_400.0
+CHECK_INTERVAL_S: Final = 0.1
+
+Check = Callable[[], None]
 POLL_INTERVAL_S: Final = 0.2
 MESSAGE_BYTES_MAX: Final = 64 * 1024
 HELPER_COMMAND: Final = (*OWN_PYTHON, "-m", "cli.backup.helper_vm")
@@ -63,8 +66,16 @@ class Reply(Struct, frozen=True, kw_only=True):
     is_fatal: bool = False
 
 
-def read_path(backup: BackupId, path: str, *, output: IO[bytes], takes: bool) -> str:
+def _no_check() -> None:
+    """Let every request run to its end."""
+
+
+def read_path(
+    backup: BackupId, path: str, *, output: IO[bytes], takes: bool, check: Check = _no_check
+) -> str:
     """Write the listing of a path to `output`, or its content if `takes`; return `Reply.kind`.
+
+    `check` is called periodically meanwhile. An exception from it aborts the request.
 
     Raises:
         Failed: the path does not exist or cannot be read.
@@ -72,12 +83,12 @@ def read_path(backup: BackupId, path: str, *, output: IO[bytes], takes: bool) ->
     request = msgspec.json.encode({"path": path, "takes": takes})
     with _claim_slot(backup) as slot:
         # An open helper VM may exit at any moment, for example to let a prune proceed.
-        reply = slot.send(request, output) if slot.serves(backup) else None
+        reply = slot.send(request, output, check=check) if slot.serves(backup) else None
         if reply is None:
             output.seek(0)
             output.truncate()
             slot.start(backup)
-            reply = slot.send(request, output)
+            reply = slot.send(request, output, check=check)
     if reply is None:
         raise Failed(f"cannot read {path or 'the backup'}: the helper VM exited. Try again.")
     if reply.error:
@@ -148,19 +159,29 @@ class _Slot:
                 check=False,
             )
 
-    def send(self, request: bytes, output: IO[bytes]) -> Reply | None:
+    def send(self, request: bytes, output: IO[bytes], *, check: Check = _no_check) -> Reply | None:
         """Return the reply to a request, or None if the background process has exited."""
         with _new_socket() as connection:
             connection.settimeout(REQUEST_TIMEOUT_S)
             try:
                 connection.connect(str(self.socket_file))
                 socket.send_fds(connection, [request], [output.fileno()])
-                reply = connection.recv(MESSAGE_BYTES_MAX)
+                reply = _receive_reply(connection, check)
             except (ConnectionError, FileNotFoundError):
                 return None
             except TimeoutError:
                 return Reply(error="the helper VM did not finish within a day. Request less data.")
         return msgspec.json.decode(reply, type=Reply) if reply else None
+
+
+def _receive_reply(connection: socket.socket, check: Check) -> bytes:
+    deadline = time.monotonic() + REQUEST_TIMEOUT_S
+    connection.settimeout(CHECK_INTERVAL_S)
+    while time.monotonic() < deadline:
+        with suppress(TimeoutError):
+            return connection.recv(MESSAGE_BYTES_MAX)
+        check()
+    raise TimeoutError
 
 
 @contextmanager

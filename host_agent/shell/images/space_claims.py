@@ -250,5 +250,5 @@ def allocated_bytes(*paths: Path) -> int:
         with suppress(FileNotFoundError):
             for file in list(path.iterdir()) if path.is_dir() else [path]:
                 with suppress(FileNotFoundError):
-                    total += file.lstat().st_blocks * _SECTOR_BYTES
+                    total += file.stat().st_blocks * _SECTOR_BYTES
     return total

@@ -18,6 +18,7 @@ from cli.backup.store import Store
 from client.errors import Failed
 from client.output.render import Terminal
 from machine.work.backups import HELPER_VMS_VARIABLE, stop_helper_vms
+from shared.xenapi.errors import SrFull
 from tests.integration.cli.test_backup_files import DISK, FIRST, LAST, VM, make_backup
 from tests.support import fake_helper_vm
 from tests.support.pool import until
@@ -99,3 +100,15 @@ def test_a_request_stops_when_its_client_disconnects(
     with tempfile.TemporaryFile() as output, pytest.raises(Failed, match="did not finish"):
         read_path(backup_id(store, backup), "sda/slow", output=output, takes=True)
     until(lambda: not reader.exists(), what="the abandoned helper VM exits")
+
+
+def test_a_request_stops_when_its_space_check_fails(store: Store) -> None:
+    backup = store.backups()[0]
+    reader = reader_of(store, backup)
+
+    def check() -> None:
+        raise SrFull("2", "1")
+
+    with tempfile.TemporaryFile() as output, pytest.raises(SrFull):
+        read_path(backup_id(store, backup), "sda/slow", output=output, takes=True, check=check)
+    until(lambda: not reader.exists(), what="the helper VM stops writing")
