@@ -91,7 +91,7 @@ ADVICE: Final[dict[str, str]] = {
     "MEMORY_CONSTRAINT_VIOLATION_MAXPIN": "{1}: set its memory with `VM.set_memory`.",
     "VM_HOST_INCOMPATIBLE_VIRTUAL_HARDWARE_PLATFORM_VERSION": "{3} needs hardware version {4}, hosts have {2}.",
     "VM_IS_USING_NESTED_VIRT": "{1} runs guests of its own: its memory changes only while it is Halted.",
-    "SR_FULL": "the SR has {2:size} and this needs {1:size}.",
+    "SR_FULL": "this needs {1:size}, and the SR has {2:size} above its reserve: free some space, or choose another SR.",
     "SR_HAS_MULTIPLE_PBDS": "{1} has PBDs on several hosts: destroy all but one first.",
     "SR_HAS_NO_PBDS": "no live host has {1} plugged: `vmpool pbd-plug`.",
     "SR_HAS_PBD": "{1} is still plugged: `vmpool pbd-unplug` on every host first.",
