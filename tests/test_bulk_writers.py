@@ -11,7 +11,7 @@ from tests.test_house_rules import ROOT, name_of, python_files
 BULK_WRITE: Final = re.compile(
     r"""\("(?:convert|commit|rebase)",|"restore", \w+\.id|writes=True|\bfill\(|(?<!\.)\bdownload\("""
     r"|\.(?:run_disk_job|blockCommit|blockPull|blockRebase|blockCopy|backupBegin)\b"
-    r"|hypervisor\.(?:suspend|dump)\b|\bmemory=place\b"
+    r"|\breceive\(.*EXPORT_PATH|hypervisor\.(?:suspend|dump)\b|\bmemory=place\b"
 )
 CLAIM: Final = re.compile(
     r"\b(?:claim_space|guard_space|claim_for_copies|memory_image|claim_directory|guard_download)\("
@@ -32,6 +32,7 @@ EXEMPT: Final = {
     f"{AGENT}simulated/storage.py": "simulates storage",
     f"{AGENT}storage/lvm.py": "writes to a thick volume, which owns its space",
     "cli/disks/contents.py": "exports to a file that the user names",
+    "cli/disks/ova.py": "exports to a file that the user names",
     "cli/disks/vm_export.py": "exports to a file that the user names",
 }
 

@@ -17,7 +17,7 @@ from host_agent.shell.transfers.disks import DiskTransfers, DiskUntouched
 from shared.process.tls import TlsSettings
 from shared.protocol.disk_images import QCOW2, RAW
 from shared.protocol.storage import DiskOrder, ImportDisk, SpaceExhausted, StorageConfig
-from shared.protocol.transfer import TransferOpened
+from shared.protocol.transfer import EndTransfer, TransferOpened
 from shared.xenapi.chunks import HEAD, LAST
 from shared.xenapi.errors import SrFull
 from tests.contract.conftest import ROOM
@@ -37,10 +37,6 @@ GIB = 1 << 30
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0 or shutil.which("qemu-img") is None, reason="requires root and qemu-img"
 )
-
-
-def free_mib(directory: Path) -> int:
-    return round(shutil.disk_usage(directory).free / MIB)
 
 
 async def create_disk(
@@ -68,8 +64,13 @@ async def upload(
         importing = asyncio.create_task(transfers.run("one", action, calm(), lambda: 1))
         place = await opened(transfers, length=len(body), is_direct=True)
         assert isinstance(place, TransferOpened)
-        await asyncio.to_thread(put, place.url + query, body)
-        await importing
+        sending = asyncio.create_task(asyncio.to_thread(put, place.url + query, body))
+        try:
+            await importing
+        finally:
+            # The client receives its response after the master has acknowledged the result.
+            await transfers.answer(EndTransfer(transfer="one", is_complete=True))
+            await sending
 
 
 async def test_of_two_concurrent_copies_the_one_that_fits_is_completed(small: Path) -> None:
@@ -92,7 +93,7 @@ async def test_the_configured_reserve_refuses_copies_but_no_snapshot_or_deletion
         (small / "guest").write_bytes(bytes(shutil.disk_usage(small).free))
         await storage.delete(sr, snapshot.name)
         await storage.delete(sr, source.name)
-        assert free_mib(small) >= 1
+        assert not (await storage.scan(sr)).disks
 
 
 @pytest.mark.parametrize(("offset", "fits"), [("0", True), ("100M", False)])
@@ -122,7 +123,7 @@ async def test_a_raw_import_stops_at_the_reserve_but_zeros_need_no_space(small: 
         await upload(storage, disk, bytes(2 * ROOM) + b"x" * MIB, content=RAW)
         with pytest.raises(SrFull):
             await upload(storage, disk, b"x" * (30 * MIB), content=RAW)
-        assert free_mib(small) == ROOM // MIB
+        assert shutil.disk_usage(small).used < 2 * MIB
 
 
 async def test_a_restore_that_does_not_fit_is_refused_by_its_length(small: Path) -> None:
