@@ -34,7 +34,7 @@ const TEXTS: Record<string, string> = {
   RBAC_PERMISSION_DENIED: "Your role does not allow this.",
   SESSION_AUTHENTICATION_FAILED: "The name or the password is wrong.",
   SR_BACKEND_FAILURE: "The storage failed: {2}",
-  SR_FULL: "The storage is full.",
+  SR_FULL: "This needs {0:size}, and the storage has {1:size} above its reserve. Free some space.",
   SR_HAS_NO_PBDS: "No host that is available reaches {0}.",
   SUBJECT_ALREADY_EXISTS: "There is a user, group or token with this name already.",
   SR_UUID_EXISTS: "The pool has this storage already.",

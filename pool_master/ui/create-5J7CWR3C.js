@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-2N7AEB6C.js";import"./chunk-FJ4G2VSS.js";import"./chunk-KNTYC6C6.js";import"./chunk-J7CI5RXN.js";import"./chunk-VEGDSVYE.js";import"./chunk-TPOEI56A.js";import"./chunk-ESV5QRLS.js";import"./chunk-PVN6OVPC.js";import"./chunk-ITJODTFQ.js";export{a as CreateVm,c as images,b as isos};
