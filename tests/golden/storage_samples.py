@@ -68,6 +68,7 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
         image_of=VM,
         is_found=True,
         is_incomplete=True,
+        is_temporary=True,
     ),
     sev.VdiRebased(
         vdi=VDI,

@@ -110,7 +110,9 @@ def _(pool: Pool, event: ev.VdiCreated, recorded: Recorded) -> Touched:
         cbt_enabled=origin is not None and origin.cbt_enabled,
         snapshot_time=moment_from_us(recorded.time_us) if is_a_snapshot else EPOCH,
     )
-    return pool.put(vdi)
+    # The pull that lacked space is replaced by a commit of the snapshot's base.
+    base = pool.vdis.get(event.parent) if event.is_temporary else None
+    return pool.put(vdi) + ([] if base is None else _forget_retry(pool, base.parent))
 
 
 @applies

@@ -85,6 +85,8 @@ def _(pool: Pool, event: ev.StorageOperationAccepted, recorded: Recorded) -> Tou
     touched = begin_task(pool, event, recorded, is_cancellable=is_cancellable)
     if event.kind is StorageTask.IMPORT and (vdi := pool.vdis.get(event.vdi)) is not None:
         pool.put(changed(vdi, missing=True, is_incomplete=True, is_pristine=False))
+    if any(new_disk.is_temporary for new_disk in event.new_disks):
+        _note_overlay_tried(pool, event.vdi)
     operation = made_of(StorageOperationRecord, event)
     pool.operations[event.task] = operation
     return touched + _mark(pool, operation)
@@ -102,6 +104,15 @@ def _(pool: Pool, event: ev.StorageOperationAdvanced, _recorded: Recorded) -> To
     if host != old.host:
         touched += move_task(pool, event.task, host)
     return touched + _mark(pool, operation)
+
+
+def _note_overlay_tried(pool: Pool, ref: VdiRef) -> None:
+    """Allow one attempt to add an overlay to a disk for each pull that lacked space."""
+    base = pool.vdis.get(pool.vdis[ref].parent) if ref in pool.vdis else None
+    if base is not None and base.merge_retry is not None:
+        failures = base.merge_retry.failures + 1
+        retry = changed(base.merge_retry, awaited_free_bytes=0, failures=failures)
+        pool.put(changed(base, merge_retry=retry))
 
 
 def _srs_of(operation: StorageOperationRecord) -> list[SrRef]:

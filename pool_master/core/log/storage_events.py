@@ -91,6 +91,7 @@ class VdiCreated(Event, frozen=True, kw_only=True):
     `image_of`: it is for the memory of that VM, which a suspend in progress will write. `is_found`: it existed before the
     pool knew of it, so others may have written to it. `is_incomplete`: a migration moves a disk of that VM to it, or it is
     not `managed`, and a lost host may have made it for a snapshot that has failed, or a client will upload an ISO to it.
+    `is_temporary`: a snapshot that the pool deletes again.
     """
 
     vdi: VdiRef
@@ -105,6 +106,7 @@ class VdiCreated(Event, frozen=True, kw_only=True):
     image_of: VmRef = NULL_VM
     is_found: bool = False
     is_incomplete: bool = False
+    is_temporary: bool = False
 
 
 class VdiRebased(Event, frozen=True, kw_only=True):

@@ -11,7 +11,13 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from pool_master.core.log.events import CancelRequested, Event
-from pool_master.core.rules.disks import children_of, may_be_built_on, vbds_of_vdi
+from pool_master.core.rules.disks import (
+    LAYERS_MAX,
+    children_of,
+    layers_of,
+    may_be_built_on,
+    vbds_of_vdi,
+)
 from pool_master.core.rules.sr_types import QCOW2
 from pool_master.core.schema.units import format_size
 from pool_master.core.state.pool import Pool
@@ -46,6 +52,7 @@ INTERRUPTIONS_TOLERATED: Final = 20
 # nightly backup would copy the whole disk to gain almost nothing.
 SMALL_IMAGE_BYTES: Final = 1 << 30
 PULL_GAIN_SHARE_MIN: Final = 0.1
+OVERLAY_BYTES_MIN: Final = 16 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,6 +94,22 @@ def plan_merge(pool: Pool, lower: Vdi, *, is_live: bool) -> MergePlan | None:
     return MergePlan(
         lower=lower, upper=upper, is_pull=not is_live and 2 * lower_bytes < upper_bytes
     )
+
+
+def needs_overlay(pool: Pool, plan: MergePlan, *, is_live: bool) -> bool:
+    """Return whether a disk should get a new overlay, because its pull lacked space.
+
+    The disk's present image can then be committed, which needs no space for overwritten data. A
+    running guest must have written enough, or this would be repeated without a pause.
+    """
+    retry, below = plan.lower.merge_retry, pool.vdis.get(plan.lower.parent)
+    if not (plan.upper.managed and retry and retry.awaited_free_bytes):
+        return False
+    least = max(OVERLAY_BYTES_MIN, PULL_GAIN_SHARE_MIN * plan.lower.physical_utilisation)
+    is_worthwhile = not is_live or plan.upper.physical_utilisation >= least
+    # Otherwise it was the commit of the lower image that lacked space.
+    is_last = below is None or only_child(pool, below) is None
+    return is_worthwhile and is_last and len(layers_of(pool, plan.upper)) < LAYERS_MAX
 
 
 def images_above(pool: Pool, image: Vdi) -> list[Vdi]:
@@ -137,7 +160,8 @@ def retried_image(pool: Pool, operation: object) -> Vdi | None:
         return None
     image = pool.vdis.get(operation.vdi)
     is_ours = operation.kind in {*MERGES, StorageTask.DESTROY}
-    return image if is_ours and image is not None and not image.managed else None
+    is_unneeded = image is not None and (image.is_temporary or not image.managed)
+    return image if is_ours and is_unneeded else None
 
 
 def after_failure(pool: Pool, image: Vdi, error_info: tuple[str, ...], now: datetime) -> MergeRetry:
@@ -230,4 +254,4 @@ def failure_text(pool: Pool, image: Vdi, error_info: tuple[str, ...]) -> str:
 def disk_name(pool: Pool, disk: Vdi) -> str:
     """Return a disk's name for an alert, with the name of its VM."""
     name, vm = disk.config.name_label or disk.uuid, next(vms_with(pool, [disk]), None)
-    return f"disk {name}" if vm is None else f"disk {name} of {vm.config.name_label}"
+    return f"disk '{name}'" if vm is None else f"disk '{name}' of VM '{vm.config.name_label}'"

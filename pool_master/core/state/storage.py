@@ -143,6 +143,7 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     `image_of`: the VM whose memory it was created for, or between whose disks it moved; the pool deletes it when that VM no
     longer needs it.
     `content`: the uuid of the image that was imported into it, while nobody has written to it since.
+    `is_temporary`: a snapshot that only gave its disk a new overlay; the pool deletes it.
     `is_deep`: an alert says that its chain has too many images.
     """
 
@@ -154,6 +155,7 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     image_of: VmRef = NULL_VM
     content: str = ""
     is_deep: bool = False
+    is_temporary: bool = False
     merge_retry: MergeRetry | None = None
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     current_operations: Annotated[
@@ -256,6 +258,7 @@ class NewDisk(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     base_ref: VdiRef = NULL_VDI
     base: str = ""
     is_a_snapshot: bool = False
+    is_temporary: bool = False
 
 
 class StorageOperationRecord(

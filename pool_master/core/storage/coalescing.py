@@ -13,7 +13,7 @@ has been declared lost (I17).
 """
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -38,6 +38,7 @@ from pool_master.core.rules.merges import (
     is_retry_due,
     is_yielding,
     merges_in_flight,
+    needs_overlay,
     only_child,
     plan_merge,
     vms_with,
@@ -53,9 +54,11 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.storage.live_disks import OVERLAYS
 from pool_master.core.storage.operations import begin_storage
 from pool_master.core.storage.suspend_images import discarded
+from pool_master.core.storage.vdi_copies import snapshot
 from shared.protocol.codec import EPOCH, moment_from_us
 from shared.protocol.storage import COALESCES
 from shared.xenapi.enums import StorageOperation, VbdMode
+from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import NULL_VDI, NULL_VM, HostRef, PbdRef, SrRef, VdiRef
 
 LABEL: Final = "VDI.merge"
@@ -79,6 +82,7 @@ class _Merge:
     disks: list[Vdi]
     vbd: Vbd | None
     depth: int
+    adds_overlay: bool
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -96,13 +100,14 @@ def decide_merges(pool: Pool, context: Context, *, follows: VdiRef = NULL_VDI) -
     """
     running = merges_in_flight(pool)
     events = [x for merge in running if _is_in_the_way(pool, merge) for x in cancel_merge(merge)]
-    images = [vdi for vdi in pool.vdis.values() if not vdi.managed]
+    images = [vdi for vdi in pool.vdis.values() if vdi.is_temporary or not vdi.managed]
     if any(is_yielding(image, context.now) for image in images):
         return events
     if follows in pool.vdis:
         images = images_above(pool, layers_of(pool, pool.vdis[follows])[-1])
     left = [image.ref for image in images if _is_left_over(pool, image, context)]
-    events += discarded(pool, left, context.command_id)
+    if deletions := discarded(pool, left, context.command_id):
+        return events + deletions  # The next round plans with these images locked.
     merges = [
         merge
         for image in images
@@ -119,8 +124,9 @@ def decide_merges(pool: Pool, context: Context, *, follows: VdiRef = NULL_VDI) -
 
 
 def _is_left_over(pool: Pool, image: Vdi, context: Context) -> bool:
-    """Return whether the pool has tried to delete this image, and should try again."""
-    is_unused = image.merge_retry is not None and not children_of(pool, image.ref)
+    """Return whether the image is a temporary snapshot, or its deletion has failed before."""
+    is_unneeded = not vbds_of_vdi(pool, image.ref) if image.is_temporary else image.merge_retry
+    is_unused = bool(is_unneeded) and not children_of(pool, image.ref)
     return is_unused and not may_be_built_on(pool, image) and is_retry_due(pool, image, context.now)
 
 
@@ -147,7 +153,9 @@ def _possible_merge(pool: Pool, lower: Vdi, context: Context) -> _Merge | None:
         return None
     vbd, depth = live[0] if live else None, len(layers_of(pool, lower))
     is_due = is_retry_due(pool, plan.removed, context.now)
-    return _Merge(plan=plan, disks=disks, vbd=vbd, depth=depth) if is_due else None
+    adds_overlay = not is_due and needs_overlay(pool, plan, is_live=bool(live))
+    merge = _Merge(plan=plan, disks=disks, vbd=vbd, depth=depth, adds_overlay=adds_overlay)
+    return merge if is_due or adds_overlay else None
 
 
 def _is_only_writer(pool: Pool, vbd: Vbd) -> bool:
@@ -189,10 +197,15 @@ def _begin(pool: Pool, merge: _Merge, context: Context, *, is_delayed: bool) -> 
     sr = pool.srs[plan.lower.config.SR]
     locked = tuple(disk.ref for disk in merge.disks)
     others = (x.arguments for x in merges_in_flight(pool) if isinstance(x.arguments, args.Merge))
-    if any(not set(locked).isdisjoint(other.locked) for other in others):
+    is_locked = any(not set(locked).isdisjoint(other.locked) for other in others)
+    if (
+        is_locked
+        or sr_operation_error(pool, sr, StorageOperation.VDI_DESTROY)
+        or _awaits_scan(pool, sr.ref)
+    ):
         return []
-    if sr_operation_error(pool, sr, StorageOperation.VDI_DESTROY) or _awaits_scan(pool, sr.ref):
-        return []
+    if merge.adds_overlay:
+        return _add_overlay(pool, plan.upper, context)
     if vbd is None:
         host, delay_s = _offline_host(pool, merge)
         arguments = args.Merge(place="", incarnation=0, delay_s=delay_s * is_delayed)
@@ -215,6 +228,20 @@ def _begin(pool: Pool, merge: _Merge, context: Context, *, is_delayed: bool) -> 
         arguments=changed(arguments, is_pull=plan.is_pull, locked=locked),
     )
     return [accepted]
+
+
+def _add_overlay(pool: Pool, disk: Vdi, context: Context) -> list[ev.Event]:
+    """Return the event that takes a temporary snapshot, which gives the disk a new overlay."""
+    own = replace(context, command_id=f"{context.command_id}/overlay/{disk.uuid}", label=LABEL)
+    try:
+        (accepted,) = snapshot(pool, own, disk)
+    except XenApiError:
+        return []  # The pull is retried instead.
+    assert isinstance(accepted, sev.StorageOperationAccepted)
+    (made,) = accepted.new_disks
+    # Without a base it would be a full copy, as for a suspended VM.
+    temporary = (changed(made, is_temporary=True),)
+    return [changed(accepted, new_disks=temporary)] if made.base else []
 
 
 def _awaits_scan(pool: Pool, sr: SrRef) -> bool:

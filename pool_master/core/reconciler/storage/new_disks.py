@@ -219,6 +219,7 @@ def _disk_made(
         physical_utilisation=disk.physical_utilisation if disk else 0,
         parent=new_disk.base_ref,
         snapshot_of=new_disk.source if new_disk.is_a_snapshot else NULL_VDI,
+        is_temporary=new_disk.is_temporary,
         image_of=owner_of_memory(operation, new_disk),
         is_incomplete=type_of(pool.srs.get(new_disk.config.SR)).has_isos,
     )

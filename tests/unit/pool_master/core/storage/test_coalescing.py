@@ -204,6 +204,29 @@ def test_a_merge_waits_for_space_while_smaller_ones_go_ahead() -> None:
     assert settle(example.and_given(used(800))) == ("0",)
 
 
+@pytest.mark.parametrize("state", [(), (vm_started(),)], ids=["halted", "running"])
+def test_a_pull_that_lacks_space_is_replaced_by_an_overlay_and_a_commit(
+    state: tuple[ev.Event, ...],
+) -> None:
+    written = sev.VdiMeasured(vdi=VDI, virtual_size=GIB, physical_utilisation=20 * GIB)
+    example = coalesce(chain(100 * GIB, is_written=True).and_given(written, *state))
+    answer(example, "SR_FULL", str(80 * GIB), str(GIB))
+    targets = []
+    while coalesce(example).pool.in_flight(StorageOperationRecord):
+        targets.append(getattr(next_action(example), "target", ""))
+        answer(example)
+    assert [target for target in targets if target] == ["0"]
+    assert sorted(example.pool.vdis) == sorted([VDI, "0"])
+    assert not alerts(example, MERGE_FAILED)
+
+
+def test_an_overlay_is_tried_once_for_each_pull_that_lacks_space() -> None:
+    example = answer(coalesce(chain(GIB, is_written=True)), "SR_FULL", str(GIB), "0")
+    answer(coalesce(example), "SR_FULL", str(MIB), "0")
+    assert is_idle(example)
+    assert alerts(example, MERGE_FAILED)
+
+
 def test_a_merged_image_that_could_not_be_deleted_is_deleted_later() -> None:
     example = answer(coalesce(chain(0, 0)))
     assert isinstance(next_action(example), DeleteDisk)
