@@ -1,9 +1,13 @@
 """Measures `vmpool backup` beside libvirt's own backup of a twin, and restores beside `qemu-img convert`.
 
 `python -m bench.backups`. Both guests run, and write to another block of their disks ten times a second.
+
+The cost of checksums is measured against the same commands without them, in elapsed time and in the
+CPU time of the command and its child processes. The latter excludes the host's share of the work.
 """
 
 import os
+import resource
 import shutil
 import signal
 import sys
@@ -33,6 +37,15 @@ ROWS: Final = (
     ("incremental backup", "virsh backup-begin", 0.5),
     (f"restore of {DATA_MIB} MiB", "qemu-img convert, flushed", 2.5),
 )
+CHECKSUM_ROUNDS: Final = 5
+CHECKSUM_COST_MAX: Final = 0.2
+# In the order of `_checksum_round`: the name, and whether the goal applies.
+CHECKSUM_ROWS: Final = (
+    ("full backup with checksums", True),
+    ("full backup with checksums, CPU", False),
+    ("restore with checksums", True),
+    ("restore with checksums, CPU", False),
+)
 
 
 def backups(data: Path) -> list[Figure]:
@@ -44,13 +57,60 @@ def backups(data: Path) -> list[Figure]:
         uri, folder = stage.lab.hosts[0].migrate_uri, stage.disks.with_name("backups")
         _start_guests(stage, uri)
         rounds = [(_ours(stage, folder), _libvirts(uri, folder, n)) for n in range(ROUNDS)]
+        costs = _checksum_costs(stage, folder)
     figures = []
     for row, (name, beside, goal) in enumerate(ROWS):
         value, floor = median_pair([(ours[row], theirs[row]) for ours, theirs in rounds])
         figures.append(
             Figure(name=name, value=value, unit="s", floor_name=beside, floor=floor, goal=goal)
         )
+    return [*figures, *costs]
+
+
+def _checksum_costs(stage: "Stage", folder: Path) -> list[Figure]:
+    rounds = [_checksum_round(stage, folder, number) for number in range(CHECKSUM_ROUNDS)]
+    figures = []
+    for row, (name, has_goal) in enumerate(CHECKSUM_ROWS):
+        value, floor = median_pair([each[row] for each in rounds])
+        goal = round(floor * (1 + CHECKSUM_COST_MAX), 3) if has_goal else None
+        figures.append(
+            Figure(name=name, value=value, unit="s", floor_name="without", floor=floor, goal=goal)
+        )
     return figures
+
+
+def _checksum_round(stage: "Stage", folder: Path, number: int) -> list[tuple[float, float]]:
+    """Return, for each of CHECKSUM_ROWS, the seconds with and without checksums."""
+    vmpool = (Path(sys.executable).with_name("vmpool"),)
+    commands = (vmpool, (sys.executable, "-m", "bench.without_checksums"))
+    backup = ("--data", stage.pool.data, "backup", "run", "--vm", "ours", "--to", folder, "--new")
+    restore = ("--data", stage.pool.data, "backup", "restore", "ours", "--from", folder)
+    # The order alternates, so that neither variant always has the warmer cache.
+    order = (1, 0) if number % 2 else (0, 1)
+    backup_s, restore_s = dict[int, tuple[float, float]](), dict[int, tuple[float, float]]()
+    for variant in order:
+        backup_s[variant] = _elapsed_and_cpu_s(*commands[variant], *backup)
+        # Both variants restore the backup that has checksums.
+        for reader in order if variant == 0 else ():
+            restore_s[reader] = _elapsed_and_cpu_s(*commands[reader], *restore, "--name", "again")
+            _destroy_restored(stage)
+        shutil.rmtree(folder)
+    return [pair for x in (backup_s, restore_s) for pair in zip(x[0], x[1], strict=True)]
+
+
+def _elapsed_and_cpu_s(*argv: str | Path) -> tuple[float, float]:
+    os.sync()
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    elapsed_s = took_s(lambda: run(*argv))
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return elapsed_s, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+
+
+def _destroy_restored(stage: "Stage") -> None:
+    (vm,) = stage.api.VM.get_by_name_label("again")
+    for vbd in stage.api.VM.get_VBDs(vm):
+        stage.api.VDI.destroy(stage.api.VBD.get_VDI(vbd))
+    stage.api.VM.destroy(vm)
 
 
 def _start_guests(stage: "Stage", uri: str) -> None:
@@ -80,10 +140,7 @@ def _ours(stage: "Stage", folder: Path) -> tuple[float, float, float]:
     time.sleep(WRITING_S)
     more_s = took_s(lambda: run(*backup, "run", "--vm", "ours", "--to", folder))
     restore_s = took_s(lambda: run(*backup, "restore", "ours", "--from", folder, "--name", "again"))
-    (vm,) = stage.api.VM.get_by_name_label("again")
-    for vbd in stage.api.VM.get_VBDs(vm):
-        stage.api.VDI.destroy(stage.api.VBD.get_VDI(vbd))
-    stage.api.VM.destroy(vm)
+    _destroy_restored(stage)
     shutil.rmtree(folder)
     return full_s, more_s, restore_s
 

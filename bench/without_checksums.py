@@ -1,0 +1,18 @@
+"""Runs the `vmpool` command without computing checksums, as the baseline of `bench.backups`.
+
+A backup is written as by version 0.1.0. A restore reads the same blocks as usual, but does not hash
+them.
+"""
+
+from cli.app import main
+from cli.backup import description, store
+from cli.backup.checksums import ChecksumTable
+from client.transfers import written
+
+if __name__ == "__main__":
+    # unittest.mock would add its own import time to the baseline.
+    vars(description).update(FORMAT_WITH_CHECKSUMS=description.FORMAT)
+    vars(store).update(record_checksums=lambda image, *_: written(image))
+    vars(store).update(write_manifest=lambda *_: None)
+    ChecksumTable.mismatches = lambda *_: iter(())  # type: ignore[method-assign, assignment]
+    main()
