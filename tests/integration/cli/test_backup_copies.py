@@ -1,5 +1,7 @@
 """Backups on S3 by the real restic: any machine reads them and goes on with them, and each is complete in itself."""
 
+import dataclasses
+import json
 import shutil
 import socket
 import subprocess
@@ -22,6 +24,8 @@ from cli.backup.store import Busy, Store
 from cli.backup.targets import target_named
 from client.errors import Failed, Misused
 from client.output.render import Terminal
+from host_agent.core.images.blocks import BLOCK_BYTES
+from tests.support.backup_store import BackedUpVm, blocks_of
 from tests.support.parallel import free_port
 from tests.support.pool import until
 
@@ -121,6 +125,41 @@ def test_any_machine_goes_on_with_backups_on_s3_of_which_each_is_complete(
     (left,) = first.backups()
     assert (left.made, first.using(left, content)) == (new.made, new.made)
     assert not [*tmp_path.glob("*/.scratch-*")], "nothing needs space here any more"
+
+
+@RESTIC
+@pytest.mark.nightly
+def test_a_backup_with_a_damaged_pack_is_restored_only_by_force(tmp_path: Path) -> None:
+    bucket = Bucket(str(tmp_path / "repository"), tmp_path / "here")
+    bucket.begin()
+    with bucket.staged() as store:
+        vm = BackedUpVm(store)
+        bucket.send(store, vm.back_up({block: block + 1 for block in range(60)}), QUIET)
+    (backup,) = bucket.backups()
+    assert bucket.using(backup, lambda x, y: dataclasses.replace(vm, store=x).restored(y))
+    # The largest blob is a part of the image.
+    index = restic(bucket.name, "list", "index").split()[0]
+    packs = json.loads(restic(bucket.name, "cat", "index", index))["packs"]
+    blobs = [(blob, pack["id"]) for pack in packs for blob in pack["blobs"]]
+    blob, pack = max(blobs, key=lambda each: each[0].get("uncompressed_length", each[0]["length"]))
+    path = tmp_path / "repository/data" / pack[:2] / pack
+    data = bytearray(path.read_bytes())
+    data[blob["offset"] + 20] ^= 1
+    path.unlink()
+    path.write_bytes(data)
+
+    def salvage(store: Store, fetched: Backup) -> set[int]:
+        disk = store.checked_disk(fetched, fetched.disks[0])
+        with disk.salvage() as readable:
+            found = blocks_of(readable)
+        wrong = {block for block, x in vm.expected(fetched).items() if found.get(block) != x}
+        ranges = disk.bad_ranges(readable.disk_size)
+        assert wrong == {x for a, b in ranges for x in range(a // BLOCK_BYTES, b // BLOCK_BYTES)}
+        return wrong
+
+    with pytest.raises(Failed, match=f"backup {backup.made} is damaged"):
+        bucket.using(backup, salvage)
+    assert bucket.using(backup, salvage, force=True)
 
 
 @RESTIC
