@@ -69,12 +69,14 @@ class Qcow2Tables:
                     segment = (index * BLOCK_BYTES + start) // _SEGMENT.size
                     yield segment, _SEGMENT.unpack_from(table, start)
 
-    def allocated(self) -> BlockSet:
-        """Return the blocks whose content this image defines, as data or as zeros."""
-        return {
-            segment: sum(1 << bit for bit, entry in enumerate(entries) if entry)
-            for segment, entries in self.segments()
-        }
+    def allocated(self, *, zeros_only: bool = False) -> BlockSet:
+        """Return the blocks that this image defines; with `zeros_only`, those that it marks as zeros."""
+        found = {}
+        for segment, entries in self.segments():
+            flags = map(_is_zero, entries) if zeros_only else entries
+            if mask := sum(1 << bit for bit, flag in enumerate(flags) if flag):
+                found[segment] = mask
+        return found
 
     def assert_not_truncated(self) -> None:
         """Check that the file contains all its clusters. QEMU would read zeros beyond its end.
@@ -118,6 +120,10 @@ class Qcow2Tables:
         if offset + length > self._file_size:
             reason = f"the file ends after {self._file_size} bytes, but its tables refer to more"
             raise DamagedFile(self._path, reason)
+
+
+def _is_zero(entry: int) -> bool:
+    return entry & (ZERO_FLAG | _COMPRESSED_FLAG) == ZERO_FLAG
 
 
 @contextmanager

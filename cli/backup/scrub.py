@@ -145,13 +145,16 @@ class Verifier:
             blocks = self.only
             if blocks is None:
                 blocks = union(table.differences(base_table), *own.values(), *inherited.values())
+                # A trimmed range can be very large, and needs no read if it should be zeros.
+                if zeros := _allocated(image, zeros_only=True):
+                    blocks = difference(blocks, difference(zeros, table.differences()))
             bad = find_bad_blocks(place_of(image), table, blocks, self.pace) if blocks else {}
         return _attribute(image, bad, own, inherited)
 
 
-def _allocated(image: Path) -> BlockSet:
+def _allocated(image: Path, *, zeros_only: bool = False) -> BlockSet:
     with open_tables(image) as tables:
-        return tables.allocated()
+        return tables.allocated(zeros_only=zeros_only)
 
 
 def _attribute(

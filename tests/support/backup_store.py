@@ -86,10 +86,10 @@ class BackedUpVm:
 
 def export_qcow2(blocks: Mapping[int, int], size: int) -> bytes:
     """Return the image that a host exports for these blocks."""
-    included = Blocks(size)
-    for block in blocks:
-        included.add(block * BLOCK_BYTES, 1)
-    layout, parts = Qcow2Layout(included), []
+    included, trimmed = Blocks(size), Blocks(size)
+    for block, value in blocks.items():
+        (included if value else trimmed).add(block * BLOCK_BYTES, 1)
+    layout, parts = Qcow2Layout(included, trimmed), []
     for part in layout.parts(0, layout.size):
         if isinstance(part, DiskRange):
             data = bytes([blocks[part.start // BLOCK_BYTES]]) * min(part.length, size - part.start)

@@ -102,6 +102,13 @@ def test_a_scrub_reads_shared_images_once_and_names_only_the_affected_points(
     assert image_below(vm.image(vm.back_up({}))) is None
 
 
+def test_a_scrub_does_not_read_trimmed_blocks(vm: BackedUpVm) -> None:
+    trimmed, reads = vm.back_up({0: 0, 1: 0}), list[int]()
+    assert vm.store.scrub(vm.uuid, reads.append) == []
+    assert sum(reads) == 7 * BLOCK_BYTES
+    assert vm.restored(trimmed) == vm.expected(trimmed)
+
+
 def test_a_backup_that_was_written_during_a_scrub_inherits_its_result(vm: BackedUpVm) -> None:
     flip_guest_byte(vm.image(backups_of(vm)[0]), 0)
 

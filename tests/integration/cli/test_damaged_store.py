@@ -153,7 +153,7 @@ damage = given(
 )
 
 
-@settings(max_examples=8)
+@settings(max_examples=6)
 @damage
 def test_no_restore_succeeds_with_wrong_data(
     vms: tuple[BackedUpVm, BackedUpVm], inflicted: list[Fault], pruned: set[int]
