@@ -23,7 +23,7 @@ from msgspec import Struct
 
 from cli.backup.copy import NoRepository, add_copy, restic
 from cli.backup.damage import Damage, DamagedBackup
-from cli.backup.description import FORMAT, Backup, Disk, Proof, is_made, is_name, unproven_of
+from cli.backup.description import DAY_S, FORMAT, Backup, Disk, Proof, is_made, is_name, unproven_of
 from cli.backup.listing import Item, Listing, Problem, listing_of
 from cli.backup.space import NoSpace, claim_directory
 from cli.backup.store import Busy, FolderWriter, Incomplete, Store
@@ -311,6 +311,7 @@ class Bucket:
             "made": backup.made,
             "sequence": str(backup.sequence),
             "task": backup.task,
+            "offset": str(backup.utc_offset_s),
             "format": str(backup.format),
             "name": backup.name,
             "size": str(sum(disk.size for disk in backup.disks)),
@@ -424,6 +425,12 @@ def _number(said: dict[str, str], key: str, number_max: int = SEQUENCE_MAX) -> i
     return min(int(value), number_max) if re.fullmatch(r"[0-9]{1,19}", value) else 0
 
 
+def _utc_offset_s(said: dict[str, str]) -> int:
+    """Return the UTC offset in a copy's tags; 0 if the tag is missing or invalid."""
+    value = said.get("offset", "")
+    return int(value) if re.fullmatch(r"-?[0-9]{1,5}", value) and abs(int(value)) < DAY_S else 0
+
+
 def _limit(direction: str, mbit: int) -> str:
     """Return restic's option that limits uploads or downloads; 0 is unlimited."""
     return f"--limit-{direction}={mbit * 1_000_000 // (8 * 1024)}"
@@ -450,6 +457,7 @@ def _backup_in(said: dict[str, str], trials: list[dict[str, str]]) -> Backup:
         made=said["made"],
         sequence=_number(said, "sequence"),
         task=said.get("task", ""),
+        utc_offset_s=_utc_offset_s(said),
         format=_number(said, "format") or FORMAT,
         record={},
         disks=(Disk(vdi="all", name="", size=int(said["size"]), snapshot=""),),

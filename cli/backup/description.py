@@ -17,6 +17,7 @@ DESCRIPTION: Final = "backup.json"
 FORMAT: Final = 1
 # Version 0.1.0 reads this format too, and preserves the number when it rewrites a description.
 FORMAT_WITH_CHECKSUMS: Final = 2
+DAY_S: Final = 86_400
 _NAME: Final = re.compile(r"\w[\w-]{0,99}", re.ASCII)
 
 
@@ -47,6 +48,7 @@ class Backup(Struct, frozen=True, kw_only=True):
     `pool` is the uuid of the pool that had the VM. `vtpm` is what its TPM held, base64-encoded; None if it had none.
     `failed` is when a copy was to boot, and has not. `sequence` is higher for each later backup of the VM, regardless of
     the clock; it is 0 in the backups of older versions. `task` is the uuid of the pool's task that made it, if any.
+    `utc_offset_s` is the offset that its schedule's time zone had then; retention counts its day with that offset.
     """
 
     format: int = FORMAT
@@ -56,6 +58,7 @@ class Backup(Struct, frozen=True, kw_only=True):
     record: dict[str, Any]
     sequence: Annotated[int, Meta(ge=0, le=SEQUENCE_MAX)] = 0
     task: str = ""
+    utc_offset_s: Annotated[int, Meta(gt=-DAY_S, lt=DAY_S)] = 0
     pool: str = ""
     disks: tuple[Disk, ...] = ()
     vbds: tuple[dict[str, Any], ...] = ()

@@ -19,13 +19,20 @@ from client.output.sizes import format_size
 from client.patience import despite_changes
 from client.pool_client import PoolClient
 from client.reports import PROVEN, Attempts, report
+from shared.protocol.time_zones import UTC_NAME
 from shared.xenapi.vm_keys import BACKED_UP, BACKUP_CHECK
 
 NAMED_MAX: Final = 10
 
 
 def back_up(
-    client: PoolClient, terminal: Terminal, vm: str, target: BackupTarget, *, task: str = ""
+    client: PoolClient,
+    terminal: Terminal,
+    vm: str,
+    target: BackupTarget,
+    *,
+    task: str = "",
+    time_zone: str = UTC_NAME,
 ) -> Backup:
     """Add a backup of the VM to the target; begin anew if the master changes meanwhile.
 
@@ -35,7 +42,7 @@ def back_up(
 
     def once() -> Backup:
         writer = target.writer(client, terminal)
-        writer.task = task
+        writer.task, writer.time_zone = task, time_zone
         return copy_vm(client, terminal, vm, writer)
 
     return despite_changes(client, once, terminal.remark)
@@ -55,12 +62,16 @@ def back_up_each(
     on_made: Callable[[Backup], None],
     *,
     task: str = "",
+    time_zone: str = UTC_NAME,
 ) -> None:
-    """Back up VMs, given by reference with their records. The backups record the uuid of the pool's `task`."""
+    """Back up VMs, given by reference with their records.
+
+    The backups record the uuid of the pool's `task`, and the UTC offset of their schedule's `time_zone`.
+    """
     client, terminal = attempts.client, attempts.terminal
     for ref, record in vms.items():
         with attempts.each(record["name_label"], record["uuid"]), failing_as(target.name):
-            backup = back_up(client, terminal, ref, target, task=task)
+            backup = back_up(client, terminal, ref, target, task=task, time_zone=time_zone)
             size = format_size(target.bytes_used(backup))
             text = f"{backup.name} is backed up to {target.where(backup)} ({size})."
             # A master that changes now is no reason to call the backup failed.

@@ -31,6 +31,7 @@ def restore_points(items: Sequence[Item], damage: Sequence[Damage]) -> list[Rest
         point = RestorePoint(
             made=item.made,
             sequence=item.sequence or (last and min(last + 1, SEQUENCE_MAX)),
+            utc_offset_s=item.backup.utc_offset_s if item.backup else 0,
             checksums=item.backup is not None and item.backup.has_checksums,
             pinned=item.is_pinned,
             damage=reasons.get(item.made, item.problem)[-DAMAGE_CHARACTERS_MAX:],

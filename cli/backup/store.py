@@ -73,6 +73,7 @@ from shared.protocol.disk_images import QCOW2
 from shared.protocol.restore_points import SEQUENCE_MAX, points_of
 from shared.protocol.settings import BACKUP_RATE
 from shared.protocol.sr_places import LVM
+from shared.protocol.time_zones import UTC_NAME, utc_offset_s
 from shared.xenapi.vm_keys import BACKUP_SNAPSHOT, MADE
 
 # These import the event loop, which other commands would wait for.
@@ -500,6 +501,8 @@ class FolderWriter:
     mode = Mode.INCREMENTAL
     # The uuid of the pool's task that makes the backup.
     task = ""
+    # The time zone of the schedule that makes the backup.
+    time_zone = UTC_NAME
     _store: Store
     _backup: Backup
     _draft: Path
@@ -524,7 +527,8 @@ class FolderWriter:
         vm = snapshot.vm["uuid"]
         earlier = store.listing(vm).items
         backup = backup_of(self._client, snapshot, store.next_name(vm), self._sequence(vm, earlier))
-        self._backup = msgspec.structs.replace(backup, task=self.task)
+        offset_s = utc_offset_s(backup.moment, self.time_zone)
+        self._backup = msgspec.structs.replace(backup, task=self.task, utc_offset_s=offset_s)
         self._draft = cleanup.enter_context(store.draft(vm, self._backup.made))
         last = earlier[-1] if earlier else None
         self._bases, damage = find_bases(store.folder / vm, last, self._backup.disks)

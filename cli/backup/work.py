@@ -173,7 +173,12 @@ class Worker:
                 steps = StepsTerminal(on_progress, 1 if is_folder else 2)
                 own, tell = self._attempts(client, steps), replace(self, client=client)._tell
                 back_up_each(
-                    own, self.target, {ref: vms[ref]}, lambda made: tell(made.vm), task=work.id
+                    own,
+                    self.target,
+                    {ref: vms[ref]},
+                    lambda made: tell(made.vm),
+                    task=work.id,
+                    time_zone=work.time_zone,
                 )
             return not own.failed
 

@@ -7,7 +7,7 @@ depend on the database of the machine (I4).
 
 import re
 import struct
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 from functools import lru_cache
 from typing import Final
 from zoneinfo import ZoneInfo
@@ -68,6 +68,11 @@ def zone_or_utc(name: str) -> tzinfo:
         return load_zone(name)
     except UnknownTimeZone:
         return UTC
+
+
+def utc_offset_s(moment: datetime, zone: str) -> int:
+    """Return the UTC offset that a zone has at a moment, in seconds."""
+    return int((moment.astimezone(zone_or_utc(zone)).utcoffset() or timedelta()).total_seconds())
 
 
 def format_time(moment: datetime, zone: str = UTC_NAME, *, seconds: bool = False) -> str:

@@ -63,6 +63,7 @@ class TargetWork(Work, frozen=True, kw_only=True, tag="backups"):
     path: str = ""
     force: bool = False
     is_scheduled: bool = False
+    time_zone: str = "UTC"
 
 
 class ReplicaWork(Work, frozen=True, kw_only=True, tag="replica"):

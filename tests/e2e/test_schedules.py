@@ -1,7 +1,8 @@
 """Schedules and what a VM needs, by `vmpool`, `xe` and the page; snapshots of a real guest."""
 
+import re
 from contextlib import ExitStack
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 from shared.xenapi.refs import NULL
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.test_disk_transfers import attach, new_disk
-from tests.support.browser import needs_browser, open_view, region
+from tests.support.browser import needs_browser, open_view, region, signed_in
 from tests.support.cli import made, refusal, told, vmpool, xe_on
 from tests.support.pool import RunningPool, until
 
@@ -106,6 +107,36 @@ def test_the_pools_zone_applies_to_new_schedules_and_old_ones_are_moved_on_reque
         assert {row["time_zone"] for row in told(pool, "schedule", "list")} == {"Asia/Tokyo"}
         assert told(pool, "backup", "schedule")["zoned"]["time_zone"] == "Asia/Tokyo"
         vmpool(pool, "backup", "schedule", "zoned", "--time-zone", "UTC")
+
+
+@needs_browser
+def test_the_web_ui_shows_and_edits_a_schedule_in_its_own_zone(
+    browser: Any, pool: RunningPool, xenapi: Any, tmp_path: Path
+) -> None:
+    (ref,) = xenapi.pool.get_all()
+    time = f"{datetime.now(UTC) - timedelta(hours=1):%H:%M}"
+    xenapi.pool.set_backup_schedule(ref, {"target": str(tmp_path), "time": time}, "old")
+    with ExitStack() as cleanup:
+        cleanup.callback(xenapi.pool.set_backup_schedule, ref, {}, "old")
+        cleanup.callback(xenapi.pool.set_time_zone, ref, "UTC")
+        page = cleanup.enter_context(
+            signed_in(browser, pool.server, pool.user, pool.password, timezone_id="Asia/Kolkata")
+        )
+        open_view(page, "Pool")
+        card = region(page, "Pool time zone")
+        card.get_by_role("button", name="Edit time zone").click()
+        card.get_by_label("Time zone").fill("Asia/Tokyo")
+        card.get_by_role("button", name="Save").click()
+        card.get_by_text("backups old (UTC)").wait_for()
+
+        open_view(page, "Backups")
+        page.get_by_role("button", name="Change old").click()
+        page.get_by_label("Days kept").fill("30")
+        page.get_by_role("button", name="Save").click()
+        page.get_by_text(re.compile(f"at {time} UTC, .* 30 days")).wait_for()
+
+        open_view(page, "Activity")
+        page.locator(".story time").filter(has_text="GMT+5:30").first.wait_for()
 
 
 @needs_browser

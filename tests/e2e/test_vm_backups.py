@@ -351,7 +351,7 @@ def test_the_pool_backs_up_vms_itself_and_goes_on_when_its_master_has_died(
     assert put(pool, CONTENT, vdi=disk_of(xenapi, vm)) == (200, b"")
     names = ["kept", *(f"kept {number}" for number in range(2))]
     copies = [xenapi.VM.clone(vm, name) for name in names[1:]]
-    schedule = {"target": str(tmp_path), "tags": "nightly"}
+    schedule = {"target": str(tmp_path), "tags": "nightly", "time_zone": "Pacific/Honolulu"}
     (own,) = xenapi.pool.get_all()
     xenapi.pool.set_backup_schedule(own, schedule)
     why = "Backups: the share does not respond"
@@ -365,6 +365,8 @@ def test_the_pool_backs_up_vms_itself_and_goes_on_when_its_master_has_died(
         until(lambda: after.task.get_status(task) != "pending", what="the backups end")
         assert (after.task.get_status(task), after.task.get_error_info(task)) == ("success", [])
         assert sorted(backup.name for backup in Store(tmp_path).backups()) == names, "each once"
+        records = after.VM_backup.get_all_records().values()
+        assert {x.utc_offset_s for each in records for x in points_of(each)} == {-10 * 3_600}
         known = sorted(each["name_label"] for each in after.VM_backup.get_all_records().values())
         assert known == names
         again = "Backups: they are made again"

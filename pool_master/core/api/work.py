@@ -233,6 +233,7 @@ def _backups(pool: Pool) -> Entries:
             network=asked.network,
             path=asked.path,
             is_scheduled=asked.is_scheduled,
+            time_zone=(settings_of(pool.record, name) or pool.record).time_zone,
         )
         is_alone = asked.action not in _READING
         yield work, 0 if name in unscanned else 1 if is_alone else READERS_MAX

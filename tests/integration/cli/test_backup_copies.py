@@ -88,7 +88,7 @@ def made(store: Store, day: str) -> Backup:
 
 def add(bucket: Bucket, day: str) -> None:
     with bucket.staged() as store:
-        bucket.send(store, made(store, day), QUIET)
+        bucket.send(store, replace(made(store, day), utc_offset_s=-12_600), QUIET)
 
 
 def content(store: Store, backup: Backup) -> str:
@@ -114,6 +114,7 @@ def test_any_machine_goes_on_with_backups_on_s3_of_which_each_is_complete(
     assert [(each.made, each.name) for each in (old, new)] == [
         (day, "web, the first") for day in DAYS
     ]
+    assert new.utc_offset_s == -12_600
     assert [first.using(each, content) for each in (old, new)] == [*DAYS]
 
     assert first.unproven() == [new]

@@ -55,3 +55,14 @@ def test_the_details_of_a_record_restore_the_order_and_the_states() -> None:
     points = [point(0), point(30, sequence=1, pinned=True), point(1, sequence=2, damage="true")]
     details = {x.made: x.details for x in points}
     assert points_in(sorted(details), details) == points
+
+
+def test_backups_keep_their_months_when_the_schedule_moves_to_another_zone() -> None:
+    """In Berlin, the first two backups would belong to the following months, and one would expire."""
+    in_utc = [RestorePoint(made=f"2026-{day}T23-30-00Z") for day in ("01-31", "02-28", "03-15")]
+    in_berlin = [
+        RestorePoint(made=f"2026-03-31T{hour}-30-00Z", utc_offset_s=7_200) for hour in (21, 22)
+    ]
+    now = datetime(2026, 4, 2, tzinfo=UTC)
+    assert expired(in_utc, Retention(monthly=12), now) == []
+    assert expired([*in_utc, *in_berlin], Retention(monthly=12), now) == in_utc[-1:]

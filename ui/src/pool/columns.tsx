@@ -38,7 +38,7 @@ export const COLUMNS: Record<string, Column> = {
   tags: { label: "Tags", px: 160, text: (vm) => vm.tags.join(", "), order: (vm) => vm.tags.join() || "\uffff", isOptional: true },
   uptime: { label: "Uptime", px: 100, isFigure: true, text: (vm) => formatDuration(uptimeOf(vm)), order: (vm) => -uptimeOf(vm) },
   disk: { label: "Disk", px: 100, isFigure: true, text: (vm) => (diskOf(vm) ? formatBytes(diskOf(vm)) : ""), order: (vm) => -diskOf(vm) },
-  backup: { label: "Backup", px: 120, text: ({ uuid }) => dayOfBackup(uuid), order: ({ uuid }) => dayOfBackup(uuid), isOptional: true },
+  backup: { label: "Backup", px: 140, text: ({ uuid }) => dayOfBackup(uuid) && `${dayOfBackup(uuid)} UTC`, order: ({ uuid }) => dayOfBackup(uuid), isOptional: true },
   cpus: { label: "CPUs", px: 80, isFigure: true, text: (vm) => String(vm.VCPUs_at_startup), order: (vm) => -vm.VCPUs_at_startup },
 };
 

@@ -8,12 +8,14 @@ from typing import Final
 
 import pytest
 
+from pool_master.core.api.notifications import summary_day
 from pool_master.core.log import events as ev
 from pool_master.core.recovery.power_schedules import decide_power_orders
 from pool_master.core.state.savepoint import encode_pool
 from pool_master.core.vm.time_zones import UNKNOWN_ZONE, decide_unknown_zones
 from shared.protocol import time_zones
 from shared.protocol.codec import moment_from_us
+from shared.protocol.settings import SUMMARY_AT
 from tests.support.controllers import alerts, settle
 from tests.support.facts import POOL, VM, a_pool
 from tests.support.spec import Example, given
@@ -172,3 +174,9 @@ def test_a_master_without_the_zone_replays_the_log_backs_up_and_raises_an_alert(
         )
     (text,) = alerts(example, UNKNOWN_ZONE)
     assert f"{BERLIN}, which is used by the backup schedule, the snapshot schedule often" in text
+
+
+def test_the_daily_summary_is_due_by_the_clock_and_calendar_of_its_zone() -> None:
+    times = SUMMARY_AT.of({SUMMARY_AT.key: "06:00 Asia/Tokyo"})
+    moments = (datetime.fromisoformat(f"2024-04-20T{each}Z") for each in ("20:59", "21:00"))
+    assert [summary_day(times, each) for each in moments] == ["2024-04-20", "2024-04-21"]
