@@ -6,6 +6,7 @@ guarantee shows within a few seeds.
 Rule: the checks use what is sent, stored and run; of a host's internal state only the time until which it counts its lease.
 """
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -108,6 +109,8 @@ class Contracts:
         self._journals = {host.name: _OnDisk() for host in cluster.hosts}
         self._reachable_since: dict[str, float] = {}
         self._leaseless_since: dict[str, float] = {}
+        # The start of the newest lease that each host has received.
+        self._leased_at: dict[str, float] = {}
         self._published: dict[int, tuple[int, bytes, float]] = {}
         # The host's epoch when it froze a guest, by host and VM.
         self._frozen_guests: dict[tuple[str, str], int] = {}
@@ -157,6 +160,8 @@ class Contracts:
             _track_since(self._reachable_since, host.name, now, is_so=is_reachable)
             is_leaseless = guard is not None and not isinstance(guard.result(now), Valid)
             _track_since(self._leaseless_since, host.name, now, is_so=is_leaseless)
+            if guard is not None and now < guard.valid_until:
+                self._leased_at[host.name] = guard.valid_until - guard.lease_s
             granted = self._granted.get(host.uuid, 0.0)
             if guard is not None and guard.valid_until > granted + guard.lease_s + 1e-9:
                 late_s = guard.valid_until - guard.lease_s - granted
@@ -263,8 +268,16 @@ class Contracts:
             self._fail(KILLS, f"{who} is stopped, although the pool would not restart it elsewhere")
         if now < guard.kept_until:
             self._fail(KILLS, f"{who} is stopped {guard.kept_until - now:.2f} s too early")
-        if self._had_peer_promises(name, guard):
+        if self._had_peer_promises(name, guard) and not self._arrived_before_lease(host, domain):
             self._fail(KILLS, f"{who} is stopped, though no other host has had a lease for long")
+
+    def _arrived_before_lease(self, host: Host, domain: SimulatedDomain) -> bool:
+        """Return whether the domain has never run on a host that has had no lease since its boot.
+
+        Only a migration that no `MigrationProxy` guards creates such a domain. The host asks for no
+        promises before its first lease, because they would block its peers' starts.
+        """
+        return not domain.has_run and self._leased_at.get(host.name, -math.inf) < host.booted_at
 
     def _had_peer_promises(self, name: str, guard: LeaseGuard) -> bool:
         """Return whether all peers must have answered in time that they have no lease.
