@@ -229,13 +229,12 @@ def _backups_of(client: PoolClient, vm: str, schedule_name: str) -> dict[str, An
         NotFound: there are none, or those of several VMs.
     """
     records = client.call("VM_backup.get_all_records")
-    found = {
-        ref: record
-        for ref, record in records.items()
-        if vm in {record["VM_uuid"], record["name_label"]}
-        and schedule_name in {"", record["schedule"]}
-    }
-    uuids = sorted({record["VM_uuid"] for record in found.values()})
+    records = {ref: x for ref, x in records.items() if schedule_name in {"", x["schedule"]}}
+    uuids = sorted(
+        {x["VM_uuid"] for x in records.values() if vm in {x["VM_uuid"], x["name_label"]}}
+    )
+    # Another schedule may have newer backups under another name, or without a readable name.
+    found = {ref: record for ref, record in records.items() if record["VM_uuid"] in uuids}
     if len(uuids) > 1:
         raise NotFound(f"{len(uuids)} VMs are called {vm}, say which by uuid: {', '.join(uuids)}")
     if not found:

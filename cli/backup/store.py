@@ -70,6 +70,7 @@ from client.output.render import Terminal
 from client.pool_client import PoolClient
 from client.transfers import receive
 from shared.protocol.disk_images import QCOW2
+from shared.protocol.names import is_uuid
 from shared.protocol.restore_points import SEQUENCE_MAX, points_of
 from shared.protocol.settings import BACKUP_RATE
 from shared.protocol.sr_places import LVM
@@ -579,9 +580,10 @@ class FolderWriter:
 def _identity_in(path: Path) -> str:
     """Return the identity in a file; "" if the file is missing or damaged."""
     try:
-        return msgspec.json.decode(read_file(path, IDENTITY_BYTES_MAX), type=_Identity).id
+        found = msgspec.json.decode(read_file(path, IDENTITY_BYTES_MAX), type=_Identity).id
     except (OSError, ValueError, RecursionError, msgspec.DecodeError):
         return ""
+    return found if is_uuid(found) else ""
 
 
 def _remove_unless_regular(path: Path) -> None:

@@ -7,6 +7,7 @@ under the task already are then left out, and what was made of a VM that is half
 import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -27,7 +28,7 @@ from cli.backup.store import Busy, Incomplete, Store
 from cli.backup.targets import BackupTarget, target_named
 from cli.backup.verify import Signs, remove_marked
 from cli.engine.rate_limit import RateLimit
-from client.errors import EXIT_UNREACHABLE, Failed, Unreachable, failing_as
+from client.errors import EXIT_UNREACHABLE, CliError, Failed, Unreachable, failing_as
 from client.output.render import Terminal
 from client.pool_client import NULL, PoolClient, logged_in
 from client.reports import COPIED, NOT_PROVEN, Attempts, report
@@ -130,7 +131,14 @@ class Worker:
             "delete": self._delete,
             "scrub": self._scrub,
         }
-        return actions[work.action](work)
+        try:
+            return actions[work.action](work)
+        except Failed:
+            if work.action in {"restore", "list", "take"}:
+                # The read may have found damage.
+                with suppress(CliError):
+                    self._tell(work.vms)
+            raise
 
     def _scan(self, _work: TargetWork) -> str:
         with self._attempts(self.client, Terminal(is_json=True)).each():

@@ -45,3 +45,11 @@ groups:
         annotations:
           summary: The copy of VM {{ $labels.vm }} elsewhere is too old to protect it
           description: "`vmpool vm show` says why."
+      - alert: VmpoolCopyMissing
+        expr: vmpool_vm_copy_missing > 0
+        # A new VM waits up to a day for its first backup.
+        for: 30h
+        labels: {severity: warning}
+        annotations:
+          summary: VM {{ $labels.vm }} has no usable restore point ({{ $labels.place }})
+          description: "`vmpool vm copies` shows the state of its replicas and backups."

@@ -422,10 +422,10 @@ def test_the_pool_orders_backups_without_the_clock_and_isolates_an_unreadable_on
     assert chosen == last.made < future.made
 
     (store.path(last) / "backup.json").write_bytes(b"")
+    assert last.made in vmpool(pool, "backup", "restore", "kept", code=1).stderr
+    assert last.made in messages(xenapi, "VM_BACKUP_DAMAGED")[-1]
     xenapi.VM_backup.run([other])
     assert [backup.name for backup in store.backups(xenapi.VM.get_uuid(other))] == ["other"]
-    assert last.made in messages(xenapi, "VM_BACKUP_DAMAGED")[-1]
-    assert last.made in vmpool(pool, "backup", "restore", "kept", code=1).stderr
     assert last.made in vmpool(pool, "backup", "scrub", code=1).stderr
     assert all(
         "1970" not in str(x["scrubbed"]) for x in xenapi.VM_backup.get_all_records().values()
@@ -436,7 +436,14 @@ def test_the_pool_orders_backups_without_the_clock_and_isolates_an_unreadable_on
     (point,) = points_of(xenapi.VM_backup.get_record(ref))
     assert (point.made, point.pinned, point.checksums) == (future.made, True, True)
     assert messages(xenapi, "VM_BACKUP_ITEM_SKIPPED") == []
-    xenapi.pool.set_backup_schedule(own, {})
+
+    xenapi.VM.set_name_label(vm, "renamed")
+    xenapi.pool.set_backup_schedule(own, {"target": str(tmp_path)}, "second")
+    xenapi.VM_backup.run([vm], "second")
+    assert xenapi.VM_backup.get_schedule(chosen_in_pool(client, "kept", "", "")[0]) == "second"
+    xenapi.VM.set_name_label(vm, "kept")
+    for name in ("", "second"):
+        xenapi.pool.set_backup_schedule(own, {}, name)
     vmpool(pool, "vm", "destroy", other, "--yes")
 
 

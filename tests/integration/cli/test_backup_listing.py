@@ -118,12 +118,15 @@ def test_a_renamed_backup_is_not_silently_passed_over(store: Store) -> None:
     assert chosen_backup(store, "web", old.made) == old
 
 
-@pytest.mark.parametrize("kind", ["empty", "missing", "directory", "link", "huge", "fifo"])
+@pytest.mark.parametrize(
+    "kind", ["empty", "missing", "no uuid", "directory", "link", "huge", "fifo"]
+)
 def test_a_store_with_a_damaged_identity_stays_usable_and_is_repaired(
     store: Store, kind: str
 ) -> None:
     backup, identity = add(store, WEB, DAYS[0], 1), store.identity
-    DAMAGE[kind](store.folder / IDENTITY)
+    damage = DAMAGE.get(kind, lambda path: path.write_text('{"id": "garbled"}'))
+    damage(store.folder / IDENTITY)
     assert (store.backups(), store.identity) == ([backup], identity)
     assert IDENTITY in store.listing().problems[0].text
     store.begin()
