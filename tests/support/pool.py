@@ -47,6 +47,7 @@ AWAY: Final = (OSError, XenAPI.Failure, http.client.HTTPException, xmlrpc.client
 _PROC: Final = Path("/proc")
 
 T = TypeVar("T")
+Process = ForkedProcess | subprocess.Popen[bytes]
 
 
 def until(condition: Callable[[], T], *, what: str, seconds_max: float = WAIT_S_MAX) -> T:
@@ -112,7 +113,7 @@ class RunningPool:
         self.hypervisor = hypervisor
         self.server = ""
         self.user = ""
-        self._process: ForkedProcess | None = None
+        self._process: Process | None = None
 
     @property
     def password(self) -> str:
@@ -148,11 +149,7 @@ class RunningPool:
         for kept in (self.data / "port", self.data / "nats-port"):
             if not kept.exists():
                 kept.write_text(str(free_port()))
-        self._process = fork_vmpool(
-            self._argv(ready),
-            environment={**os.environ, **PATIENT},
-            files=[os.devnull, *(2 * [str(self.data / "up.log")])],
-        )
+        self._process = self._spawn(self._argv(ready), {**os.environ, **PATIENT})
         until(
             lambda: ready.exists() or self._has_ended(),
             what="the pool serves",
@@ -237,6 +234,10 @@ class RunningPool:
         """The ends of all logs."""
         found = [self.data / "up.log", *sorted((self.data / "logs").glob("*.log"))]
         return "".join(f"--- {path}\n{tail_of(path)}\n" for path in found if path.exists())
+
+    def _spawn(self, words: list[str], environment: dict[str, str]) -> Process:
+        files = [os.devnull, *(2 * [str(self.data / "up.log")])]
+        return fork_vmpool(words, environment=environment, files=files)
 
     def _argv(self, ready: Path) -> list[str]:
         options = [

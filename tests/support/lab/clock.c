@@ -9,7 +9,7 @@
 
 static long ahead(void) {
     char text[32] = "";
-    int file = open("/etc/clock-is-ahead", O_RDONLY | O_CLOEXEC);
+    int file = open(OFFSET_FILE, O_RDONLY | O_CLOEXEC);
     if (file >= 0) {
         read(file, text, sizeof text - 1);
         close(file);

@@ -15,6 +15,12 @@ AHEAD: Final = "etc/clock-is-ahead"
 LOADED: Final = "LD_PRELOAD=/srv/clock.so"
 
 
+def build_clock_library(library: Path, offset_file: Path) -> None:
+    """Compile a library for LD_PRELOAD that adds the seconds in `offset_file` to the wall clock."""
+    source, define = Path(__file__).with_name("clock.c"), f'-DOFFSET_FILE="{offset_file}"'
+    subprocess.run(["cc", "-shared", "-fPIC", "-O2", define, "-o", library, source], check=True)
+
+
 class MachineWithClock(BootedMachine):
     """A machine with a wall clock of its own."""
 
@@ -25,8 +31,7 @@ class MachineWithClock(BootedMachine):
     def prepare(self) -> None:
         """Make its clock, which is right."""
         super().prepare()
-        source, made = Path(__file__).with_name("clock.c"), self.shared / "clock.so"
-        subprocess.run(["cc", "-shared", "-fPIC", "-O2", "-o", str(made), str(source)], check=True)
+        build_clock_library(self.shared / "clock.so", Path("/", AHEAD))
         settings = self.folder / "etc/systemd/system/vmpool-.service.d/clock.conf"
         settings.parent.mkdir(parents=True, exist_ok=True)
         settings.write_text(f"[Service]\nEnvironment={LOADED}\n")

@@ -1,0 +1,30 @@
+"""Runs `vmpool up` with shorter polling intervals, so that a simulated day takes seconds.
+
+The master and the agents are forked from this process (see tests/support/forked.py) and inherit
+the intervals. No timeout and no decision is changed.
+"""
+
+from dataclasses import replace
+from typing import Final
+
+import tests.support.forked  # noqa: F401 - makes `vmpool up` fork its programs
+from cli.app import main
+from machine.work.leaders_work import LeadersWork
+from pool_master.shell.leader import reconcile_loop
+from pool_master.shell.leader.backups import look_after_backups
+
+POLL_INTERVAL_S: Final = 0.25
+
+
+def shorten_intervals() -> None:
+    """Make the jobs that watch the time of day, or the work queue, poll more often."""
+    short = {"every_s": POLL_INTERVAL_S, "first_s": POLL_INTERVAL_S}
+    for job in (look_after_backups, LeadersWork.look):
+        vars(job)["period"] = vars(job)["period"]._replace(**short)
+    controllers = tuple(replace(each, every_s=0.0) for each in reconcile_loop.CONTROLLERS)
+    vars(reconcile_loop).update(CONTROLLERS=controllers, OWED_S=POLL_INTERVAL_S, LOOK_S=0.1)
+
+
+if __name__ == "__main__":
+    shorten_intervals()
+    main()
