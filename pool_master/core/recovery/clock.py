@@ -15,9 +15,10 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.clock_events import ClockStatusChanged
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.clock import CLOCK_TOLERANCE_S, describe_offset, hold_reason
+from pool_master.core.rules.clock import CLOCK_TOLERANCE_S, hold_reason
 from pool_master.core.rules.replicator import source_of
 from pool_master.core.schema.datamodel import shell_call
+from pool_master.core.schema.units import describe_offset
 from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.changed import changed
 from pool_master.core.state.clock import ClockComparison, ClockStatus, ClockSteps

@@ -5,6 +5,7 @@ from typing import Final
 
 from pool_master.core.log.context import Context
 from pool_master.core.rules.words import listed
+from pool_master.core.schema.units import describe_duration, describe_offset
 from pool_master.core.state.clock import ClockComparison, ClockStatus, ClockSteps
 from pool_master.core.state.pool import Pool
 
@@ -13,7 +14,6 @@ CLOCK_TOLERANCE_S: Final = 60
 # Scheduled starts and stops wait while several machines differ from the leader by more than this.
 POWER_SCHEDULE_TOLERANCE_S: Final = 15 * 60
 NAMED_MAX: Final = 5
-_UNITS: Final = (("days", 86_400), ("hours", 3_600), ("minutes", 60))
 
 
 def may_expire(pool: Pool, context: Context) -> bool:
@@ -54,18 +54,6 @@ def hold_reason(status: ClockStatus) -> str:
             " correct the clock. If it is right, run `vmpool pool confirm-time`."
         )
     return ""
-
-
-def describe_offset(offset_s: float) -> str:
-    """Return a clock's offset in words, such as "5 hours ahead"."""
-    return f"{describe_duration(offset_s)} {'ahead' if offset_s > 0 else 'behind'}"
-
-
-def describe_duration(duration_s: float) -> str:
-    """Return the absolute value of a duration, rounded to a suitable unit."""
-    size_s = abs(duration_s)
-    unit, unit_s = next((x for x in _UNITS if size_s >= 2 * x[1]), ("seconds", 1))
-    return f"{round(size_s / unit_s)} {unit}"
 
 
 def _describe_dispute(comparison: ClockComparison) -> str:
