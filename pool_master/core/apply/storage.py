@@ -13,7 +13,7 @@ from pool_master.core.apply.plugging import (
 from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import Recorded
 from pool_master.core.rules.alerts import alerts_of
-from pool_master.core.rules.disks import device_names, vbds_of_vdi, vbds_of_vm
+from pool_master.core.rules.disks import device_names, layers_of, vbds_of_vdi, vbds_of_vm
 from pool_master.core.rules.merges import CHAIN_TOO_DEEP, MERGE_FAILED
 from pool_master.core.rules.unknown_disks import note_gone
 from pool_master.core.state.changed import changed
@@ -143,6 +143,13 @@ def _forget_retry(pool: Pool, ref: VdiRef) -> Touched:
     return _drop_alerts(pool, MERGE_FAILED, image)
 
 
+def _end_merge_pause(pool: Pool, gone: Vdi) -> None:
+    """Let the merges below a deleted disk start again: the deletion no longer waits for them."""
+    for image in layers_of(pool, gone)[1:]:
+        if (retry := image.merge_retry) is not None and retry.is_interrupted:
+            pool.put(changed(image, merge_retry=changed(retry, ended_at=EPOCH)))
+
+
 def _drop_alerts(pool: Pool, name: str, vdi: Vdi) -> Touched:
     over = [x.ref for x in pool.alerts.values() if (x.name, x.about) == (name, vdi.uuid)]
     return [touched for ref in over for touched in pool.drop("message", ref)]
@@ -208,6 +215,7 @@ def _drop_vdi(pool: Pool, ref: VdiRef) -> Touched:
     gone = pool.vdis.get(ref)
     if gone is None:
         return []
+    _end_merge_pause(pool, gone)
     touched = _forget_retry(pool, ref) + pool.drop("VDI", ref)
     touched += _drop_alerts(pool, CHAIN_TOO_DEEP, gone) if gone.is_deep else []
     note_gone(pool, gone.config.SR, gone.location)

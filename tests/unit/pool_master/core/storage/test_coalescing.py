@@ -148,6 +148,12 @@ def test_a_call_cancels_the_merge_and_runs_only_after_its_host_has_stopped(
     example.when_called(*call).then_so()
 
 
+def test_merging_resumes_as_soon_as_the_deletion_that_interrupted_it_is_done() -> None:
+    example = coalesce(chain(0, 0).and_given(an_image(CLONE, "1", managed=True)))
+    answer(answer(example, "TASK_CANCELLED").when_called("VDI.destroy", CLONE).then_so())
+    assert not is_idle(example)
+
+
 def test_a_merge_does_not_hide_where_a_vm_can_start() -> None:
     example = coalesce(chain(0, 0))
     assert len(example.answer("VM.get_possible_hosts", VM)) == 2
