@@ -21,7 +21,7 @@ from urllib.parse import quote, unquote
 import msgspec
 from msgspec import Struct
 
-from cli.backup.copy import NoRepository, add_copy, restic
+from cli.backup.copy import NoRepository, Terminated, add_copy, restic
 from cli.backup.damage import Damage, DamagedBackup
 from cli.backup.description import DAY_S, FORMAT, Backup, Disk, Proof, is_made, is_name, unproven_of
 from cli.backup.listing import Item, Listing, Problem, listing_of
@@ -252,7 +252,7 @@ class Bucket:
         try:
             with claim_directory(root, store.path(backup), needed=needed) as claim:
                 restic(self.name, "restore", copy.id, *options, check=claim.check)
-        except NoSpace:
+        except (NoSpace, Terminated):
             raise
         except Failed as error:
             is_listed = any(x.made == backup.made for x in self.listing(backup.vm).items)

@@ -1,7 +1,7 @@
 """Opens a disk of a backup for a restore, so that damage is either refused or reported.
 
 A backup with checksums is verified block by block while it is read. For a backup without checksums,
-only the qcow2 tables can be checked.
+only the qcow2 tables, and the data that it inherits from a backup with checksums, can be checked.
 """
 
 from collections.abc import Iterator
@@ -25,7 +25,7 @@ from cli.backup.damage import ADVICE, Damage, DamagedBackup, take_inventory
 from cli.backup.description import Backup, Disk
 from cli.backup.image_content import Content, UnreadableImage, chunks_of, open_reader
 from cli.backup.images import assert_whole, place_of, place_of_layers
-from cli.backup.scrub import diagnose
+from cli.backup.scrub import Verifier, diagnose
 from host_agent.core.images.blocks import BLOCK_BYTES
 from host_agent.shell.ports.storage import ImagePlace
 
@@ -66,7 +66,7 @@ class CheckedDisk:
             with ExitStack() as stack:
                 table = self._open_table(stack)
                 if table is None:
-                    assert_whole(self.image)
+                    self._check_without_table()
                 yield place_of(self.image), table
         except (DamagedFile, UnreadableImage) as error:
             self._add_problem(error)
@@ -93,8 +93,8 @@ class CheckedDisk:
             try:
                 table = self._open_table(stack)
                 if table is None:
-                    assert_whole(self.image)
-            except DamagedFile as error:
+                    self._check_without_table()
+            except (DamagedFile, UnreadableImage) as error:
                 self._add_problem(error)
             for find_place in (partial(place_of, self.image), self._readable_layers, lambda: None):
                 try:
@@ -136,6 +136,16 @@ class CheckedDisk:
 
     def _add_problem(self, error: DamagedFile | UnreadableImage) -> None:
         self.problem = self.problem or str(error)
+
+    def _check_without_table(self) -> None:
+        """Check the qcow2 tables, and the data that comes from a backup with checksums."""
+        assert_whole(self.image)
+        inventory = take_inventory(self.directory.parent)
+        image = inventory.directory / self.directory.name / self.disk.file
+        if found := Verifier(inventory).inherited_damage(image):
+            raise DamagedFile(
+                inventory.directory / found[0].backup / found[0].file, found[0].reason
+            )
 
     def _open_table(self, stack: ExitStack) -> ChecksumTable | None:
         manifest = checked_manifest(self.directory, self.backup)

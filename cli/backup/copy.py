@@ -29,6 +29,8 @@ REPOSITORY: Final = "VMPOOL_BACKUP_COPY"
 # What restic says where there is no repository; since version 0.17 its exit code does, too.
 NO_REPOSITORY: Final = "Is there a repository"
 NO_REPOSITORY_CODE: Final = 10
+# The exit codes of restic after SIGINT and SIGTERM.
+SIGNAL_CODES: Final = (128 + signal.SIGINT, 128 + signal.SIGTERM)
 PASSWORDS: Final = ("RESTIC_PASSWORD", "RESTIC_PASSWORD_FILE", "RESTIC_PASSWORD_COMMAND")
 LOCKED: Final = "already locked"
 # Of a process that has died, restic knows after half an hour that its lock is void.
@@ -42,6 +44,10 @@ _STATUS: Final = re.compile(r'^\{"message_type":"status"')
 
 class NoRepository(Failed):
     """There is none, or it cannot be reached."""
+
+
+class Terminated(Failed):
+    """A signal has terminated restic, which says nothing about the repository."""
 
 
 class _Status(Struct, frozen=True):
@@ -148,6 +154,8 @@ def _run(
                 raise
         errors.seek(0)
         warnings = " ".join(errors.read().split())
+    if process.returncode < 0 or process.returncode in SIGNAL_CODES:
+        raise Terminated(f"{RESTIC} {command}, {repository}: a signal has terminated it")
     if process.returncode:
         why = warnings or f"it ended with {process.returncode}"
         is_missing = process.returncode == NO_REPOSITORY_CODE or NO_REPOSITORY in why

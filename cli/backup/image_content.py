@@ -22,6 +22,7 @@ from host_agent.core.images.parts import DiskRange, FileRange
 from host_agent.shell.images.image_map import QEMU_IMAGES
 from host_agent.shell.images.nbd import PIECE_BYTES, NbdImage, ThreadImage
 from host_agent.shell.ports.storage import ImagePlace, Work
+from shared.protocol.disk_locks import lock_error
 from shared.xenapi.chunks import HEAD, LAST
 from shared.xenapi.errors import SrBackendFailure
 
@@ -146,6 +147,11 @@ def _qemu_errors() -> Iterator[None]:
     try:
         yield
     except SrBackendFailure as error:
+        if locked := lock_error(error.parameters[-1]):
+            raise Failed(
+                "the backup cannot be read, because another process has opened one of its images"
+                f" for writing: stop that process, and try again ({locked.parameters[1]})"
+            ) from error
         # A signal or a timeout leaves no exit code.
         kind = UnreadableImage if error.parameters[0].isdigit() else Failed
         raise kind(f"the backup cannot be read: {error.parameters[-1]}") from error

@@ -159,6 +159,11 @@ def assert_consistent(image: Path, *, allows_leaks: bool) -> None:
         raise DamagedFile(image, str(error)[-_REASON_CHARACTERS_MAX:]) from error
 
 
+def free_leaked_clusters(image: Path) -> None:
+    """Free the clusters that an interrupted merge has allocated but not linked."""
+    _run(image, "check", "-q", "-r", "leaks")
+
+
 def build_on(image: Path, below: Path) -> None:
     """Let an image that holds only changes be built on the one that they change."""
     name = os.path.relpath(below, image.parent)
@@ -228,7 +233,10 @@ def _execute(
     except SrFull as error:
         needed, available = (format_size(int(figure)) for figure in error.parameters)
         figures = f"{needed} are needed, and {available} are available"
-        raise Failed(f"{QEMU_IMG} {command}: not enough free space ({figures})") from error
+        raise Failed(
+            f"{QEMU_IMG} {command}: not enough free space ({figures}); free some space, or enlarge"
+            " the file system"
+        ) from error
     except SrBackendFailure as error:
         code, _, why = error.parameters
         if not harmless or code != harmless:

@@ -17,7 +17,9 @@ import os
 import shutil
 import uuid
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from cli.backup.damage import (
     Damage,
@@ -30,10 +32,13 @@ from cli.backup.damage import (
 )
 from cli.backup.description import DESCRIPTION, is_made
 from cli.backup.file_io import sync
-from cli.backup.images import merge_down
+from cli.backup.images import free_leaked_clusters, merge_down
 from cli.backup.layout import DELETED, DRAFT, is_deleted
-from cli.backup.scrub import Verifier
+from cli.backup.scrub import Verifier, store_results
 from client.errors import Failed
+
+# The suffix of a marker file beside an image into which a merge has begun.
+MERGING: Final = ".merging"
 
 
 class Pruning:
@@ -55,6 +60,7 @@ class Pruning:
         Raises:
             Failed, OSError: The backups cannot be verified or deleted.
         """
+        self._keep_falsely_damaged()
         self._keep_needed()
         for made in self._unwanted:
             _mark_deleted(self._inventory.directory / made)
@@ -81,6 +87,27 @@ class Pruning:
                         " The next prune tries again"
                     )
         self._remove_empty_directories()
+
+    def _keep_falsely_damaged(self) -> None:
+        """If no intact backup would remain, scrub the VM, and keep the "damaged" backups that are intact.
+
+        Recorded damage may be outdated, or only presumed because a backup builds on a damaged one.
+        """
+        inventory = self._inventory
+        affected, visible = _affected(inventory.damage()), dict(inventory.visible_damage())
+        doubtful = (self._unwanted & affected) - visible.keys()
+        if not doubtful or inventory.points.keys() - affected - self._unwanted:
+            return
+        found = list(Verifier(inventory).verify_points(inventory.points))
+        # Deleting backups must remain possible on full storage.
+        with suppress(Failed):
+            store_results(inventory, found)
+        if intact := sorted(doubtful - {made for made, _ in found}):
+            self._unwanted.difference_update(intact)
+            self.skipped.append(
+                f"a scrub has found {abbreviate(intact)} in {inventory.directory} to be intact,"
+                " so these backups were not deleted"
+            )
 
     def _keep_needed(self) -> None:
         """Take the backups out of `unwanted` that cannot be deleted safely."""
@@ -143,7 +170,10 @@ class Pruning:
         inventory, used = self._inventory, self._used_images()
         intact = self._unwanted - _affected(damage)
         remaining = [made for made in inventory.points if made not in self._unwanted]
-        if not remaining or all(used.issuperset(inventory.points[made]) for made in intact):
+        # The merges verify a backup only if none of its disks is new.
+        merged = ({bool(self._deleted_below(x)) for x in inventory.points[y]} for y in remaining)
+        is_merged = all(used.issuperset(inventory.points[made]) for made in intact)
+        if not (remaining and intact) or (is_merged and {True, False} not in merged):
             return []
         found: list[tuple[str, Damage]] = []
         for made in sorted(set(remaining) - _affected(damage), reverse=True):
@@ -201,7 +231,18 @@ def _possible_dependencies(inventory: Inventory, image: Path) -> set[Path]:
 
 def _merge(above: Path, below: Path) -> None:
     """Replace an image by its backing image, after committing it into that."""
+    # In an image without checksums, leaked clusters count as damage. They are therefore freed if an
+    # interrupted merge explains them, and only then.
+    marker = below.with_suffix(MERGING)
+    was_interrupted = os.path.lexists(marker)
+    if not was_interrupted:
+        # Full storage must not prevent a merge that needs no space.
+        with suppress(OSError):
+            marker.touch(exist_ok=False)
+            sync(below.parent)
     merge_down(above)
+    if was_interrupted:
+        free_leaked_clusters(below)
     sync(below)
     below.replace(above)
     sync(above.parent)

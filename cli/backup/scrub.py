@@ -53,12 +53,21 @@ def scrub(directory: Path, pace: Pace = unlimited) -> list[Damage]:
     """
     inventory = take_inventory(directory)
     found = list(Verifier(inventory, pace).verify_points(inventory.points))
+    store_results(inventory, found)
+    return group_damage([*inventory.visible_damage(), *found])
+
+
+def store_results(inventory: Inventory, found: list[tuple[str, Damage]]) -> None:
+    """Replace the scrub results of all restore points.
+
+    Raises:
+        Failed: A result could not be stored.
+    """
     now = datetime.now(UTC)
     for made in inventory.points:
         own = tuple(dict.fromkeys(damage for point, damage in found if point == made))
         with failing_as(f"the scrub result of backup {made} cannot be stored"):
             write_scrub_result(inventory.directory / made, ScrubResult(scrubbed=now, damage=own))
-    return group_damage([*inventory.visible_damage(), *found])
 
 
 def diagnose(image: Path, bad: BlockSet, reason: str) -> list[Damage]:
@@ -105,13 +114,32 @@ class Verifier:
             # A diagnosis does not wait for `qemu-img check` of every image.
             self._check_tables(chain[::-1] if self.only is None else [])
             if image not in self.inventory.entries:
-                return []
+                return self.inherited_damage(image)
             self._bad[image] = self._find_bad(chain, base)
         except DamagedFile as error:
             return [damage_of(error.path, error.reason)]
         except UnreadableImage as error:
             return [damage_of(image, str(error))]
         return list(self._bad[image])
+
+    def inherited_damage(self, image: Path) -> list[Damage]:
+        """Return the damage that an image without checksums inherits from a backing image with checksums.
+
+        Version 0.1.0 writes such images during a rolling update.
+
+        Raises:
+            DamagedFile, UnreadableImage: An image cannot be read.
+        """
+        chain = self.inventory.chain(image)
+        below = next((x for x in chain if x in self.inventory.entries), None)
+        if below is None:
+            return []
+        if below not in self._bad:
+            # A damaged checksum table affects only its own restore point.
+            with suppress(DamagedFile):
+                self._bad[below] = self._find_bad(self.inventory.chain(below), None)
+        hidden = union(*map(_allocated, chain[: chain.index(below)]))
+        return [x for x, blocks in self._bad.get(below, {}).items() if difference(blocks, hidden)]
 
     def _check_tables(self, images: list[Path]) -> None:
         """Run `qemu-img check` on images, whose backing images must come first.

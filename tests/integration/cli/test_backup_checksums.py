@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from cli.backup import prune
-from cli.backup.checksums import MANIFEST
+from cli.backup.checksums import MANIFEST, read_manifest, write_manifest
 from cli.backup.damage import DamagedBackup
 from cli.backup.description import DESCRIPTION, Backup
 from cli.backup.files import with_disks
@@ -228,6 +229,87 @@ def test_a_backup_without_checksums_is_restored_but_not_built_on(vm: BackedUpVm)
     assert (old.has_checksums, vm.store.scrub(vm.uuid)) == (False, [])
     assert vm.restored(old) == vm.expected(old)
     assert image_below(vm.image(vm.back_up({}))) is None
+
+
+def remove_checksums(vm: BackedUpVm, backup: Backup) -> Backup:
+    """Convert a backup to the format of version 0.1.0, and return its new description."""
+    directory = vm.store.path(backup)
+    for path in (directory / MANIFEST, *directory.glob("*.sums")):
+        path.unlink()
+    edit_description(directory, lambda x: x.update(format=1))
+    return replace(backup, format=1)
+
+
+def test_a_backup_without_checksums_inherits_the_damage_of_its_base(vm: BackedUpVm) -> None:
+    first, _, third = backups_of(vm)
+    old = remove_checksums(vm, third)
+    flip_guest_byte(vm.image(first), BLOCK_BYTES)
+    assert vm.restored(old) == vm.expected(old), "it has overwritten that block"
+    flip_guest_byte(vm.image(first), 0)
+    with pytest.raises(DamagedBackup, match="checksum mismatch"):
+        vm.restored(old)
+    vm.store.scrub(vm.uuid)
+    assert summary(vm) == [(0, [0, 1, 2])]
+
+
+def test_an_interrupted_merge_does_not_make_a_backup_without_checksums_damaged(
+    vm: BackedUpVm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second, third = (remove_checksums(vm, backup) for backup in backups_of(vm))
+
+    def killed_before_linking(image: Path) -> None:
+        merge_down(image)
+        drop_block(vm.image(first), 3)
+        raise Killed
+
+    with monkeypatch.context() as patched:
+        patched.setattr(prune, "merge_down", killed_before_linking)
+        with pytest.raises(Killed):
+            vm.store.remove([first, second])
+    vm.store.remove([])
+    assert vm.restored(third) == vm.expected(third)
+
+
+def test_deleting_all_damaged_backups_keeps_those_that_are_intact(vm: BackedUpVm) -> None:
+    first, _, third = backups_of(vm)
+    flip_guest_byte(vm.image(first), BLOCK_BYTES)
+    with pytest.raises(DamagedBackup):
+        vm.restored(first)
+    assert summary(vm) == [(0, [0, 1, 2])], "the third backup is presumed to be damaged"
+    with pytest.raises(Incomplete, match=f"{third.made} .* intact"):
+        vm.store.remove(backups_of(vm))
+    assert (vm.store.backups(), summary(vm)) == ([third], [])
+    assert vm.restored(third) == vm.expected(third)
+
+
+def test_a_prune_verifies_the_new_disk_of_the_only_remaining_backup(vm: BackedUpVm) -> None:
+    *older, last = backups_of(vm)
+    other = BackedUpVm(vm.store, "other")
+    source, directory = vm.store.path(other.back_up({0: 9})), vm.store.path(last)
+    for suffix in ("qcow2", "sums"):
+        (source / f"disk.{suffix}").rename(directory / f"new.{suffix}")
+    own, new = read_manifest(directory), read_manifest(source)
+    assert own
+    assert new
+    last = replace(last, disks=(*last.disks, replace(last.disks[0], vdi="new")))
+    vm.store.describe(last)
+    write_manifest(directory, last, {**own.disks, "new.qcow2": new.disks["disk.qcow2"]})
+    flip_guest_byte(directory / "new.qcow2", 0)
+    with pytest.raises(Incomplete, match="checksum mismatch"):
+        vm.store.remove(older)
+    assert vm.restored(older[-1]) == vm.expected(older[-1])
+
+
+def test_an_image_that_another_process_has_locked_is_not_damaged(vm: BackedUpVm) -> None:
+    first, _, third = backups_of(vm)
+    argv = ["qemu-io", "-f", "qcow2", str(vm.image(first))]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as writer:
+        assert writer.stdout
+        assert writer.stdout.read(1), "the prompt shows that the image is open"
+        with pytest.raises(Failed, match="another process"):
+            vm.restored(third)
+        writer.communicate()
+    assert summary(vm) == []
 
 
 def test_a_forced_restore_reads_around_a_missing_image(vm: BackedUpVm) -> None:
