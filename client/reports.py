@@ -87,11 +87,11 @@ class Attempts:
             self.terminal.remark(text, "red")
             self.failed.append(name)
 
-    def end(self, what: str) -> None:
+    def end(self, what: str, advice: str = "") -> None:
         """Raise if one has failed.
 
         Raises:
             Failed: it says which.
         """
         if self.failed:
-            raise Failed(f"{what}: {', '.join(self.failed)}")
+            raise Failed(f"{what}: {', '.join(self.failed)}{advice and f'. {advice}'}")

@@ -122,8 +122,8 @@ def options_in(folder: Path) -> GlobalOptions:
     )
 
 
-def target_of(options: GlobalOptions) -> Target:
-    """Return the pool that a command is for."""
+def target_of(options: GlobalOptions, *, may_prompt: bool = True) -> Target:
+    """Return the pool that a command is for. Without `may_prompt`, an unknown password is an error."""
     data = data_folder(options.data)
     held = stored_config(data)
     named = options.server or os.environ.get("VMPOOL_SERVER")
@@ -138,7 +138,7 @@ def target_of(options: GlobalOptions) -> Target:
     return Target(
         servers=servers,
         user=options.user or held.get("user") or USER_DEFAULT,
-        password=_password(options, held, data, servers),
+        password=_password(options, held, data, servers, may_prompt=may_prompt),
         ca_file=options.ca_file or (_ca_file(held, data) if is_held else ""),
         is_insecure=options.is_insecure,
         at=options.at,
@@ -163,7 +163,12 @@ def _ca_file(held: dict[str, Any], data: Path) -> str:
 
 
 def _password(
-    options: GlobalOptions, held: dict[str, Any], data: Path, servers: tuple[str, ...]
+    options: GlobalOptions,
+    held: dict[str, Any],
+    data: Path,
+    servers: tuple[str, ...],
+    *,
+    may_prompt: bool,
 ) -> str:
     if options.password:
         return options.password
@@ -175,6 +180,8 @@ def _password(
             return ""  # local root needs none
         if not held and servers == (SERVER_DEFAULT,) and MACHINE_FOLDER.is_dir():
             raise Misused(_why_no_pool_is_known())
+        if not may_prompt:
+            raise Misused(f"the password of {user} is not known: use --password-file")
         return _asked(user)
     with failing_as(f"the password file {path} cannot be read"):
         return password_in(path.read_text(), user)

@@ -1,7 +1,8 @@
 """The commands that list and maintain existing backups: list, pin, unpin, delete, scrub and prune."""
 
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any
+from contextlib import suppress
+from typing import Annotated, Any, Final
 
 import typer
 from rich.text import Text
@@ -28,15 +29,20 @@ from cli.backup.store import Incomplete, Store
 from cli.backup.targets import BackupTarget
 from cli.engine.rate_limit import RateLimit
 from client.confirmation import confirm
-from client.errors import Failed, Misused, NotFound
-from client.options import JsonFlag, YesFlag, pool_of
+from client.errors import CliError, Failed, Misused, NotFound
+from client.lookup import pool_uuid
+from client.options import JsonFlag, YesFlag, options_of, pool_of
 from client.output.progress import carry_out
 from client.output.render import Terminal, table
 from client.output.sizes import format_size
+from client.pool_client import logged_in
+from client.settings import target_of
 from shared.protocol.restore_points import RestorePoint
 from shared.protocol.retention import Retention
 from shared.protocol.settings import SCRUB_RATE
 from shared.protocol.time_zones import format_time
+
+HOLD_TIMEOUT_S: Final = 10.0
 
 
 def list_backups(
@@ -231,7 +237,25 @@ def scrub(
     _end(terminal, problems)
 
 
+def _assert_no_retention_hold(context: typer.Context, backups: Iterable[Item]) -> None:
+    """Check that the pool of these backups has not suspended retention, if it is configured and reachable.
+
+    Raises:
+        Failed: The pool has suspended retention.
+    """
+    hold, pools = "", {item.backup.pool for item in backups if item.backup}
+    with suppress(CliError):
+        target = target_of(options_of(context), may_prompt=False)
+        with logged_in(target, answer_s_max=HOLD_TIMEOUT_S) as client:
+            # A listing on S3 does not name the pool.
+            if not pools.isdisjoint({"", pool_uuid(client)}):
+                hold = client.call("pool.get_retention_hold", *client.call("pool.get_all"))
+    if hold:
+        raise Failed(f"no backup was deleted. {hold}")
+
+
 def prune(
+    context: typer.Context,
     *,
     source: FromOption = None,
     keep_hourly: HoursKept = 0,
@@ -255,6 +279,8 @@ def prune(
     listing = source.listing()
     old, problems = outdated(source, listing, retention, trusts_clock=False), listing.problems
     if not dry_run:
+        if old:
+            _assert_no_retention_hold(context, old)
         try:
             with interruptible("the next `vmpool backup prune` continues"):
                 source.remove(old)

@@ -4,29 +4,48 @@ Several processes update the records concurrently, each from its own listing. An
 records match a listing that was made after them, so that an outdated listing cannot hide a new backup.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from cli.backup.damage import report_damage
+from cli.backup.damage import abbreviate, report_damage
 from cli.backup.listing import Item, Listing, Problem, name_of
 from cli.backup.states import restore_points
 from cli.backup.targets import BackupTarget
 from client.errors import Refused
+from client.output.dates import iso_of
 from client.patience import is_away
 from client.pool_client import PoolClient
 from client.reports import ALERT, report
 from shared.protocol.names import is_uuid
 from shared.protocol.restore_points import DAMAGE_CHARACTERS_MAX, RestorePoint, points_of
 from shared.xenapi.enums import BackupState
-from shared.xenapi.vm_keys import BACKUP_ITEM_SKIPPED
+from shared.xenapi.vm_keys import (
+    BACKUP_DAMAGE_CLEARED,
+    BACKUP_DAMAGED,
+    BACKUP_ITEM_SKIPPED,
+    backups_of,
+)
 
 UPDATES_MAX: Final = 3
 # Limits the alerts of one scan or prune. `vmpool backup list --from` shows all problems.
 ALERTS_MAX: Final = 20
+# Less than a day, so that each run of a daily schedule repeats an alert.
+REPEAT_INTERVAL: Final = timedelta(hours=20)
+# Priorities up to 4 are sent to the recipients of the alert that has ended.
+CLEARED_PRIORITY: Final = 4
 _UNKNOWN: Final[dict[str, Any]] = {"name_label": "", "backups": {}, "details": {}}
+
+
+class _Alert(NamedTuple):
+    """An alert about a VM. `subject` is the beginning of `text` that identifies a repetition."""
+
+    subject: str
+    text: str
+    vm: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +113,32 @@ class PoolRecords:
         unexplained = new.difference(*(each.affected for each in damage))
         items = (item for item in listing.items if item.made in unexplained)
         report_problems(self.client, (Problem(text=item.problem, vm=vm) for item in items))
+        if any(x.damage for x in old) and not any(x.damage for x in points):
+            self._report_cleared(vm, name or vm)
         self.client.call("VM_backup.introduce", vm, name, states, self.schedule, details)
         return True
+
+    def _report_cleared(self, vm: str, name: str) -> None:
+        """End the VM's alerts about damage, unless another schedule has a damaged backup of it."""
+        found = self.client.call("VM_backup.get_all_records_where", f'field "VM_uuid" = "{vm}"')
+        others = (x for x in found.values() if x["schedule"] != self.schedule)
+        if not any(point.damage for record in others for point in points_of(record)):
+            text = f"{name}: the damaged backups were deleted or repaired."
+            report(self.client, BACKUP_DAMAGE_CLEARED, text, vm=vm, priority=CLEARED_PRIORITY)
+
+    def report_unreadable(self) -> None:
+        """Raise a daily alert for each VM whose retention is stopped by an unreadable backup."""
+        alerts = []
+        for vm, record in self.known().items():
+            if unreadable := [point for point in points_of(record) if point.unreadable]:
+                last = unreadable[-1]
+                text = (
+                    f"{record['name_label'] or vm}: backup {last.made} in {self.target.name} cannot be"
+                    " read, so retention keeps it and all older backups of this VM. Repair it, or run"
+                    f" `vmpool backup delete {vm} --damaged`. The cause: {last.damage}."
+                )
+                alerts.append(_Alert(text, text, vm))
+        _report_daily(self.client, BACKUP_DAMAGED, alerts)
 
     def _keep_hidden(
         self, vm: str, name: str, lost: list[RestorePoint], strays: Iterable[Problem]
@@ -124,10 +167,31 @@ def _boot_state(item: Item) -> str:
 
 
 def report_problems(client: PoolClient, problems: Iterable[Problem]) -> None:
-    """Raise an alert for each skipped item, unless the pool still has the same alert."""
-    if wanted := {f"Backups: {problem.text}.": problem.vm for problem in problems}:
-        query = f'field "name" = "{BACKUP_ITEM_SKIPPED}"'
-        raised = {x["body"] for x in client.call("message.get_all_records_where", query).values()}
-        for text in [text for text in wanted if text not in raised][:ALERTS_MAX]:
-            vm = wanted[text] if is_uuid(wanted[text]) else ""
-            report(client, BACKUP_ITEM_SKIPPED, text, vm=vm, priority=ALERT)
+    """Raise an alert for each skipped item, at most once a day."""
+    texts = {f"Backups: {problem.text}.": problem.vm for problem in problems}
+    _report_daily(client, BACKUP_ITEM_SKIPPED, [_Alert(x, x, vm) for x, vm in texts.items()])
+
+
+def report_prune(client: PoolClient, problems: Iterable[Problem], schedule: str) -> None:
+    """Raise an alert for each VM that a prune has skipped, at most once a day even if the details change."""
+    texts: dict[str, list[str]] = {}
+    for problem in problems:
+        texts.setdefault(problem.vm, []).append(problem.text)
+    alerts = []
+    for vm, own in texts.items():
+        subject = f"{backups_of(schedule)}: the prune{vm and f' of {vm}'} is incomplete:"
+        alerts.append(_Alert(subject, f"{subject} {abbreviate(own, '; ')}.", vm))
+    _report_daily(client, BACKUP_ITEM_SKIPPED, alerts)
+
+
+def _report_daily(client: PoolClient, name: str, alerts: Sequence[_Alert]) -> None:
+    """Raise the alerts that the pool has not had within `REPEAT_INTERVAL`."""
+    if not alerts:
+        return
+    now = datetime.now(UTC)
+    earliest, latest = (now - REPEAT_INTERVAL).isoformat(), (now + REPEAT_INTERVAL).isoformat()
+    raised = client.call("message.get_all_records_where", f'field "name" = "{name}"').values()
+    recent = [x["body"] for x in raised if earliest < iso_of(x["timestamp"]) < latest]
+    due = [x for x in alerts if not any(body.startswith(x.subject) for body in recent)]
+    for alert in due[:ALERTS_MAX]:
+        report(client, name, alert.text, vm=alert.vm if is_uuid(alert.vm) else "", priority=ALERT)

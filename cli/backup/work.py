@@ -19,7 +19,7 @@ from cli.backup.description import Backup
 from cli.backup.jobs import back_up_each, chosen_backup, chosen_item, prove_each
 from cli.backup.listing import Problem
 from cli.backup.locks import patiently, when_free
-from cli.backup.pool_records import PoolRecords, report_problems
+from cli.backup.pool_records import PoolRecords, report_problems, report_prune
 from cli.backup.processes import NOT_DONE, in_processes
 from cli.backup.restore import PartialRestore, restore
 from cli.backup.scrub_job import scrub_each
@@ -41,6 +41,7 @@ from shared.xenapi.vm_keys import BACKUP_FAILED, backups_of
 from shared.xenapi.work import SCAN, TargetWork
 
 TOLD_S_MIN: Final = 3.0
+SEE_ALERTS: Final = "The alerts give the reasons: see `vmpool message list`"
 
 
 def work_on_backups(pool: Target, work: TargetWork) -> str:
@@ -166,7 +167,7 @@ class Worker:
                     report(self.client, COPIED, f"{self.target.name} is copied to {repository}.")
         if work.is_scheduled:
             self._prove(terminal, self.target.unproven()[: int(schedule["verify"])])
-        attempts.end("not backed up")
+        attempts.end("not backed up", SEE_ALERTS)
         return ""
 
     def _back_up(self, attempts: Attempts, vms: dict[str, Any], work: TargetWork) -> None:
@@ -222,6 +223,7 @@ class Worker:
         periods = ("hourly", "daily", "weekly", "monthly")
         retention = Retention(**{name: int(schedule[f"keep_{name}"]) for name in periods})
         old = outdated(self.target, self.target.listing(), retention, trusts_clock=True)
+        self._records.report_unreadable()
         if self.client.call("pool.get_retention_hold", *self.client.call("pool.get_all")):
             return
         try:
@@ -230,9 +232,11 @@ class Worker:
         except Busy:
             return
         except Incomplete as error:
-            report_problems(self.client, (x for x in error.problems if not x.is_postponed))
+            report_prune(
+                self.client, (x for x in error.problems if not x.is_postponed), self.schedule
+            )
         except Failed as error:
-            report_problems(self.client, [Problem(text=f"the prune has failed: {error}")])
+            report_prune(self.client, [Problem(text=str(error))], self.schedule)
         if old:
             self._records.update()
 
@@ -288,7 +292,7 @@ class Worker:
     def _verify(self, work: TargetWork) -> str:
         backup = self._last(work)
         terminal = TaskTerminal(self.client, work.task)
-        self._prove(terminal, [backup]).end("not proven")
+        self._prove(terminal, [backup]).end("not proven", SEE_ALERTS)
         return ""
 
     def _prove(self, terminal: Terminal, backups: list[Backup]) -> Attempts:

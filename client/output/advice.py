@@ -10,6 +10,7 @@ from client.errors import Refused
 from client.output.sizes import format_size
 
 ADVICE: Final[dict[str, str]] = {
+    "BACKUP_FAILED": "{1}",
     "BOOTLOADER_FAILED": "{1} cannot boot ({2}): check --kernel and --ramdisk, which are paths on the host.",
     "CANNOT_EVACUATE_HOST": "not all VMs can leave it: {1}.",
     "CANNOT_CONTACT_HOST": "{1} does not respond: check the machine and its agent (`vmpool host list`).",

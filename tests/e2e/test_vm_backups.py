@@ -426,7 +426,13 @@ def test_the_pool_orders_backups_without_the_clock_and_isolates_an_unreadable_on
     assert last.made in messages(xenapi, "VM_BACKUP_DAMAGED")[-1]
     xenapi.VM_backup.run([other])
     assert [backup.name for backup in store.backups(xenapi.VM.get_uuid(other))] == ["other"]
-    assert last.made in vmpool(pool, "backup", "scrub", code=1).stderr
+    scrubbed = " ".join(vmpool(pool, "backup", "scrub", code=1).stderr.split())
+    assert last.made in scrubbed
+    assert "refused by the pool" not in scrubbed
+    for _ in range(2):
+        Worker(target_of(pool), client, store)._prune(xenapi.pool.get_backup_schedules(own)[""])
+    (reminder,) = (x for x in messages(xenapi, "VM_BACKUP_DAMAGED") if "retention keeps" in x)
+    assert f"backup delete {uuid} --damaged" in reminder
     assert all(
         "1970" not in str(x["scrubbed"]) for x in xenapi.VM_backup.get_all_records().values()
     )
@@ -436,6 +442,7 @@ def test_the_pool_orders_backups_without_the_clock_and_isolates_an_unreadable_on
     (point,) = points_of(xenapi.VM_backup.get_record(ref))
     assert (point.made, point.pinned, point.checksums) == (future.made, True, True)
     assert messages(xenapi, "VM_BACKUP_ITEM_SKIPPED") == []
+    assert messages(xenapi, "VM_BACKUP_DAMAGE_CLEARED")[-1].startswith("kept: ")
 
     xenapi.VM.set_name_label(vm, "renamed")
     xenapi.pool.set_backup_schedule(own, {"target": str(tmp_path)}, "second")

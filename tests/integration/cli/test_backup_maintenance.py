@@ -3,8 +3,11 @@
 import json
 import os
 import shutil
+from contextlib import nullcontext
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final
+from unittest.mock import Mock
 
 import pytest
 from typer.testing import CliRunner
@@ -13,6 +16,8 @@ from cli.backup.bucket import Bucket
 from cli.backup.command import app
 from cli.backup.damage import DamagedBackup
 from cli.backup.description import DESCRIPTION
+from cli.backup.listing import Problem
+from cli.backup.pool_records import report_prune
 from cli.backup.scrub_job import scrub_each
 from cli.backup.store import Incomplete, Store
 from cli.engine.rate_limit import RateLimit
@@ -97,6 +102,51 @@ def test_a_scrub_postpones_only_the_prune_of_its_own_vm(vms: tuple[BackedUpVm, B
             db.store.remove([vm.history[0][0] for vm in vms])
     assert [(x.vm, x.is_postponed) for x in raised.value.problems] == [(db.uuid, True)]
     assert (days(db), days(web)) == ([1, 2], [2])
+
+
+def test_a_prune_obeys_the_retention_hold_of_a_reachable_pool(
+    vms: tuple[BackedUpVm, BackedUpVm], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    db, _ = vms
+    answers = {"pool.get_all": ["pool"], "pool.get_retention_hold": "The clock has jumped."}
+    client = Mock(call=lambda method, *_: answers.get(method, ""))
+    monkeypatch.setenv("VMPOOL_SERVER", "unix:/pool")
+    monkeypatch.setattr("cli.backup.maintenance.logged_in", lambda *_, **__: nullcontext(client))
+    assert "has jumped" in str(run(db, "prune", "--keep-daily", "1", fails=True).exception)
+    assert days(db) == [1, 2]
+
+
+def test_an_incomplete_prune_raises_one_alert_a_day() -> None:
+    alerts: list[dict[str, str]] = []
+
+    def call(method: str, *parameters: Any) -> Any:
+        if method == "message.create":
+            alerts.append({"body": parameters[4], "timestamp": datetime.now(UTC).isoformat()})
+        return dict(enumerate(alerts))
+
+    for text in ("1 backup is kept", "2 backups are kept"):
+        report_prune(Mock(call=call), [Problem(text=text, vm=WEB)], "")
+    (alert,) = alerts
+    alert["timestamp"] = (datetime.now(UTC) - timedelta(days=1)).isoformat()
+    report_prune(Mock(call=call), [Problem(text="1 backup is kept", vm=WEB)], "")
+    assert len(alerts) == 2
+
+
+def test_a_killed_restic_does_not_mark_a_backup_as_damaged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tags = [f"vm={WEB}", "made=2020-01-01T02-00-00Z", "name=web", "size=1"]
+    snapshots = json.dumps([{"id": "1", "tags": tags}])
+    (tmp_path / "restic").write_text(
+        f"#!/bin/sh\n[ $1 = restore ] && kill -KILL $$\necho '{snapshots}'\n"
+    )
+    (tmp_path / "restic").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("RESTIC_PASSWORD", "secret")
+    bucket = Bucket("repository", tmp_path / "here")
+    with pytest.raises(CliError, match="signal"):
+        bucket.using(bucket.backups()[0], lambda *_: None)
+    assert bucket.damage(WEB) == []
 
 
 @pytest.mark.nightly

@@ -10,10 +10,10 @@ const INFORMATION_PRIORITY = 5;
 export const isAlert = (message: Alert): boolean => message.priority < INFORMATION_PRIORITY;
 
 /** Alerts of what went well, or of a change after which nothing is to be done. */
-const GOOD_NEWS = ["HA_HOST_WAS_FENCED", "HOST_RESPONDS", "MASTER_WORKS", "POOL_CLOCK_OK", "HOST_CLOCK_OK", "POOL_MASTER_TRANSITION", "VM_BACKED_UP", "HA_PAUSE_ENDED", "LOG_STORE_MENDED", "VM_STORAGE_RESPONDS", "HA_PROTECTED_VM_DOWNTIME_ENDED"];
+const GOOD_NEWS = ["HA_HOST_WAS_FENCED", "HOST_RESPONDS", "MASTER_WORKS", "POOL_CLOCK_OK", "HOST_CLOCK_OK", "POOL_MASTER_TRANSITION", "VM_BACKED_UP", "VM_BACKUP_DAMAGE_CLEARED", "HA_PAUSE_ENDED", "LOG_STORE_MENDED", "VM_STORAGE_RESPONDS", "HA_PROTECTED_VM_DOWNTIME_ENDED"];
 
 /** What a later message says once an alert is over. */
-const ENDED_BY: Record<string, string> = { HA_PROTECTED_VM_DOWN: "HA_PROTECTED_VM_DOWNTIME_ENDED", MASTER_FAILS: "MASTER_WORKS", HOST_CLOCK_WRONG: "HOST_CLOCK_OK", VM_BACKUP_FAILED: "VM_BACKED_UP", VM_BACKUP_LATE: "VM_BACKED_UP" };
+const ENDED_BY: Record<string, string> = { HA_PROTECTED_VM_DOWN: "HA_PROTECTED_VM_DOWNTIME_ENDED", MASTER_FAILS: "MASTER_WORKS", HOST_CLOCK_WRONG: "HOST_CLOCK_OK", VM_BACKUP_FAILED: "VM_BACKED_UP", VM_BACKUP_LATE: "VM_BACKED_UP", VM_BACKUP_DAMAGED: "VM_BACKUP_DAMAGE_CLEARED" };
 
 /** Whether nobody needs to do anything about an alert any more: the host is back, the master works, or there is room again. */
 export function isOver({ name, about, obj_uuid: uuid, timestamp }: Alert): boolean {
