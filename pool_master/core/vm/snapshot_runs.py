@@ -202,8 +202,10 @@ def _too_old(pool: Pool, run: SnapshotRun, new: Vm, now: datetime) -> Vm | None:
     older = [each for each in retained_by(pool, vmss, new.snapshot_of) if each.ref != new.ref]
     # A snapshot that is dated in the future was caused by a wrong clock, and displaces no other.
     counted = [index for index, each in enumerate(older) if each.snapshot_time <= now]
-    kept = [*counted, len(older)][-vmss.config.retained_snapshots :]
-    surplus = older[: kept[0]]
+    limit = vmss.config.retained_snapshots
+    kept = [*counted, len(older)][-limit:]
+    # The snapshots that were made last always remain: after a correction, all may be in the future.
+    surplus = older[: min(kept[0], max(0, len(older) + 1 - limit))]
     return next((each for each in surplus if not is_in_use(pool, each)), None)
 
 

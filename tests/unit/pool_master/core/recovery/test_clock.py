@@ -176,6 +176,14 @@ def test_a_jump_costs_no_snapshot_and_the_newest_is_the_last_made() -> None:
     assert snapshots.names(example) == ["20 15:00", "20 16:00"]
 
 
+def test_a_corrected_clock_does_not_delete_all_snapshots_that_are_dated_in_the_future() -> None:
+    example = snapshots.scheduled(retained_snapshots="4")
+    snapshots.hours(example, 4)
+    made = snapshots.snapshots(example)
+    snapshots.hours(confirm(jump(example, -MONTH_S)), 1)
+    assert [x.ref for x in snapshots.snapshots(example)[:-1]] == [x.ref for x in made[1:]]
+
+
 # --- replicas
 
 
