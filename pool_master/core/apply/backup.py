@@ -1,5 +1,7 @@
 """Applies events about backups."""
 
+from datetime import datetime
+
 from pool_master.core.apply.applies import applies
 from pool_master.core.apply.begun_task import begin_task
 from pool_master.core.log import backup_events as bev
@@ -33,18 +35,26 @@ def _(pool: Pool, event: bev.BackupsScheduled, recorded: Recorded) -> Touched:
         is_moved = target_of(settings_of(record, event.name)) != target_of(event.schedule)
         if event.schedule is not None:
             known = None if is_moved else record.schedules.get(event.name)
-            others[event.name] = Scheduled(
-                settings=event.schedule,
-                since=since,
-                due=since,
-                scanned_in=known.scanned_in if known else -1,
-                store=known.store if known else "",
-            )
+            others[event.name] = _edited(known, event.schedule, since)
         if is_moved:
             for ref in [x.ref for x in pool.vm_backups.values() if x.schedule == event.name]:
                 touched += pool.drop("VM_backup", ref)
         touched += pool.put(changed(record, schedules=dict(sorted(others.items()))))
     return touched
+
+
+def _edited(known: Scheduled | None, new: BackupSchedule, now: datetime) -> Scheduled:
+    """Return a schedule with new settings. Unless its times change, a run that is due stays due.
+
+    A late backup stays late unless the times or the selection of VMs change.
+    """
+    if known is None:
+        return Scheduled(settings=new, since=now, due=now)
+    old = known.settings
+    if (old.time, old.every_hours, old.time_zone) != (new.time, new.every_hours, new.time_zone):
+        return changed(known, settings=new, since=now, due=now)
+    is_same_selection = (old.tags, old.VMs) == (new.tags, new.VMs)
+    return changed(known, settings=new, since=known.since if is_same_selection else now)
 
 
 @applies

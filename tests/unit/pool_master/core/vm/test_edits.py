@@ -8,12 +8,14 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.rules.replicas import protecting_replicas, replicas_of
 from pool_master.core.vm import edit_previews
+from pool_master.core.vm.backup_schedules import late_backups
+from pool_master.core.vm.backups import decide_scheduled
 from pool_master.core.vm.replicas import failover_due
 from pool_master.core.vm.working_snapshots import decide_working_snapshots
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import NULL, VmRef
 from shared.xenapi.vm_keys import BACKUP_SNAPSHOT, COPIED, MADE, MAKING, SITE_SNAPSHOT
-from tests.support.controllers import settle
+from tests.support.controllers import context_of, settle
 from tests.support.facts import HOST, HOST_2, POOL, VM, VM_UUID, vm_started
 from tests.support.spec import Example
 from tests.support.storage import a_disk, record
@@ -191,3 +193,15 @@ def test_only_an_operator_fails_over_to_the_replica_of_a_stopped_replication() -
     go_on(call(example.after(1), "VM.replicate", VM, NULL))
     assert record(example, "VM", VM)["replication"]["state"] == "ok"
     assert replica.ref in example.pool.vms, "it has what the VM wrote on the lost host"
+
+
+def test_an_edit_neither_skips_a_due_backup_nor_hides_a_late_one() -> None:
+    example = backed_up()
+    call(example, "VM_backup.introduce", VM_UUID, "vm", {"2024-04-19T02-00-00Z": "unproven"})
+    call(example.after(24 * 3_600), "pool.set_backup_schedule", POOL, {"keep_daily": "40"})
+    assert late_backups(example.pool, "", context_of(example).now) == ["vm"]
+    assert decide_scheduled(example.pool, context_of(example), "") != []
+
+    call(example, "pool.set_backup_schedule", POOL, {"time": "03:00"})
+    assert late_backups(example.pool, "", context_of(example).now) == []
+    assert decide_scheduled(example.pool, context_of(example), "") == []
