@@ -16,14 +16,16 @@ const GOOD_NEWS = ["HA_HOST_WAS_FENCED", "HOST_RESPONDS", "MASTER_WORKS", "POOL_
 const ENDED_BY: Record<string, string> = { HA_PROTECTED_VM_DOWN: "HA_PROTECTED_VM_DOWNTIME_ENDED", MASTER_FAILS: "MASTER_WORKS", HOST_CLOCK_WRONG: "HOST_CLOCK_OK", VM_BACKUP_FAILED: "VM_BACKED_UP", VM_BACKUP_LATE: "VM_BACKED_UP", VM_BACKUP_DAMAGED: "VM_BACKUP_DAMAGE_CLEARED" };
 
 /** Whether nobody needs to do anything about an alert any more: the host is back, the master works, or there is room again. */
-export function isOver({ name, about, obj_uuid: uuid, timestamp }: Alert): boolean {
+export function isOver({ name, about, obj_uuid: uuid, ref }: Alert): boolean {
   if (name === "HA_HOST_FAILED") return hosts.value.some((host) => host.uuid === uuid && host.live);
   if (name === "POOL_CLOCK_SUSPECT") return !pool.value?.retention_hold;
   if (name === "HA_POOL_OVERCOMMITTED") return !pool.value?.ha_overcommitted;
   if (name === "HA_PROTECTED_VM_DOWN" && !guests.value.some((vm) => vm.uuid === uuid)) return true;
-  const worksAgain = (later: Alert) =>
-    later.name === ENDED_BY[name] && later.timestamp >= timestamp && later.obj_uuid === uuid && later.about === about;
-  return GOOD_NEWS.includes(name) || (name in ENDED_BY && [...records.message.value.values()].some(worksAgain));
+  if (!(name in ENDED_BY)) return GOOD_NEWS.includes(name);
+  // The table is in order of creation. A date may come from a wrong clock.
+  const endsIt = (other: Alert) => other.name === ENDED_BY[name] && other.obj_uuid === uuid && other.about === about;
+  const last = [...records.message.value.values()].findLast((other) => other.ref === ref || endsIt(other));
+  return !!last && last.ref !== ref;
 }
 
 export const isOpen = (message: Alert): boolean => isAlert(message) && !isOver(message);

@@ -12,8 +12,8 @@ import { timeOf } from "./view";
 
 const SHOWN_MAX = 20;
 
-const all = (wanted: (message: Alert) => boolean): Alert[] =>
-  [...records.message.value.values()].filter(wanted).sort((one, other) => (one.timestamp < other.timestamp ? 1 : -1));
+/** The table is in order of creation, which a wrong clock does not change. */
+const all = (wanted: (message: Alert) => boolean): Alert[] => [...records.message.value.values()].filter(wanted).reverse();
 
 const textOf = (message: Alert): string => (message.body || message.name).replace(/as backup for store [\w-]+/, "for its backup");
 
