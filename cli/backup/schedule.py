@@ -5,6 +5,7 @@ An edit sends only the settings that its options name; the pool keeps the others
 
 import os
 from pathlib import Path
+from time import monotonic, sleep
 from typing import Annotated, Final
 
 import typer
@@ -14,7 +15,7 @@ from cli.backup.states import outdated
 from cli.backup.store import Store
 from cli.backup.targets import target_named
 from client.confirmation import confirm, confirm_edit
-from client.errors import Misused, NotFound
+from client.errors import Failed, Misused, NotFound
 from client.lookup import find
 from client.options import JsonFlag, TimeZoneOption, YesFlag, pool_of
 from client.output.render import Terminal
@@ -23,11 +24,14 @@ from shared.protocol.names import is_share
 from shared.protocol.retention import Retention
 from shared.protocol.time_zones import UTC_NAME
 from shared.xenapi.vm_keys import BACKUP_SECRETS
+from shared.xenapi.work import SCAN
 
 Settings = dict[str, str]
 
 SET: Final = "pool.set_backup_schedule"
 HOURS_OF_DAY: Final = 24
+SCAN_TIMEOUT_S: Final = 120.0
+POLL_INTERVAL_S: Final = 0.25
 # The retention of a new schedule, as the pool sets it.
 KEPT_DEFAULTS: Final = {"hourly": 0, "daily": 7, "weekly": 4, "monthly": 0}
 
@@ -131,15 +135,19 @@ def _edit(
         )
     given = _with_implied(given, old)
     counts = confirm_edit(client, SET, pool, given, name, is_confirmed=is_confirmed)
+    is_uncounted = False
     if "target" in given and (old | given).get("time"):
-        _confirm_adoption(name, old, given, is_confirmed=is_confirmed)
+        is_uncounted = not _confirm_adoption(name, old, given, is_confirmed=is_confirmed)
     secrets = {key: os.environ[key] for key in BACKUP_SECRETS if os.environ.get(key)}
     if secrets and given.get("target", "").startswith("s3:"):
         # Stored first, because the pool scans a new target immediately.
         client.call("pool.set_backup_secrets", name, secrets)
         terminal.remark(f"Stored {', '.join(secrets)} from the environment.")
     client.call(SET, pool, given, name)
-    _report(terminal, old, client.call("pool.get_backup_schedules", pool).get(name, {}), counts)
+    new = client.call("pool.get_backup_schedules", pool).get(name, {})
+    _report(terminal, old, new, counts)
+    if is_uncounted and not is_confirmed and old.get("target") != new["target"]:
+        _confirm_after_scan(client, terminal, name, new)
 
 
 def _with_implied(given: Settings, old: Settings) -> Settings:
@@ -154,22 +162,57 @@ def _with_implied(given: Settings, old: Settings) -> Settings:
     return implied | given
 
 
-def _confirm_adoption(name: str, old: Settings, given: Settings, *, is_confirmed: bool) -> None:
+def _confirm_adoption(name: str, old: Settings, given: Settings, *, is_confirmed: bool) -> bool:
     """Ask before a schedule applies its retention to the backups that a new target has already.
 
     The pool does not know these backups yet, so they are counted only in a directory of this machine.
+
+    Returns:
+        Whether they were counted.
     """
     directory = Path(given["target"])
     directory = directory if directory.name == name else directory / name
     if str(directory) == old.get("target") or not directory.is_absolute():
-        return
+        return False
     if not os.access(directory, os.R_OK | os.X_OK) or not (store := Store(directory)).exists:
-        return
+        return False
     new = old | given
     kept = {key: int(new.get(f"keep_{key}", usual)) for key, usual in KEPT_DEFAULTS.items()}
     if deleted := outdated(store, store.listing(), Retention(**kept), trusts_clock=True):
         share = f"{len(deleted)} of the {len(store.backups())} backups in {directory}"
         confirm(f"The schedule's next run will delete {share}.", is_confirmed=is_confirmed)
+    return True
+
+
+def _confirm_after_scan(client: PoolClient, terminal: Terminal, name: str, new: Settings) -> None:
+    """Ask before a schedule deletes the backups that the pool finds in its new target.
+
+    Only timed runs delete backups, so the schedule has no time until the user has confirmed.
+
+    Raises:
+        Failed: the deletion was not confirmed.
+    """
+    (pool,) = client.call("pool.get_all")
+    deadline = monotonic() + SCAN_TIMEOUT_S
+    while any(x["lane"] == f"{SCAN} {name}" for x in client.call("task.get_work")):
+        if monotonic() > deadline:
+            terminal.remark("The pool is still scanning the target: its backups were not counted.")
+            return
+        sleep(POLL_INTERVAL_S)
+    counts = client.call("pool.preview_set_backup_schedule", pool, {"time": new["time"]}, name)
+    if not int(counts["expiring"]):
+        return
+    client.call(SET, pool, {"time": ""}, name)
+    share = f"{counts['expiring']} of the {counts['restore_points']} backups in {new['target']}"
+    warning = f"The schedule's next run will delete {share}."
+    try:
+        confirm(warning, is_confirmed=False)
+    except (Failed, typer.Abort):
+        raise Failed(
+            f"{warning} That was not confirmed, so the schedule now runs only on demand. Repeat"
+            f" the command with --time {new['time']}, and with a longer retention or --yes."
+        ) from None
+    client.call(SET, pool, {"time": new["time"]}, name)
 
 
 def _report(terminal: Terminal, old: Settings, new: Settings, counts: dict[str, int]) -> None:

@@ -37,7 +37,7 @@ from shared.xenapi.vm_keys import BACKUP_FAILED
 from shared.xenapi.work import TargetWork, work_from
 from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, ask_at, attach, get, new_disk, put
 from tests.e2e.test_update import target_of
-from tests.support.backup_store import flip_guest_byte
+from tests.support.backup_store import BackedUpVm, flip_guest_byte
 from tests.support.cli import argv, told, vmpool
 from tests.support.linux.small_guest import allow_small_guest, make_disk
 from tests.support.pool import RunningPool, running_pool, until
@@ -556,3 +556,30 @@ def test_an_edit_of_the_schedule_changes_only_what_it_names(
     assert f"backups in {tmp_path} remain" in vmpool(pool, "backup", "schedule", "--off").stderr
     until(lambda: not xenapi.VM.get_snapshots(vm), what="the working snapshot is deleted")
     assert len(Store(tmp_path).backups()) == 1
+
+
+def test_a_schedule_asks_before_it_prunes_a_target_that_only_the_pool_reads(
+    pool: RunningPool, xenapi: Any
+) -> None:
+    def schedule(*options: str, code: int = 0) -> str:
+        return " ".join(
+            vmpool(pool, "backup", "schedule", "old", *options, code=code).stderr.split()
+        )
+
+    (own,) = xenapi.pool.get_all_records().values()
+    sr = xenapi.SR.get_record(own["default_SR"])
+    store = Store(Path(xenapi.PBD.get_device_config(sr["PBDs"][0])["location"], "old"))
+    store.begin()
+    backed_up = BackedUpVm(store)
+    for value in range(1, 4):
+        backed_up.back_up({0: value})
+    time = f"{datetime.now(UTC) + timedelta(hours=12):%H:%M}"
+    options = ("--to", sr["uuid"], "--time", time, "--keep-daily", "1", "--keep-weekly", "0")
+    try:
+        assert "delete 2 of the 3 backups" in schedule(*options, code=1)
+        assert xenapi.pool.get_backup_schedules(*xenapi.pool.get_all())["old"]["time"] == ""
+        assert "delete 2 of 3 backups" in schedule(*options, code=1)
+        schedule(*options, "--yes")
+    finally:
+        schedule("--off")
+        shutil.rmtree(store.folder)

@@ -35,16 +35,19 @@ def preview_set_backup_schedule(
 
     restore_points is the number of backups that the schedule has. deleted is the number that its next run would delete
     because of the change. working_snapshots is the number of working snapshots that would be deleted immediately.
+    expiring is the number of known backups that the next run would delete in total, also those that a new target had.
     """
     old, new = settings_of(self, name), edited_schedule(pool, value, name)
     records = [each for each in pool.vm_backups.values() if each.schedule == name]
-    deleted = 0
+    deleted = expiring = 0
     if old is not None and new is not None and target_of(old) == target_of(new):
         now = moment_from_us(pool.time_us)
         deleted = sum(len(_expired(new, x, now) - _expired(old, x, now)) for x in records)
+        expiring = sum(len(_expired(new, x, now)) for x in records)
     return {
         "restore_points": sum(len(each.backups) for each in records),
         "deleted": deleted,
+        "expiring": expiring,
         "working_snapshots": len(released_by_edit(pool, name, new)),
     }
 

@@ -5,11 +5,11 @@ import { useEffect } from "preact/hooks";
 import { followDevices, past, records } from "../api/live";
 import type { Ref, Vm } from "../api/records";
 import { may } from "../api/role";
-import { attempt, isUnderWay, messageOf, run } from "../api/tasks";
+import { attempt, isUnderWay, messageOf, run, unbroken } from "../api/tasks";
 import { call, NULL_REF } from "../api/xenapi";
 import { Allowed } from "../allowed";
 import { ask } from "../ask";
-import { confirmEdit, previewEdit } from "../confirm-edit";
+import { confirmAdoption, confirmEdit, previewEdit } from "../confirm-edit";
 import { Choice } from "../form";
 import { AskWhy } from "../history/why";
 import { NumberField } from "../number-field";
@@ -19,7 +19,7 @@ import { BACKUP_WORK, TaskRow } from "./activity";
 import { backupsOf, dayOfBackup, restorePointsOf, type RestorePoint } from "./columns";
 import { isNamed, query } from "./search";
 import { TimeZoneField } from "./time-zone";
-import { byName, compare, guests, linkTo, pool, timeOf } from "./view";
+import { byName, guests, linkTo, pool, timeOf } from "./view";
 
 /** More rows than anybody reads; the search finds the others. */
 const ROWS_MAX = 80;
@@ -88,7 +88,7 @@ function Scheduled({ name, schedule }: { name: string; schedule: Schedule }) {
 /** When all backups were last copied to S3 or elsewhere; where to is in a file of the masters, with its secrets. */
 function CopiedElsewhere() {
   const copies = [...records.message.value.values()].filter(({ name }) => name === "VM_BACKUPS_COPIED");
-  const last = copies.sort((one, other) => compare(one.timestamp, other.timestamp)).at(-1);
+  const last = copies.at(-1);
   return last ? <p class="detail">{last.body} That was on {formatMoment(timeOf(last.timestamp))}.</p> : null;
 }
 
@@ -139,6 +139,7 @@ function Form({ name, held, isFirst }: { name: string; held: Schedule; isFirst?:
     if (Object.keys(secrets).length > 0) await call("pool.set_backup_secrets", called, secrets);
     await call("pool.set_backup_schedule", pool.value!.ref, wanted, called);
     close();
+    if (changes.target && shown.time) await unbroken(confirmAdoption(pool.value!.ref, called, shown.time));
   }
 
   async function remaining(): Promise<string> {
