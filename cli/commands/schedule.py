@@ -157,8 +157,7 @@ def set_schedule(
             confirm_edit(client, "VMSS.set_retained_snapshots", ref, keep, is_confirmed=yes)
             client.call("VMSS.set_retained_snapshots", ref, keep)
         if times is not None:
-            client.call("VMSS.set_frequency", ref, times[0])
-            client.call("VMSS.set_schedule", ref, times[1])
+            _set_times(client, ref, *times, names_days=" " in str(time).strip())
         if time_zone is not None:
             client.call("VMSS.set_time_zone", ref, time_zone)
         if memory is not None:
@@ -170,6 +169,17 @@ def set_schedule(
     state = "" if row["enabled"] else "; it is disabled"
     kept = row["retained_snapshots"]
     terminal.say(f"{row['name_label']}: {row['what']}s at {_when(row)}, keeps {kept}{state}.")
+
+
+def _set_times(
+    client: PoolClient, ref: str, frequency: str, schedule: dict[str, str], *, names_days: bool
+) -> None:
+    """Set when a VMSS runs. A weekly schedule keeps its days if only a time of day is given."""
+    held = client.call("VMSS.get_record", ref)
+    if (held["frequency"], frequency) == ("weekly", "daily") and not names_days:
+        frequency, schedule = "weekly", held["schedule"] | schedule
+    client.call("VMSS.set_frequency", ref, frequency)
+    client.call("VMSS.set_schedule", ref, schedule)
 
 
 @app.command()

@@ -31,6 +31,8 @@ def test_of_a_running_guest_only_the_last_snapshots_and_their_disks_are_left(
         vmpool(pool, "schedule", "set", "often", kind, "--disable")
         vmpool(pool, "schedule", "add", "often", "busy")
         assert "Sat,Sun 02:30 UTC (disabled)" in vmpool(pool, "schedule", "list").stdout
+        assert told(pool, "schedule", "set", "often", "--time", "04:00")["when"] == "Sat,Sun 04:00"
+        assert told(pool, "schedule", "set", "often", "--time", "Mon-Sun 05:00")["when"] == "05:00"
         for _ in range(4):
             vmpool(pool, "schedule", "run", "often")
         assert len(xenapi.VM.get_snapshots(vm)) == len(xenapi.VDI.get_snapshots(disk)) == 2
@@ -169,10 +171,12 @@ def test_the_page_makes_a_schedule_and_gives_it_to_a_vm(
     form.get_by_role("button", name="Save").click()
     form.get_by_role("alert").filter(has_text="Mon-Fri 07:00").wait_for()
     form.get_by_label("Shut down at").fill("Mon-Fri 19:00")
+    xenapi.VM.add_to_other_config(vm, "ready-port", "8080")
     form.get_by_role("button", name="Save").click()
     page.get_by_text("workdays: each hour").wait_for()
     held = xenapi.VM.get_other_config(vm)
     assert (held["stop-at"], held["needs"]) == ("Mon-Fri 19:00", xenapi.VM.get_uuid(db))
+    assert held["ready-port"] == "8080", "the form keeps a change that was made while it was open"
 
     page.keyboard.press("Escape")
     card.get_by_role("button", name="Run now").click()

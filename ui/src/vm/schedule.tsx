@@ -1,5 +1,7 @@
 // When the pool starts a VM, stops it and takes snapshots of it, and which VMs must answer before it starts.
 
+import { useState } from "preact/hooks";
+
 import { records } from "../api/live";
 import { byName, type Vm } from "../api/records";
 import { may } from "../api/role";
@@ -39,17 +41,20 @@ export function scheduleFacts(vm: Vm) {
 }
 
 export function Schedule({ vm, onEnd }: { vm: Vm; onEnd: () => void }) {
-  const needed = neededBy(vm);
+  // The form saves only the fields that differ from this record, so it keeps concurrent changes.
+  const [opened] = useState(vm);
+  const needed = neededBy(opened);
   const mayOrder = may("VM.set_order");
 
   async function save(form: Values) {
     const text = (name: string) => form.text(name).trim();
-    const wanted = Object.fromEntries([...TIMES, ...ANSWER].map(([key]) => [key, text(key)]));
-    if (mayOrder) wanted.needs = form.getAll("needs").filter(Boolean).join();
+    const entered = Object.fromEntries([...TIMES, ...ANSWER].map(([key]) => [key, text(key)]));
+    if (mayOrder) entered.needs = form.getAll("needs").filter(Boolean).join();
+    const wanted = Object.fromEntries(Object.entries(entered).filter(([key, value]) => value !== (opened.other_config[key] ?? "")));
     // In one call, so that all stays as it was if one value is refused.
     const all = Object.entries({ ...(await call<Record<string, string>>("VM.get_other_config", vm.ref)), ...wanted });
     await call("VM.set_other_config", vm.ref, Object.fromEntries(all.filter(([key, value]) => value || !(key in wanted))));
-    if (form.has("vmss") && text("vmss") !== vm.snapshot_schedule) await call("VM.set_snapshot_schedule", vm.ref, text("vmss"));
+    if (form.has("vmss") && text("vmss") !== opened.snapshot_schedule) await call("VM.set_snapshot_schedule", vm.ref, text("vmss"));
   }
 
   // The zone of a time that is entered without one, as in shared/protocol/schedule_settings.py.
@@ -58,7 +63,7 @@ export function Schedule({ vm, onEnd }: { vm: Vm; onEnd: () => void }) {
     return stored ? zoneOf(stored) : poolZone();
   };
   const field = ([key, label, example]: readonly [string, string, string]) => (
-    <Field key={key} label={label} name={key} defaultValue={vm.other_config[key]} placeholder={example} />
+    <Field key={key} label={label} name={key} defaultValue={opened.other_config[key]} placeholder={example} />
   );
   const schedules = [...records.vmss.value.values()].sort(byName).map((vmss): Option => [vmss.ref, `${vmss.name_label}: ${inWords(vmss)}`]);
   const others = guests.value.filter((other) => other.ref !== vm.ref && !needed.includes(other)).map(({ uuid, name_label }): Option => [uuid, name_label]);
@@ -67,7 +72,7 @@ export function Schedule({ vm, onEnd }: { vm: Vm; onEnd: () => void }) {
     <EditForm label={`Schedule of ${vm.name_label}`} save={save} onEnd={onEnd}>
       <div class="fields">{TIMES.map(([key, label, example]) => field([key, `${label}, ${zoneFor(key)}`, example]))}</div>
       <p class="detail">For another time zone, add its name: 07:00 {poolZone() === "UTC" ? "Europe/Berlin" : poolZone()}.</p>
-      <Select label="Snapshot schedule" name="vmss" disabled={!may("VM.set_snapshot_schedule")} initial={vm.snapshot_schedule} options={[[NULL_REF, "none"], ...schedules]} />
+      <Select label="Snapshot schedule" name="vmss" disabled={!may("VM.set_snapshot_schedule")} initial={opened.snapshot_schedule} options={[[NULL_REF, "none"], ...schedules]} />
       <p class="detail">When the pool starts VMs, each waits until those that it needs answer. It stops them in reverse.</p>
       {needed.map(({ uuid, name_label }) => (
         <Choice key={uuid} name="needs" value={uuid} defaultChecked disabled={!mayOrder}>Needs {name_label}</Choice>

@@ -1,1 +1,0 @@
-import{d as n}from"./chunk-ESV5QRLS.js";import{F as o}from"./chunk-ITJODTFQ.js";function d({to:t,children:l}){let e=n(t);return o("fieldset",{class:"allowed",disabled:e!=="",title:e||void 0,children:l})}export{d as a};

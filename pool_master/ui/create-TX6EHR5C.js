@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-LWE2FTUX.js";import"./chunk-DZNRL27C.js";import"./chunk-XRC7SE5Z.js";import"./chunk-WUDSRQF5.js";import"./chunk-VEGDSVYE.js";import"./chunk-RF2RMRTX.js";import"./chunk-ESV5QRLS.js";import"./chunk-CNP3JNKF.js";import"./chunk-ITJODTFQ.js";export{a as CreateVm,c as images,b as isos};
