@@ -19,6 +19,7 @@ from pool_master.core.rules.placement import host_error, lasting_hosts, needs_of
 from pool_master.core.rules.replicator import source_of
 from pool_master.core.rules.sr_types import QCOW2, type_of
 from pool_master.core.rules.vtpms import shares_vtpms
+from pool_master.core.schema.units import format_size
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.replication import Order, Replication, SiteReplication
@@ -26,6 +27,7 @@ from pool_master.core.state.storage import Sr, Vdi
 from pool_master.core.state.vm import Vm
 from shared.protocol.ha_timeout import CLOCK_DRIFT, RECONNECT_S, timeout_of
 from shared.protocol.settings import REPLICATION_KEEP
+from shared.protocol.space_reserve import reserve_bytes
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import OperationNotAllowed, SrFull, SrHasNoPbds, XenApiError
 from shared.xenapi.refs import HostRef, SrRef, VdiRef, VmRef, is_null
@@ -146,9 +148,18 @@ def place_for_replica(pool: Pool, vm: Vm, host: HostRef) -> Sr | None:
     return max(found, key=lambda sr: sr.physical_size - sr.physical_utilisation, default=None)
 
 
+def _replica_reserve(sr: Sr) -> int:
+    """Return the bytes that replicas leave free: the SR's reserve (ADR 66), and at least a tenth.
+
+    Replicas arrive unattended and stay, so they must also leave space for merges and restores.
+    """
+    reserve = reserve_bytes(sr.physical_size, sr.space_reserve)
+    return max(reserve, int(FREE_SHARE_MIN * sr.physical_size))
+
+
 def room_error(sr: Sr, needed: int) -> SrFull | None:
     """Return the error if an SR has no room for so much, and then still some for the VMs that run there."""
-    free = sr.physical_size - sr.physical_utilisation - int(FREE_SHARE_MIN * sr.physical_size)
+    free = sr.physical_size - sr.physical_utilisation - _replica_reserve(sr)
     # What arrives is checked before it is written to the disk, so that it takes its room twice.
     if sr.physical_size and 2 * needed > free:
         return SrFull(str(2 * needed), str(max(0, free)))
@@ -166,7 +177,10 @@ def replica_room_error(pool: Pool, ref: SrRef) -> OperationNotAllowed | None:
     sr = pool.srs.get(ref)
     if sr is None or room_error(sr, 0) is None:
         return None
-    return OperationNotAllowed(f"{sr.name_label} has less than a tenth of its room left")
+    free, reserve = max(0, sr.physical_size - sr.physical_utilisation), _replica_reserve(sr)
+    limit = "its reserve" if reserve == sr.space_reserve else "a tenth of its room"
+    figures = f"{format_size(free)} free, {format_size(reserve)} reserved"
+    return OperationNotAllowed(f"{sr.name_label} has less than {limit} left ({figures})")
 
 
 def bare_copies(pool: Pool, order: Replication) -> list[Vdi]:

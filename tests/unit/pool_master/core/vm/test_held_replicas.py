@@ -191,6 +191,15 @@ def test_without_room_none_is_taken_and_none_is_deleted_and_people_are_told_once
         example = example.and_given(*events)
 
 
+def test_no_replica_is_taken_inside_a_reserve_that_exceeds_a_tenth() -> None:
+    measured = sev.SrMeasured(sr=SR, physical_size=100 * GIB, physical_utilisation=80 * GIB)
+    example = a_replica().and_given(measured)
+    example = example.when_called("SR.set_space_reserve", SR, 30 * GIB).then_so()
+    refusal = example.when_called("VM.hold_disks", replica_of(example), DISKS).refusal
+    assert refusal is not None
+    assert "20 GiB free, 30 GiB reserved" in refusal.parameters[0]
+
+
 # --- a VM that another pool asks for
 
 
