@@ -18,7 +18,15 @@ from tempfile import TemporaryFile
 from typing import Final
 from urllib.parse import urlsplit
 
-from host_agent.shell.ports.storage import KEY_ID, TLS_ID, TLS_OPTION, ImagePlace, Work, full
+from host_agent.shell.ports.storage import (
+    CANCEL_POLL_INTERVAL_S,
+    KEY_ID,
+    TLS_ID,
+    TLS_OPTION,
+    ImagePlace,
+    Work,
+    full,
+)
 from shared.process.confined import CHECK_S_MAX, start_confined
 from shared.protocol.disk_locks import lock_error
 from shared.protocol.sr_places import RbdAccess, host_and_port
@@ -213,11 +221,12 @@ def _files(arguments: Iterable[str | Path | ImagePlace]) -> Iterator[Path]:
 
 async def _listen(reader: asyncio.StreamReader, work: Work | None) -> bytes:
     output = bytearray()
+    interval_s = CANCEL_POLL_INTERVAL_S if work and work.space else LOOK_PAUSE_S
     while True:
         if work is not None:
             work.check()
         try:
-            async with asyncio.timeout(LOOK_PAUSE_S):
+            async with asyncio.timeout(interval_s):
                 piece = await reader.read(65_536)
         except TimeoutError:
             continue

@@ -17,7 +17,7 @@ from host_agent.shell.ports.storage import Cancelled, Work
 from shared.process.background import in_background
 from shared.xenapi.errors import SrBackendFailure, SrFull, XenApiError
 
-_ABORT_POLL_INTERVAL_S: Final = 0.1
+_ABORT_RETRY_DELAY_S: Final = 0.1
 _POLL_INTERVAL_S_MIN: Final = 0.02
 
 
@@ -56,7 +56,7 @@ async def watch_space(
     `check` returns the number of seconds until its next call.
 
     Raises:
-        SrFull: The block ended because of that cancellation.
+        SrFull: The block was cancelled, or its storage failed, after the space had run out.
     """
     outer = work or Work(lambda _share: None, lambda: False)
     shortages: list[SrFull] = []
@@ -74,7 +74,7 @@ async def watch_space(
     try:
         async with in_background(watch):
             yield Work(outer.on_progress, lambda: bool(shortages) or outer.is_cancelled())
-    except Cancelled:
+    except (Cancelled, SrBackendFailure):  # libvirt does not report why a block job has failed.
         if shortages and not outer.is_cancelled():
             raise shortages[0] from None
         raise
@@ -92,10 +92,11 @@ async def abort_when_cancelled(
 
     async def poll() -> None:
         while work.space is not None:
-            await asyncio.sleep(_ABORT_POLL_INTERVAL_S)
+            await work.sleep(_ABORT_RETRY_DELAY_S)
             if work.is_cancelled():
                 with suppress(OSError, XenApiError):
                     await abort()
+                await asyncio.sleep(_ABORT_RETRY_DELAY_S)
 
     try:
         async with in_background(poll):

@@ -298,7 +298,7 @@ class LibvirtHypervisor:
                     if isinstance(job, MergeDisk) and await self._call(action(steps.progress)) >= 1:
                         return
                 work.check()
-            await asyncio.sleep(_PROGRESS_PERIOD_S)
+            await work.sleep(_PROGRESS_PERIOD_S)
 
     async def signal(self, vm_uuid: str, incarnation: int, signal: DomainSignal) -> None:
         """Send a key or a trigger; its effect on the guest is reported as an event."""

@@ -4,6 +4,7 @@ Rules: every method may be repeated: what is already done counts as success. A d
 complete. A refusal is a XenApiError; an OSError is a failure of the storage itself.
 """
 
+import asyncio
 import json
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
@@ -21,6 +22,8 @@ from shared.protocol.storage import (
 from shared.xenapi.errors import SrBackendFailure, SrFull, TaskCancelled, VdiMissing
 
 Progress = Callable[[float], None]
+# How soon a bulk write notices its cancellation. Fast storage writes 50 MiB in this time.
+CANCEL_POLL_INTERVAL_S: Final = 0.02
 # The id under which QEMU's options refer to the key of an image.
 KEY_ID: Final = "key0"
 # The same for the certificates by which it knows other hosts, and these it.
@@ -122,6 +125,13 @@ class Work:
         """
         if self.is_cancelled():
             raise Cancelled
+
+    async def sleep(self, seconds: float) -> None:
+        """Sleep, but return early if the command is cancelled."""
+        for _ in range(round(seconds / CANCEL_POLL_INTERVAL_S)):
+            await asyncio.sleep(CANCEL_POLL_INTERVAL_S)
+            if self.is_cancelled():
+                return
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,11 +10,12 @@ import pytest
 
 from cli.backup.copy import restic
 from cli.backup.space import NoSpace, claim_directory, guard_download
+from host_agent.shell.images import qemu_img
 from host_agent.shell.images.space_claims import CLAIM_PREFIX, SpaceRequest, claim_space
 from host_agent.shell.images.space_estimates import merge_bytes
 from host_agent.shell.images.space_guard import guard_space
 from shared.protocol.space_reserve import reserve_bytes
-from shared.xenapi.errors import SrFull
+from shared.xenapi.errors import SrBackendFailure, SrFull
 from tests.contract.conftest import ROOM
 
 MIB, GIB, TIB = 1 << 20, 1 << 30, 1 << 40
@@ -77,6 +78,33 @@ async def test_a_job_stops_when_guests_have_used_its_space(small: Path) -> None:
     with pytest.raises(SrFull) as stop:
         await job()
     assert figures(stop) == [24, USABLE // MIB - 20]
+
+
+async def test_a_failure_on_full_storage_is_reported_with_both_figures(small: Path) -> None:
+    async def job() -> None:
+        async with guard_space(request_for(small, "job", 24 * MIB)) as work:
+            (small / "guest").write_bytes(bytes(20 * MIB))
+            await work.sleep(30)
+            raise SrBackendFailure("", "", "the merge was interrupted")
+
+    with pytest.raises(SrFull) as stop:
+        await job()
+    assert figures(stop) == [24, USABLE // MIB - 20]
+
+
+async def test_a_silent_tool_is_stopped_without_waiting_for_its_output(
+    small: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(qemu_img, "LOOK_PAUSE_S", 600)
+    image = create_image(small / "disk.qcow2")
+
+    async def job() -> None:
+        async with guard_space(request_for(small, "job", 24 * MIB)) as work:
+            (small / "guest").write_bytes(bytes(20 * MIB))
+            await qemu_img.run(("bench", "-c", str(1 << 30), image), work=work)
+
+    with anyio.fail_after(10), pytest.raises(SrFull):
+        await job()
 
 
 def test_a_job_that_allocates_nothing_runs_on_full_storage(small: Path) -> None:
