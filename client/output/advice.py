@@ -146,7 +146,8 @@ ADVICE: Final[dict[str, str]] = {
     " suspend_image_SR or default_SR of the pool), or set suspend_folder in the agent's configuration.",
     "VM_NO_CRASHDUMP_SR": "there is no storage for a dump of its memory: name an SR that its host has plugged"
     " (crash_dump_SR or default_SR of the pool).",
-    "SR_SUSPEND_SPACE_INSUFFICIENT": "the SR has too little space for the guest's memory: free some, or name another SR.",
+    "SR_SUSPEND_SPACE_INSUFFICIENT": "the guest's memory needs {2:size}, and the SR has {3:size} above its reserve:"
+    " free some space, or choose another SR.",
     "VM_INCOMPATIBLE_WITH_THIS_HOST": "{1} cannot run on {2}: {3}.",
     "VM_IS_IMMOBILE": "{1} cannot migrate while it runs: its platform has nomigrate or nested-virt.",
     "VM_IS_PROTECTED": 'high availability is restarting {1}: stop it, or set its ha_restart_priority to "".',
@@ -182,6 +183,8 @@ ADVICE: Final[dict[str, str]] = {
 
 # The same codes where they name nothing but a VM, as they do for one that cannot leave its host.
 ADVICE_OF_ONE: Final[dict[str, str]] = {
+    # Hosts of version 0.1.0 name only the SR.
+    "SR_SUSPEND_SPACE_INSUFFICIENT": "the SR has too little space for the guest's memory: free some, or name another SR.",
     "HOST_NOT_ENOUGH_FREE_MEMORY": "no other host has enough memory for {1} and the VMs that move with it: stop a VM,"
     " or enable a host.",
 }

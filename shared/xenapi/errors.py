@@ -655,7 +655,7 @@ class SrFull(XenApiError):
 
 
 class SrSuspendSpaceInsufficient(XenApiError):
-    """SR_SUSPEND_SPACE_INSUFFICIENT [sr]: a suspended guest's memory would not fit."""
+    """SR_SUSPEND_SPACE_INSUFFICIENT [sr, bytes needed, bytes available]: for a memory image."""
 
 
 class SrBackendFailure(XenApiError):

@@ -51,9 +51,11 @@ async def _(host: Host, pending: PendingCommand, suspend: SuspendDomain) -> Resu
     try:
         write = host.hypervisor.suspend
         return await _written(host, pending, (place, suspend.image, suspend.room), write)
+    except SrFull as error:
+        raise SrSuspendSpaceInsufficient(place.sr_uuid, *error.parameters) from error
     except XenApiError as error:
-        if isinstance(error, SrFull) or NO_SPACE in str(error):
-            raise SrSuspendSpaceInsufficient(place.sr_uuid) from error
+        if NO_SPACE in str(error):
+            raise SrSuspendSpaceInsufficient(place.sr_uuid, str(suspend.room), "0") from error
         raise
 
 

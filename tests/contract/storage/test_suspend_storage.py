@@ -8,13 +8,17 @@ import uuid
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import anyio
 import pytest
 from msgspec import structs
 
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.commands.runner import CommandRunner
+from host_agent.shell.ports.hypervisor import MergeDisk
+from host_agent.shell.ports.storage import Cancelled, Work
 from host_agent.shell.storage.files import FileStorage
 from shared.protocol.messages import (
     CommandFailed,
@@ -124,10 +128,30 @@ async def test_a_guest_whose_memory_does_not_fit_goes_on_and_leaves_nothing(
 
         assert isinstance(outcome, CommandFailed)
         assert outcome.code == SrSuspendSpaceInsufficient.code
+        sr_uuid, needed, available = outcome.parameters
+        assert sr_uuid == sr.sr_uuid
+        assert not room or int(needed) == room > int(available) > 0
         seen = await guest.hypervisor.observe(guest.config.vm_uuid)
         assert seen is not None
         assert seen.state is DomainState.RUNNING
         assert files(tmp_path) == []
+
+
+async def test_a_block_job_is_aborted_before_its_next_progress_report(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    shares: list[float] = []
+    aborted: list[object] = []
+    endless = SimpleNamespace(begin=lambda _: None, progress=lambda _: 0.5, abort=aborted.append)
+    async with booted(arguments=FILLED) as guest:
+        monkeypatch.setattr("host_agent.shell.libvirt.hypervisor.steps_of", lambda _: endless)
+        monkeypatch.setattr("host_agent.shell.libvirt.hypervisor._PROGRESS_PERIOD_S", 600)
+        answers = iter([False])
+        work = Work(shares.append, lambda: next(answers, True))
+        job = MergeDisk(device="vda", top="top", base="base")
+        with anyio.fail_after(10), pytest.raises(Cancelled):
+            await guest.hypervisor.run_disk_job(guest.config.vm_uuid, 1, job, work)
+    assert aborted
 
 
 def dumping(guest: Guest, sr: StorageConfig, image: str) -> PendingCommand:

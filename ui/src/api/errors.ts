@@ -36,6 +36,7 @@ const TEXTS: Record<string, string> = {
   SR_BACKEND_FAILURE: "The storage failed: {2}",
   SR_FULL: "This needs {0:size}, and the storage has {1:size} above its reserve. Free some space.",
   SR_HAS_NO_PBDS: "No host that is available reaches {0}.",
+  SR_SUSPEND_SPACE_INSUFFICIENT: "The memory needs {1:size}, and the storage has {2:size} above its reserve. Free some space.",
   SUBJECT_ALREADY_EXISTS: "There is a user, group or token with this name already.",
   SR_UUID_EXISTS: "The pool has this storage already.",
   TASK_CANCELLED: "It was cancelled.",
@@ -63,6 +64,6 @@ export function explainCode(code: string, parameters: string[]): string {
   if (!text) return [code.toLowerCase().replaceAll("_", " "), ...readable].join(": ");
   return text.replace(/\{(\d)(:size)?\}/g, (_, index, isSize) => {
     const value = readable[Number(index)] ?? "?";
-    return isSize ? formatBytes(Number(value)) : value;
+    return isSize && value !== "?" ? formatBytes(Number(value)) : value;
   }).replace(/\.\.$/, "."); // some reasons are sentences already
 }
