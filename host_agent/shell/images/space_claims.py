@@ -38,6 +38,10 @@ _CHECK_INTERVAL_S_MAX: Final = 0.5
 # The assumed top speed of all writers together. It sets how soon the next check is due.
 _FILL_BYTES_PER_S_MAX: Final = 8 << 30
 _SECTOR_BYTES: Final = 512
+# A job that releases this many times its need may use this share of the free space, even inside
+# the reserve. Otherwise deleting snapshots could not free space on an SR that is nearly full.
+_RELEASE_FACTOR_MIN: Final = 2
+_BORROWED_SHARE_MAX: Final = 0.25
 # The pool's log is on the system disk, and nats-server stops accepting writes when that gets full.
 SYSTEM_RESERVE_BYTES: Final = 4 << 30
 _SYSTEM_DIVISOR: Final = 8
@@ -55,6 +59,7 @@ class SpaceRequest:
             Their growth measures the job's progress.
         reserve: The reserve in bytes; 0 selects the default for the file system's size.
         needed_max: The amount to report as needed if a job without an estimate is stopped.
+        released: The bytes that are freed after the job has succeeded.
     """
 
     directory: Path
@@ -62,6 +67,7 @@ class SpaceRequest:
     paths: tuple[Path, ...]
     reserve: int = 0
     needed_max: int = 0
+    released: int = 0
 
 
 @contextmanager
@@ -91,6 +97,7 @@ class SpaceClaim:
         self._is_released = self._is_on_system_disk = False
         self._allocated_before = self._written = self._claimed_by_others = 0
         self._check_at = self._publish_at = 0.0
+        self._borrowed = 0
 
     @property
     def check_delay_s(self) -> float:
@@ -105,6 +112,10 @@ class SpaceClaim:
         """
         self._allocated_before = allocated_bytes(*self._request.paths)
         self._is_on_system_disk = _is_on_system_disk(self._request.directory)
+        if 0 < _RELEASE_FACTOR_MIN * self._needed <= self._request.released:
+            status = os.statvfs(self._request.directory)
+            usable = int(status.f_bavail * status.f_frsize * _BORROWED_SHARE_MAX)
+            self._borrowed = max(0, usable - self._headroom())
         self.expect(self._request.needed)
 
     def expect(self, needed: int) -> None:
@@ -171,7 +182,7 @@ class SpaceClaim:
         return max(0, allocated_bytes(*self._request.paths) - self._allocated_before)
 
     def _headroom(self) -> int:
-        """Return the free bytes above the reserve; negative if the reserve is partly used."""
+        """Return the free bytes above the job's limit; negative if the limit is exceeded."""
         status = os.statvfs(self._request.directory)
         size, free = (blocks * status.f_frsize for blocks in (status.f_blocks, status.f_bavail))
         if not size:  # Some FUSE file systems report no figures.
@@ -179,7 +190,7 @@ class SpaceClaim:
         reserve = reserve_bytes(size, self._request.reserve)
         if self._is_on_system_disk and not self._request.reserve:
             reserve = max(reserve, min(SYSTEM_RESERVE_BYTES, size // _SYSTEM_DIVISOR))
-        return free - reserve
+        return free - reserve + self._borrowed
 
     def _available(self) -> int:
         """Return the bytes that the whole job may allocate."""

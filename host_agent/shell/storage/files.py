@@ -228,7 +228,10 @@ class FileStorage:
     async def _space_request(self, folder: Path, write: BulkWrite, work: Work) -> SpaceRequest:
         if isinstance(write, MergeWrite):
             needed = await estimate_merge(folder, write, work)
-            return SpaceRequest(directory=folder, needed=needed, paths=(folder / write.target,))
+            released = await anyio.to_thread.run_sync(allocated_bytes, folder / write.source)
+            return SpaceRequest(
+                directory=folder, needed=needed, paths=(folder / write.target,), released=released
+            )
         names = [x.name for x in write.orders] if isinstance(write, CopyWrite) else [write.location]
         images = [folder / image_named(name) for name in names]
         paths = (*images, *map(_draft, images))

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 
 import anyio
@@ -115,6 +116,28 @@ async def test_a_merge_is_admitted_by_the_growth_of_its_base(
         (result,) = await asyncio.gather(claimed, return_exceptions=True)
         # A refusal also aborts the job that a previous agent may have started.
         assert (isinstance(result, SrFull), jobs) == (not fits, [not fits])
+
+
+@pytest.mark.parametrize(
+    ("writes", "fits"),
+    [
+        (("write 1M 10M",), True),
+        (("write 4M 10M",), False),  # more than a quarter of the free space
+        (("write 20M 1M",), False),  # frees nothing
+    ],
+)
+async def test_a_small_merge_that_frees_space_runs_inside_the_reserve(
+    small: Path, writes: tuple[str, ...], *, fits: bool
+) -> None:
+    async with an_sr(FILES, small) as (storage, sr):
+        base = await create_disk(storage, sr, "write 0 10M")
+        top = await create_disk(storage, sr, *writes, base=base.name)
+        above = await create_disk(storage, sr, base=top.name)
+        (small / "guest").write_bytes(bytes(shutil.disk_usage(small).free - 8 * MIB))
+        write = MergeWrite(above=above.name, source=top.name, target=base.name)
+        with nullcontext() if fits else pytest.raises(SrFull):
+            async with storage.claim_space(replace(sr, space_reserve=20 * MIB), write, calm()):
+                pass
 
 
 async def test_a_raw_import_stops_at_the_reserve_but_zeros_need_no_space(small: Path) -> None:
