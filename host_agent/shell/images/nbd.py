@@ -107,8 +107,8 @@ class NbdImage:
         self, kind: int, offset: int, length: int, data: bytes, answer_bytes: int
     ) -> bytes:
         async with self._turn:
-            self._writer.write(_REQUEST.pack(_REQUEST_MAGIC, 0, kind, 0, offset, length))
-            self._writer.write(data)
+            self._send(_REQUEST.pack(_REQUEST_MAGIC, 0, kind, 0, offset, length))
+            self._send(data)
             await self._writer.drain()
             try:
                 magic, error, _ = _REPLY.unpack(await self._reader.readexactly(_REPLY.size))
@@ -119,11 +119,16 @@ class NbdImage:
             except EOFError as ended:
                 raise BrokenPipeError("qemu-nbd has ended") from ended
 
+    def _send(self, data: bytes) -> None:
+        if self._writer.is_closing():  # uvloop would raise RuntimeError.
+            raise BrokenPipeError("qemu-nbd has ended")
+        self._writer.write(data)
+
     async def close(self) -> None:
         """Disconnect, upon which qemu-nbd closes the image and ends."""
         async with self._turn:
             with suppress(OSError):
-                self._writer.write(_REQUEST.pack(_REQUEST_MAGIC, 0, _DISCONNECT, 0, 0, 0))
+                self._send(_REQUEST.pack(_REQUEST_MAGIC, 0, _DISCONNECT, 0, 0, 0))
                 self._writer.close()
                 await self._writer.wait_closed()
 

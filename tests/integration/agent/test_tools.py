@@ -1,15 +1,18 @@
 """Programs that the agent starts: QEMU's tools, and post-install scripts."""
 
+import asyncio
 import os
 import shutil
+import socket
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 import pytest
+import uvloop
 
-from host_agent.shell.images.nbd import remove_left_folders
+from host_agent.shell.images.nbd import NbdImage, remove_left_folders
 from tests.support.nats import state_of
 from tests.support.pool import until
 
@@ -90,3 +93,20 @@ def test_an_agent_removes_what_killed_ones_left_in_the_temporary_folder(
     remove_left_folders()
 
     assert [*temporary.iterdir()] == [in_use]
+
+
+def test_a_request_to_a_killed_qemu_nbd_fails_as_a_storage_error() -> None:
+    async def write_after_the_end() -> None:
+        ours, theirs = socket.socketpair()
+        reader, writer = await asyncio.open_unix_connection(sock=ours)
+        writer.write(b"unread")
+        await asyncio.sleep(0.01)
+        theirs.close()
+        with pytest.raises(ConnectionError):
+            await writer.wait_closed()
+        image = NbdImage(reader, writer, 1, "")
+        with pytest.raises(BrokenPipeError):
+            await image.write(0, b"x")
+        await image.close()
+
+    uvloop.run(write_after_the_end())
