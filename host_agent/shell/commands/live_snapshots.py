@@ -3,6 +3,8 @@
 Rule: the guest's part is done once, however often a command is repeated; new disks are made all, or none.
 """
 
+from contextlib import suppress
+
 from msgspec.structs import replace
 
 from host_agent.shell.commands.bulk_jobs import memory_image
@@ -35,12 +37,20 @@ async def snapshot_live(
         SrFull: there is not enough space for its memory.
         Cancelled: the command was cancelled.
     """
-    work.check()
     try:
+        work.check()
         return await _snapshot(storage, hypervisor, action, work)
     except VmBadPowerState:
         # The disks may be there, made before this host lost its power, and nobody else knows of them.
         await storage.drop(action.orders)
+        raise
+    except (XenApiError, OSError) as error:
+        # The log already has the overlays as the disks. If the guest stayed below them, every merge
+        # of its images would fail until its next start.
+        if action.overlays and not isinstance(error, HypervisorUnavailable):
+            with suppress(XenApiError, OSError):
+                change = UseOverlays(disks=action.overlays)
+                await hypervisor.change(action.vm_uuid, action.incarnation, change)
         raise
 
 

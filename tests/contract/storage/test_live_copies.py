@@ -29,7 +29,7 @@ from shared.protocol.storage import (
     SnapshotLiveDisks,
     StorageConfig,
 )
-from shared.xenapi.errors import OperationNotAllowed, VmBadPowerState
+from shared.xenapi.errors import OperationNotAllowed, SrFull, VmBadPowerState
 from tests.contract.hypervisors import (
     EMBEDDED,
     MEMORY,
@@ -280,6 +280,27 @@ async def test_a_guest_that_stands_still_after_a_crash_is_copied_too(tmp_path: P
             await storage.drop((*action.orders, *more.orders))
             merged = await merge_live(storage, guest.hypervisor, merge, calm())
             assert [disk.backing for disk in merged.disks] == [source, ""]
+
+
+@pytest.mark.libvirt
+@needs_qemu
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_guest_switches_to_the_logged_overlays_after_a_failed_checkpoint(
+    tmp_path: Path, *, is_cancelled: bool
+) -> None:
+    async with an_sr(FILES, tmp_path) as (storage, sr), running_hypervisor(EMBEDDED) as hypervisor:
+        guest, sources = await a_guest(storage, sr, hypervisor)
+        overlays, action = snapshots(sr, guest, sources)
+        await storage.make(overlays, calm())
+        memory = DiskOrder(storage=sr, name=f"{uuid.uuid4()}.raw", size=1 << 60, format="raw")
+        work = Work(lambda _share: None, lambda: is_cancelled)
+
+        with pytest.raises(Cancelled if is_cancelled else SrFull):
+            await snapshot_live(storage, hypervisor, replace(action, memory=memory), work)
+
+        running = await hypervisor.observe(guest.vm_uuid)
+        assert running is not None
+        assert [x.source for x in running.disks or ()] == [x.source for x in action.overlays]
 
 
 @COPYING
