@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-XVMJCQUA.js";import"./chunk-7D3J6CSR.js";import"./chunk-B26O6MFE.js";import"./chunk-3V4O7NHQ.js";import"./chunk-CXGRRDFK.js";import"./chunk-KHX477RI.js";import"./chunk-36ITV5UM.js";import"./chunk-T32PWCGC.js";import"./chunk-64OVL6HR.js";export{a as CreateVm,c as images,b as isos};
