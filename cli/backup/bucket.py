@@ -1,7 +1,8 @@
 """Backups on S3, or wherever else restic reaches: each is complete in itself, and any machine can go on with them.
 
 A copy of restic's holds one backup, as a folder of `store.py` with nothing else in it. Its tags say of which VM it is, and
-when it was made: so one question lists all. Later copies without images record boot tests, pins and damage.
+when it was made: so one question lists all. Later copies without images record boot tests, pins, damage
+and verifications.
 
 Rules: restic sends only what its repository lacks, but reads all of a disk. No copy needs another one, so none can be lost
 with it. Its tags never change: restic does that only while nobody else has a lock, and that of a machine that has died is
@@ -22,9 +23,9 @@ import msgspec
 from msgspec import Struct
 
 from cli.backup.copy import NoRepository, Terminated, add_copy, restic
-from cli.backup.damage import Damage, DamagedBackup
+from cli.backup.damage import Damage, DamagedBackup, describe_damage
 from cli.backup.description import DAY_S, FORMAT, Backup, Disk, Proof, is_made, is_name, unproven_of
-from cli.backup.listing import Item, Listing, Problem, listing_of
+from cli.backup.listing import Item, Listing, Problem, listing_of, name_of
 from cli.backup.space import NoSpace, claim_directory
 from cli.backup.store import Busy, FolderWriter, Incomplete, Store
 from cli.disks.contents import shown
@@ -46,6 +47,9 @@ REASON_MAX: Final = 200
 PIN: Final = "pin"
 # The tag of a copy that records the damage of a backup of this VM, or clears it. The highest `number` counts.
 DAMAGED: Final = "damaged"
+# The tag of a copy that records that all data of a backup of this VM was read and found intact.
+VERIFIED: Final = "verified"
+_OWNER_TAGS: Final = ("vm", TRIED, PIN, DAMAGED, VERIFIED)
 # Failures of `restic restore` that do not mean damage.
 _TRANSIENT: Final = re.compile(
     r"no space left|quota|connection|timeout|dial tcp|denied", re.IGNORECASE
@@ -75,6 +79,8 @@ class Bucket:
         self.folder = self._here.folder
         self._copies: dict[tuple[str, str], _Copy] = {}
         self._notes: dict[tuple[str, str], list[_Copy]] = {}
+        # The backups that the last `check` has read and found intact.
+        self._checked: set[tuple[str, str]] = set()
 
     def assert_there(self) -> None:
         """Any machine reaches it; make the folder here that it needs meanwhile."""
@@ -142,7 +148,7 @@ class Bucket:
         self._copies, self._notes = {}, {}
         for each in msgspec.json.decode(listed, type=list[_Copy] | None) or []:
             said = each.said
-            owner = next((said[key] for key in ("vm", TRIED, PIN, DAMAGED) if key in said), None)
+            owner = next((said[key] for key in _OWNER_TAGS if key in said), None)
             if owner is None:
                 continue
             if not (is_name(owner) and is_made(said.get("made", ""))):
@@ -203,17 +209,42 @@ class Bucket:
 
     def _record_damage(self, backup: Backup, found: Sequence[Damage]) -> None:
         """Record that a backup is damaged, or is intact again, unless the repository says so already."""
-        if bool(found) != bool(self._last_note(DAMAGED, backup.vm, backup.made).get("reason")):
+        if bool(found) != self._is_damaged(backup):
             said = {"file": found[0].file, "reason": found[0].reason[:REASON_MAX]} if found else {}
-            self._add_note(DAMAGED, backup, **said)
+            # A full or read-only repository must not hide the result from the caller.
+            with suppress(Failed):
+                self._add_note(DAMAGED, backup, **said)
+
+    def last_verified(self, items: Sequence[Item]) -> Item | None:
+        """Return the newest of one VM's listed items that was verified and has no recorded damage."""
+        verified = (x for x in reversed(items) if self._last_note(VERIFIED, x.vm, x.made))
+        return next((x for x in verified if x.backup and not self._is_damaged(x)), None)
+
+    def _is_damaged(self, item: Backup | Item) -> bool:
+        return bool(self._last_note(DAMAGED, item.vm, item.made).get("reason"))
+
+    def _record_verified(self, backup: Backup) -> None:
+        """Record that a backup is intact. If that fails, retention keeps the one verified before."""
+        if not self._last_note(VERIFIED, backup.vm, backup.made):
+            with suppress(Failed):
+                self._add_note(VERIFIED, backup)
 
     def check(self, mbit: int) -> str:
         """Let restic read and verify all data in the repository; return its complaint, or "".
 
         The check takes no lock, so that it blocks no backup. A concurrent prune can therefore cause a false complaint.
         """
+        # A backup that is added during the check may not be read.
+        listed = set[tuple[str, str]]()
+        with suppress(Failed):
+            listed = {(item.vm, item.made) for item in self.listing().items}
+        complaint = self._run_check("--read-data", _limit("download", mbit))
+        self._checked = set() if complaint else listed
+        return complaint
+
+    def _run_check(self, *options: str) -> str:
         try:
-            restic(self.name, "check", "--read-data", "--no-lock", _limit("download", mbit))
+            restic(self.name, "check", "--no-lock", *options)
         except Failed as error:
             return str(error)[: 5 * REASON_MAX]
         return ""
@@ -221,18 +252,25 @@ class Bucket:
     def scrub(self, vm: str, *, mbit: int = 0, is_suspect: bool) -> list[Damage]:
         """Fetch and verify a VM's backups that are recorded as damaged, or all if the repository `is_suspect`.
 
+        The newest backup that this or the preceding `check` has found intact is recorded as verified.
+
         Raises:
             Failed: a backup could not be fetched, for another reason than damage.
         """
-        backups = self.backups(vm)
-        damaged = {damage.backup for damage in self.damage(vm)}
-        for backup in backups:
-            if is_suspect or backup.made in damaged:
-                self._verify(backup, mbit)
-        return self.damage(vm)
+        found: list[Damage] = []
+        intact = None
+        for backup in self.backups(vm):
+            if is_suspect or self._is_damaged(backup):
+                found += (own := self._verify(backup, mbit))
+                intact = intact if own else backup
+            elif (vm, backup.made) in self._checked:
+                intact = backup
+        if intact and (vm, intact.made) in self._copies:
+            self._record_verified(intact)
+        return found
 
     def _verify(self, backup: Backup, mbit: int = 0) -> list[Damage]:
-        """Fetch one backup, verify it, and record the result."""
+        """Fetch one backup, verify it, and record or clear its damage."""
         if (backup.vm, backup.made) not in self._copies:
             return []
         with self.staged() as store:
@@ -331,9 +369,7 @@ class Bucket:
         copy = self._copies[backup.vm, backup.made]
         with self.staged() as store:
             if found := self._fetch(backup, store):
-                # The keys may allow reading only.
-                with suppress(Failed):
-                    self._record_damage(backup, found)
+                self._record_damage(backup, found)
                 if not (force and any(x.has_checksums for x in store.backups(backup.vm))):
                     raise DamagedBackup(backup.name, found, "Choose another backup with --made")
             fetched = store.listing(backup.vm).items
@@ -344,8 +380,7 @@ class Bucket:
                 return use(store, whole)
             finally:
                 if whole.has_checksums and (found := store.damage(backup.vm)):
-                    with suppress(Failed):
-                        self._record_damage(backup, found)
+                    self._record_damage(backup, found)
                 for now in store.backups(backup.vm):
                     if now != whole:
                         self._note(store, now)
@@ -362,7 +397,7 @@ class Bucket:
 
         Raises:
             Busy: somebody reads or writes there.
-            Incomplete: some of them are pinned; the others are deleted.
+            Incomplete: the repository is damaged, or some backups are pinned or still needed; the others are deleted.
         """
         self._here.begin()
         with suppress(Busy):
@@ -370,6 +405,8 @@ class Bucket:
         if not backups:
             return
         names = {(backup.vm, backup.made) for backup in backups}
+        problems = self._verify_survivors(names)
+        names = {(vm, made) for vm, made in names if all(x.vm != vm for x in problems)}
         # A backup may have been pinned since the caller chose it.
         items = [item for item in self.listing(waits=False).items if (item.vm, item.made) in names]
         if keys := [(item.vm, item.made) for item in items if not item.is_pinned]:
@@ -378,8 +415,43 @@ class Bucket:
             restic(self.name, "unlock")
             restic(self.name, "forget", "--prune", *copies, *notes, waits=False)
         advice = "is pinned: run `vmpool backup unpin` first"
-        if pinned := [Problem(text=f"{x.made} {advice}", vm=x.vm) for x in items if x.is_pinned]:
-            raise Incomplete(pinned)
+        problems += [Problem(text=f"{x.made} {advice}", vm=x.vm) for x in items if x.is_pinned]
+        if problems:
+            raise Incomplete(problems)
+
+    def _verify_survivors(self, unwanted: set[tuple[str, str]]) -> list[Problem]:
+        """Return a problem for each VM that may lose its last intact backup, and for a failed check.
+
+        A backup is read back only if no verified one remains, or if restic's structural check fails.
+        """
+        survivors = {}
+        for vm, items in self.listing(waits=False).by_vm().items():
+            remaining = [x for x in items if (vm, x.made) not in unwanted]
+            if remaining and any(x not in remaining and not self._is_damaged(x) for x in items):
+                survivors[vm] = remaining
+        complaint = self._run_check() if survivors else ""
+        problems = [Problem(text=f"{complaint}. Run `vmpool backup scrub`")] if complaint else []
+        for vm, remaining in survivors.items():
+            try:
+                if complaint or not self.last_verified(remaining):
+                    self._read_back_newest(remaining)
+            except (OSError, Failed) as error:
+                text = f"no backup of {name_of(remaining) or vm} in {self.name} was deleted"
+                problems.append(Problem(text=f"{text}: {error}", vm=vm))
+        return problems
+
+    def _read_back_newest(self, items: Sequence[Item]) -> None:
+        """Verify the newest of one VM's items that has no recorded damage.
+
+        Raises:
+            Failed: there is none, it is damaged, or it cannot be fetched.
+        """
+        candidates = [x.backup for x in items if x.backup and not self._is_damaged(x)]
+        if not candidates or (candidates[-1].vm, candidates[-1].made) not in self._copies:
+            raise Failed("no intact backup would remain. Make a new backup first")
+        if found := self._verify(candidates[-1]):
+            raise Failed(f"{describe_damage(found)}. Run `vmpool backup scrub`")
+        self._record_verified(candidates[-1])
 
     @contextmanager
     def staged(self) -> Iterator[Store]:

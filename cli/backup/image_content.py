@@ -190,7 +190,7 @@ def chunks_of(
 
 
 def find_bad_blocks(
-    place: ImagePlace, table: ChecksumTable, blocks: BlockSet, pace: Callable[[int], None]
+    place: ImagePlace, table: ChecksumTable | None, blocks: BlockSet, pace: Callable[[int], None]
 ) -> BlockSet:
     """Return the given blocks that are unreadable or do not match. `pace` gets each read's size.
 
@@ -198,8 +198,8 @@ def find_bad_blocks(
         UnreadableImage: QEMU has rejected the image.
     """
     bad: BlockSet = {}
-    ranges = list(byte_ranges(blocks, table.size))
     with open_reader(place) as reader:
+        ranges = list(byte_ranges(blocks, table.size if table else reader.size))
         for _, data in reader.read(ranges, table, lambda block: add_block(bad, block)):
             pace(len(data))
     return bad

@@ -24,7 +24,7 @@ from cli.backup.jobs import chosen_item, interruptible
 from cli.backup.listing import Item, Problem, name_of
 from cli.backup.options import BackedUpVm, FromOption, MadeOption
 from cli.backup.scrub_job import scrub_each
-from cli.backup.states import describe_state, outdated, with_states
+from cli.backup.states import deletable, describe_state, outdated, with_states
 from cli.backup.store import Incomplete, Store
 from cli.backup.targets import BackupTarget
 from cli.engine.rate_limit import RateLimit
@@ -278,6 +278,7 @@ def prune(
     )
     listing = source.listing()
     old, problems = outdated(source, listing, retention, trusts_clock=False), listing.problems
+    old = deletable(source, listing, old)
     if not dry_run:
         if old:
             _assert_no_retention_hold(context, old)

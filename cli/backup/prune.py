@@ -99,9 +99,7 @@ class Pruning:
         if not doubtful or inventory.points.keys() - affected - self._unwanted:
             return
         found = list(Verifier(inventory).verify_points(inventory.points))
-        # Deleting backups must remain possible on full storage.
-        with suppress(Failed):
-            store_results(inventory, found)
+        store_results(inventory, found)
         if intact := sorted(doubtful - {made for made, _ in found}):
             self._unwanted.difference_update(intact)
             self.skipped.append(

@@ -3,6 +3,7 @@
 Restore points share images, so each is compared with the verified restore point below it. Only
 these blocks are read: those in its own images, those whose checksums differ from the point below,
 and those that are bad in the point below. Every other block is inherited and already verified.
+The data of a backup without checksums is read too, which finds only read errors.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -34,7 +35,6 @@ from cli.backup.damage import (
 from cli.backup.image_content import UnreadableImage, find_bad_blocks
 from cli.backup.images import assert_consistent, place_of
 from cli.backup.qcow2_tables import DISK_BYTES_MAX, open_tables
-from client.errors import failing_as
 from client.output.sizes import format_size
 
 # Is called with the number of bytes that were just read, and sleeps to limit the rate.
@@ -49,7 +49,7 @@ def scrub(directory: Path, pace: Pace = unlimited) -> list[Damage]:
     """Read all backups in a VM's directory, replace their scrub results, and return the damage.
 
     Raises:
-        Failed: QEMU could not run, or a result could not be stored.
+        Failed: QEMU could not run.
     """
     inventory = take_inventory(directory)
     found = list(Verifier(inventory, pace).verify_points(inventory.points))
@@ -58,15 +58,11 @@ def scrub(directory: Path, pace: Pace = unlimited) -> list[Damage]:
 
 
 def store_results(inventory: Inventory, found: list[tuple[str, Damage]]) -> None:
-    """Replace the scrub results of all restore points.
-
-    Raises:
-        Failed: A result could not be stored.
-    """
+    """Replace the scrub results of all restore points, unless the store is read-only or full."""
     now = datetime.now(UTC)
     for made in inventory.points:
         own = tuple(dict.fromkeys(damage for point, damage in found if point == made))
-        with failing_as(f"the scrub result of backup {made} cannot be stored"):
+        with suppress(OSError):
             write_scrub_result(inventory.directory / made, ScrubResult(scrubbed=now, damage=own))
 
 
@@ -114,7 +110,8 @@ class Verifier:
             # A diagnosis does not wait for `qemu-img check` of every image.
             self._check_tables(chain[::-1] if self.only is None else [])
             if image not in self.inventory.entries:
-                return self.inherited_damage(image)
+                self._bad[image] = self._find_unreadable(chain, base)
+                return list(dict.fromkeys([*self._bad[image], *self.inherited_damage(image)]))
             self._bad[image] = self._find_bad(chain, base)
         except DamagedFile as error:
             return [damage_of(error.path, error.reason)]
@@ -177,7 +174,19 @@ class Verifier:
                 if zeros := _allocated(image, zeros_only=True):
                     blocks = difference(blocks, difference(zeros, table.differences()))
             bad = find_bad_blocks(place_of(image), table, blocks, self.pace) if blocks else {}
-        return _attribute(image, bad, own, inherited)
+        return _attribute(image, bad, own, inherited, "checksum mismatch")
+
+    def _find_unreadable(self, chain: list[Path], base: Path | None) -> dict[Damage, BlockSet]:
+        """Read the data of an image without checksums, and of its backing images above `base`."""
+        layers = chain[: chain.index(base)] if base else chain
+        inherited = self._bad.get(base, {}) if base else {}
+        own = {layer: _allocated(layer) for layer in layers}
+        blocks = self.only
+        if blocks is None:
+            data = (difference(own[x], _allocated(x, zeros_only=True)) for x in layers)
+            blocks = union(*data, *inherited.values())
+        bad = find_bad_blocks(place_of(chain[0]), None, blocks, self.pace) if blocks else {}
+        return _attribute(chain[0], bad, own, inherited, "read error")
 
 
 def _allocated(image: Path, *, zeros_only: bool = False) -> BlockSet:
@@ -186,7 +195,11 @@ def _allocated(image: Path, *, zeros_only: bool = False) -> BlockSet:
 
 
 def _attribute(
-    image: Path, bad: BlockSet, own: dict[Path, BlockSet], inherited: dict[Damage, BlockSet]
+    image: Path,
+    bad: BlockSet,
+    own: dict[Path, BlockSet],
+    inherited: dict[Damage, BlockSet],
+    fault: str,
 ) -> dict[Damage, BlockSet]:
     """Assign bad blocks to the uppermost layer that holds them; the rest are missing from `image`."""
     causes: dict[Damage, BlockSet] = {}
@@ -194,12 +207,13 @@ def _attribute(
     for cause, blocks in [*candidates, (image, bad)]:
         rest = difference(bad, blocks)
         if matched := difference(bad, rest):
-            causes[cause if isinstance(cause, Damage) else _mismatch(cause, matched)] = matched
+            damage = cause if isinstance(cause, Damage) else _bad_data(cause, matched, fault)
+            causes[damage] = matched
         bad = rest
     return causes
 
 
-def _mismatch(image: Path, blocks: BlockSet) -> Damage:
+def _bad_data(image: Path, blocks: BlockSet, fault: str) -> Damage:
     start, _ = next(byte_ranges(blocks, DISK_BYTES_MAX))
     size = format_size(count_bytes(blocks))
-    return damage_of(image, f"checksum mismatch in {size} of data, first at disk offset {start}")
+    return damage_of(image, f"{fault} in {size} of data, first at disk offset {start}")

@@ -49,10 +49,22 @@ def scrub_each(
     for vm in vms:
         try:
             with failing_as(target.name):
-                result = Scrubbed(vm, scrub(vm))
+                damage = scrub(vm)
+                result = Scrubbed(vm, damage, _recording_error(target, vm, damage))
         except Failed as error:
             result = Scrubbed(vm, error=str(error))
         yield result
+
+
+def _recording_error(target: BackupTarget, vm: str, found: Sequence[Damage]) -> str:
+    """Return an error if the target has not recorded all damage that a scrub has found, or ""."""
+    affected = {made for damage in found for made in damage.affected}
+    if not affected or not affected.difference(*(x.affected for x in target.damage(vm))):
+        return ""
+    return (
+        f"the damage cannot be recorded in {target.name}, which may be full or read-only."
+        " Make it writable, and scrub again"
+    )
 
 
 def _scrub_directory(store: Store, pace: Callable[[int], None], vm: str) -> list[Damage]:

@@ -1,8 +1,10 @@
 """The state of each backup in a target, and the backups that retention deletes."""
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from typing import Final
 
+from cli.backup.bucket import Bucket
 from cli.backup.damage import Damage
 from cli.backup.listing import Item, Listing
 from cli.backup.targets import BackupTarget
@@ -13,6 +15,10 @@ from shared.protocol.restore_points import (
     expired,
 )
 from shared.protocol.retention import Retention
+from shared.xenapi.vm_keys import MADE
+
+# How long a busy target may delay the deletion of an expired backup without an alert.
+PRUNE_DELAY_MAX: Final = timedelta(days=2)
 
 
 def restore_points(items: Sequence[Item], damage: Sequence[Damage]) -> list[RestorePoint]:
@@ -53,13 +59,31 @@ def with_states(target: BackupTarget, listing: Listing) -> list[tuple[Item, Rest
 def outdated(
     target: BackupTarget, listing: Listing, retention: Retention, *, trusts_clock: bool
 ) -> list[Item]:
-    """Return the backups that retention deletes. `expired` explains `trusts_clock`."""
+    """Return the backups that have expired. `expired` explains `trusts_clock`."""
     found, now = [], datetime.now(UTC)
     for vm, items in listing.by_vm().items():
         points = restore_points(items, target.damage(vm))
         names = {x.made for x in expired(points, retention, now, trusts_clock=trusts_clock)}
         found += [item for item in items if item.made in names]
     return found
+
+
+def deletable(target: BackupTarget, listing: Listing, old: Sequence[Item]) -> list[Item]:
+    """Return the expired backups that a prune deletes now: on S3, each VM's newest verified one stays.
+
+    The preview of a retention change counts that backup too, because a scrub can release it at any time.
+    """
+    if not isinstance(target, Bucket):
+        return list(old)
+    kept = {vm: target.last_verified(items) for vm, items in listing.by_vm().items()}
+    return [item for item in old if item != kept[item.vm]]
+
+
+def overdue(target: BackupTarget, listing: Listing, retention: Retention) -> list[Item]:
+    """Return the backups that had already expired `PRUNE_DELAY_MAX` ago."""
+    limit = f"{datetime.now(UTC) - PRUNE_DELAY_MAX:{MADE}}"
+    earlier = Listing(tuple(item for item in listing.items if item.made < limit))
+    return outdated(target, earlier, retention, trusts_clock=True)
 
 
 def describe_state(point: RestorePoint) -> str:

@@ -239,21 +239,24 @@ class Store:
         """Keep the backups of one VM from being deleted during the block. A scrub takes hours, so it blocks nothing else.
 
         Raises:
-            Busy: another scrub or a prune is running.
+            Busy: another scrub of the VM, or a prune, is running.
         """
         with ExitStack() as stack:
-            # A prune checks the lock and reads the name while it excludes all readers.
+            # A prune checks the lock while it excludes all readers.
             with self.reading():
-                stack.enter_context(self._locked(SCRUBBING, fcntl.LOCK_EX))
-                write_atomically(self.folder / f"{SCRUBBING}-vm", vm.encode())
+                try:
+                    stack.enter_context(self._locked(f"{SCRUBBING}-{vm}", fcntl.LOCK_EX))
+                except Busy:
+                    raise
+                except Failed:
+                    # The storage has no space even for an empty file, so all prunes must wait.
+                    stack.enter_context(self.reading())
             yield
 
-    def _vm_being_scrubbed(self) -> str:
-        """Return the uuid of the VM that a scrub is reading; "" if there is none."""
-        with suppress(Busy), self._locked(SCRUBBING, fcntl.LOCK_SH):
-            return ""
-        with failing_as(f"a scrub is running in {self.folder}, and its VM is unknown"):
-            return read_file(self.folder / f"{SCRUBBING}-vm", IDENTITY_BYTES_MAX).decode()
+    def _is_being_scrubbed(self, vm: str) -> bool:
+        with suppress(Busy), self._locked(f"{SCRUBBING}-{vm}", fcntl.LOCK_SH):
+            return False
+        return True
 
     @contextmanager
     def browsing(self) -> Iterator[Callable[[], bool]]:
@@ -363,12 +366,12 @@ class Store:
         return take_inventory(self.folder / vm).damage()
 
     def scrub(self, vm: str, pace: Callable[[int], None] = lambda _size: None) -> list[Damage]:
-        """Verify all data of a VM's backups, record the result, and return the damage.
+        """Verify all data of a VM's backups, record the result if possible, and return the damage.
 
         The caller holds `scrubbing` or `reading`. `pace` is called with the size of each read, and may sleep or raise.
 
         Raises:
-            Failed: QEMU could not run, or the result could not be stored.
+            Failed: QEMU could not run.
         """
         from cli.backup.scrub import scrub
 
@@ -459,9 +462,9 @@ class Store:
 
         with self._locked(".reading", fcntl.LOCK_EX):
             begun = {path.parent.parent.name for path in self.folder.glob(f"*/*Z/{DELETED}")}
-            prunings, scrubbed = {}, self._vm_being_scrubbed()
+            prunings = {}
             for vm in sorted(begun | {backup.vm for backup in backups}):
-                if vm == scrubbed:
+                if self._is_being_scrubbed(vm):
                     text = f"backups in {self.folder / vm} are being scrubbed: delete them later"
                     problems.append(Problem(text=text, vm=vm, is_postponed=True))
                     continue

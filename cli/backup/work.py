@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from cli.backup.copy import REPOSITORY, copy
-from cli.backup.damage import abbreviate, describe_damage
+from cli.backup.damage import abbreviate, describe_damage, report_damage
 from cli.backup.description import Backup
 from cli.backup.jobs import back_up_each, chosen_backup, chosen_item, prove_each
 from cli.backup.listing import Problem
@@ -23,7 +23,7 @@ from cli.backup.pool_records import PoolRecords, report_problems, report_prune
 from cli.backup.processes import NOT_DONE, in_processes
 from cli.backup.restore import PartialRestore, restore
 from cli.backup.scrub_job import scrub_each
-from cli.backup.states import outdated
+from cli.backup.states import PRUNE_DELAY_MAX, deletable, outdated, overdue
 from cli.backup.store import Busy, Incomplete, Store
 from cli.backup.targets import BackupTarget, target_named
 from cli.backup.verify import Signs, remove_marked
@@ -222,21 +222,33 @@ class Worker:
         """Apply the retention, unless the pool's clock is suspect. A failure does not stop the backups."""
         periods = ("hourly", "daily", "weekly", "monthly")
         retention = Retention(**{name: int(schedule[f"keep_{name}"]) for name in periods})
-        old = outdated(self.target, self.target.listing(), retention, trusts_clock=True)
+        listing = self.target.listing()
+        old = outdated(self.target, listing, retention, trusts_clock=True)
+        old = deletable(self.target, listing, old)
         self._records.report_unreadable()
         if self.client.call("pool.get_retention_hold", *self.client.call("pool.get_all")):
             return
+        problems: list[Problem] = []
+        postponed = set[str]()
         try:
             with failing_as(self.target.name):
                 self.target.remove(old)
         except Busy:
-            return
+            postponed = {item.vm for item in old}
         except Incomplete as error:
-            report_prune(
-                self.client, (x for x in error.problems if not x.is_postponed), self.schedule
-            )
+            problems = [x for x in error.problems if not x.is_postponed]
+            postponed = {x.vm for x in error.problems if x.is_postponed}
         except Failed as error:
-            report_prune(self.client, [Problem(text=str(error))], self.schedule)
+            problems = [Problem(text=str(error))]
+        late = overdue(self.target, listing, retention) if postponed else []
+        if count := sum(item.vm in postponed and item in old for item in late):
+            text = (
+                f"{self.target.name} is busy, and backups that expired more than"
+                f" {PRUNE_DELAY_MAX.days} days ago still use space ({count}). Stop the process that"
+                " uses the target, or run the schedule at another time"
+            )
+            problems.append(Problem(text=text))
+        report_prune(self.client, problems, self.schedule)
         if old:
             self._records.update()
 
@@ -341,12 +353,15 @@ class Worker:
         self.target.assert_there()
         for result in scrub_each(self.target, vms, RateLimit(SCRUB_RATE), self.client):
             name = known.get(result.vm, {}).get("name_label") or result.vm or self.target.name
+            if result.damage:
+                found.append(f"{name}: {describe_damage(result.damage)}")
             if result.error:
+                if result.damage:
+                    # The target has no record from which `_tell` could raise this alert.
+                    report_damage(self.client, result.vm, name, result.damage)
                 found.append(f"the scrub of {name} has failed: {result.error}")
                 report_problems(self.client, [Problem(text=found[-1], vm=result.vm)])
                 continue
-            if result.damage:
-                found.append(f"{name}: {describe_damage(result.damage)}")
             self._tell(result.vm)
             self.client.call("VM_backup.report_scrub", result.vm, self.schedule)
             terminal.progressed(result.vm, 1.0)

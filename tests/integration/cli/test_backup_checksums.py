@@ -24,7 +24,14 @@ from cli.backup.store import Incomplete, Store
 from client.errors import Failed
 from host_agent.core.images.blocks import BLOCK_BYTES
 from host_agent.shell.images import space_claims
-from tests.support.backup_store import SIZE, BackedUpVm, blocks_of, drop_block, flip_guest_byte
+from tests.support.backup_store import (
+    SIZE,
+    BackedUpVm,
+    blocks_of,
+    drop_block,
+    flip_guest_byte,
+    l2_entry,
+)
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
 
@@ -250,6 +257,23 @@ def test_a_backup_without_checksums_inherits_the_damage_of_its_base(vm: BackedUp
         vm.restored(old)
     vm.store.scrub(vm.uuid)
     assert summary(vm) == [(0, [0, 1, 2])]
+
+
+def test_a_scrub_reads_the_data_of_backups_without_checksums(vm: BackedUpVm) -> None:
+    first, _, _ = (remove_checksums(vm, backup) for backup in backups_of(vm))
+    reads: list[int] = []
+    assert vm.store.scrub(vm.uuid, reads.append) == []
+    assert sum(reads) == 7 * BLOCK_BYTES
+
+    # QEMU reports a corrupt compressed cluster like an unreadable sector.
+    image, packed = vm.image(first), vm.store.folder / "packed"
+    subprocess.run(["qemu-img", "convert", "-c", "-O", "qcow2", image, packed], check=True)
+    packed.replace(image)
+    with image.open("r+b") as file:
+        os.pwrite(file.fileno(), b"\xff" * 8, l2_entry(image, 1) & 0xFFFF_FFFF)
+    (damage,) = vm.store.scrub(vm.uuid)
+    assert "read error" in damage.reason
+    assert summary(vm) == [(0, [0, 1])], "the third backup has overwritten the block"
 
 
 def test_an_interrupted_merge_does_not_make_a_backup_without_checksums_damaged(

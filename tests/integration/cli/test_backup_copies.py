@@ -25,11 +25,12 @@ from cli.backup.targets import target_named
 from client.errors import Failed, Misused
 from client.output.render import Terminal
 from host_agent.core.images.blocks import BLOCK_BYTES
-from tests.support.backup_store import BackedUpVm, blocks_of
+from tests.support.backup_store import BackedUpVm, blocks_of, export_qcow2
 from tests.support.parallel import free_port
 from tests.support.pool import until
 
 RESTIC: Final = pytest.mark.skipif(shutil.which("restic") is None, reason="there is no restic")
+EMPTY_IMAGE: Final = export_qcow2({}, BLOCK_BYTES)
 BUCKET: Final = "s3://backups/of/vms"
 VM: Final = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
 DISK: Final = Disk(vdi="disk", name="disk", size=7, snapshot="")
@@ -81,7 +82,7 @@ def made(store: Store, day: str) -> Backup:
     """Make a backup of a disk that says when that was."""
     backup = Backup(vm=VM, name="web, the first", made=day, record={"tags": []}, disks=(DISK,))
     with store.draft(VM, day) as draft:
-        (draft / DISK.file).write_text(day)
+        (draft / DISK.file).write_bytes(EMPTY_IMAGE + day.encode())
         store.publish(draft, backup)
     return backup
 
@@ -92,7 +93,7 @@ def add(bucket: Bucket, day: str) -> None:
 
 
 def content(store: Store, backup: Backup) -> str:
-    return store.image(backup, DISK).read_text()
+    return store.image(backup, DISK).read_bytes().removeprefix(EMPTY_IMAGE).decode()
 
 
 def boots(store: Store, backup: Backup) -> None:

@@ -1,5 +1,6 @@
 """Prune, scrub, pin and delete with --from: damage affects only its own VM, and no intact restore point is lost."""
 
+import errno
 import json
 import os
 import shutil
@@ -20,8 +21,9 @@ from cli.backup.listing import Problem
 from cli.backup.pool_records import report_prune
 from cli.backup.scrub_job import scrub_each
 from cli.backup.store import Incomplete, Store
+from cli.backup.work import Worker
 from cli.engine.rate_limit import RateLimit
-from client.errors import CliError
+from client.errors import CliError, Failed
 from client.output.render import Terminal
 from shared.protocol.settings import SCRUB_RATE
 from tests.support.backup_store import BackedUpVm, flip_guest_byte
@@ -130,6 +132,123 @@ def test_an_incomplete_prune_raises_one_alert_a_day() -> None:
     alert["timestamp"] = (datetime.now(UTC) - timedelta(days=1)).isoformat()
     report_prune(Mock(call=call), [Problem(text="1 backup is kept", vm=WEB)], "")
     assert len(alerts) == 2
+
+
+def fake_pool(alerts: list[dict[str, str]]) -> Mock:
+    """Return a client of a pool without records, which collects alerts."""
+
+    def call(method: str, *parameters: Any) -> Any:
+        if method == "message.create":
+            now = datetime.now(UTC).isoformat()
+            alerts.append({"name": parameters[0], "body": parameters[4], "timestamp": now})
+        if method == "message.get_all_records_where":
+            return dict(enumerate(alerts))
+        return ["pool"] if method == "pool.get_all" else {}
+
+    return Mock(call=call)
+
+
+@pytest.mark.parametrize("is_scrub", [False, True])
+def test_a_prune_that_stays_blocked_raises_one_alert_a_day(
+    vms: tuple[BackedUpVm, BackedUpVm], monkeypatch: pytest.MonkeyPatch, is_scrub: bool
+) -> None:
+    db, _ = vms
+    alerts: list[dict[str, str]] = []
+    worker = Worker(Mock(), fake_pool(alerts), db.store)
+    schedule = {"keep_hourly": "0", "keep_daily": "1", "keep_weekly": "0", "keep_monthly": "0"}
+    with db.store.scrubbing(db.uuid) if is_scrub else db.store.reading():
+        for day, count in ((3, 0), (5, 1), (5, 1)):
+            clock = Mock(now=Mock(return_value=datetime(2020, 1, day, 2, tzinfo=UTC)))
+            monkeypatch.setattr("cli.backup.states.datetime", clock)
+            worker._prune(schedule)
+            assert ["is busy" in alert["body"] for alert in alerts] == [True] * count
+
+
+@pytest.mark.parametrize("has_inodes", [True, False])
+def test_a_scrub_on_full_storage_reports_the_damage(
+    vms: tuple[BackedUpVm, BackedUpVm], monkeypatch: pytest.MonkeyPatch, has_inodes: bool
+) -> None:
+    db, web = vms
+    last, _ = db.history[-1]
+    flip_guest_byte(db.image(last), 2 << 16)
+    full, os_open = OSError(errno.ENOSPC, "No space left on device"), os.open
+
+    def open_existing(path: Any, flags: int, *mode: int, **how: Any) -> int:
+        if flags & os.O_CREAT and Path(path).parent == db.store.folder and not has_inodes:
+            raise full
+        return os_open(path, flags, *mode, **how)
+
+    monkeypatch.setattr(os, "open", open_existing)
+    monkeypatch.setattr(Path, "write_bytes", Mock(side_effect=full))
+    monkeypatch.setattr(RateLimit, "wait", Mock())
+    alerts: list[dict[str, str]] = []
+    worker = Worker(Mock(), fake_pool(alerts), db.store)
+    with pytest.raises(Failed, match=f"{last.made} is damaged.*cannot be recorded") as raised:
+        worker.carry_out(Mock(action="scrub", vms=f"{db.uuid},{web.uuid}"))
+    assert web.uuid not in str(raised.value)
+    assert [last.made in x["body"] for x in alerts if x["name"] == "VM_BACKUP_DAMAGED"] == [True]
+
+
+class FakeRestic:
+    """A repository in a directory. A check finds `missing` backups, and only a read finds `corrupt` ones."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.snapshots = directory, dict[str, list[str]]()
+        self.missing, self.corrupt, self.fetched = set[str](), set[str](), list[str]()
+
+    def run(self, name: str, command: str, *options: str, **how: Any) -> tuple[str, str]:
+        if command == "backup":
+            key = os.urandom(4).hex()
+            shutil.copytree(how["folder"], self.directory / key)
+            self.snapshots[key] = [word for word in options if "=" in word]
+        elif command == "forget":
+            self.snapshots = {x: tags for x, tags in self.snapshots.items() if x not in options}
+        elif command == "check" and (self.missing or (self.corrupt and "--read-data" in options)):
+            raise Failed("the repository contains errors")
+        elif command == "restore":
+            self.fetched.append(options[0])
+            if options[0] in self.missing | self.corrupt:
+                raise Failed(f"{name}: bad pack")
+            shutil.copytree(self.directory / options[0], options[-1], dirs_exist_ok=True)
+        return json.dumps([{"id": x, "tags": tags} for x, tags in self.snapshots.items()]), ""
+
+
+def test_retention_on_s3_keeps_a_verified_backup_without_reading_one_every_night(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    restic, bucket = FakeRestic(tmp_path), Bucket("repository", tmp_path / "here")
+    monkeypatch.setattr("cli.backup.copy._run", restic.run)
+    db, alerts = BackedUpVm(Store(tmp_path)), list[dict[str, str]]()
+    schedule = {"keep_hourly": "0", "keep_daily": "1", "keep_weekly": "0", "keep_monthly": "0"}
+
+    def send() -> str:
+        with bucket.staged() as db.store:
+            bucket.send(db.store, db.back_up({1: 1}), Terminal(is_json=True))
+        return [*restic.snapshots][-1]
+
+    def prune() -> list[int]:
+        Worker(Mock(), fake_pool(alerts), bucket)._prune(schedule)
+        return [int(item.made[8:10]) for item in bucket.listing().items]
+
+    send()
+    restic.corrupt = {send()}
+    assert prune() == [1, 2], "the only remaining backup is damaged"
+    assert "no backup of db1" in alerts[0]["body"]
+    send()
+    assert prune() == [3]
+
+    restic.corrupt, restic.fetched = set(), []
+    for day in (4, 5):
+        send()
+        assert prune() == [3, day], "the third backup is the newest verified one"
+    bucket.check(0)
+    send()
+    assert bucket.scrub(db.uuid, is_suspect=False) == []
+    assert (prune(), restic.fetched) == ([5, 6], []), "the check has not read the sixth backup"
+
+    send()
+    restic.missing = set(restic.snapshots)
+    assert prune() == [5, 6, 7]
 
 
 def test_a_killed_restic_does_not_mark_a_backup_as_damaged(
