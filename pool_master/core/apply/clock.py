@@ -4,8 +4,9 @@ Each stored time is of one of four kinds (ADR 65):
 
 - A timer measures a duration, such as a backoff. It moves with the clock, so that the remaining
   duration is unchanged.
-- An age bounds the data that a failover loses, and must never be understated (I26). It moves only
-  backwards, because a step forwards can be real time during which the leader was suspended.
+- An age bounds the data that a failover loses, and must never be understated (I26). It moves
+  backwards, but not forwards, because a step forwards can be real time during which the leader was
+  suspended. The exception is a step that exactly undoes a long step backwards.
 - A schedule mark is the last time for which a schedule ran. It must not stay in the future.
 - A date records what the clock showed. It never changes, and must not be used for ordering.
 """
@@ -66,6 +67,10 @@ SCHEDULE_MARKS: Final[dict[type, tuple[str, ...]]] = {
 }
 # A schedule does not run a second time for a time that a step of at most this size repeats.
 REPEAT_GUARD: Final = timedelta(minutes=10)
+# A step forwards undoes a step backwards of at least UNDONE_MIN if they differ by at most
+# UNDONE_TOLERANCE. A shorter step could match a pause of the leader by chance.
+UNDONE_MIN: Final = timedelta(hours=1)
+UNDONE_TOLERANCE: Final = timedelta(seconds=60)
 _LATEST_US: Final = moment_to_us(datetime.fromisoformat("9000-01-01T00:00Z"))
 _API_TABLES: Final = frozenset(TABLE_OF_CLASS.values())
 
@@ -160,7 +165,11 @@ class _Step:
 
     def _move_age(self, moment: datetime) -> datetime:
         if self.event.by_us > 0:
-            return moment
+            behind_us = -self.before.net_us
+            difference = timedelta(microseconds=abs(self.event.by_us - behind_us))
+            is_undone = timedelta(microseconds=behind_us) >= UNDONE_MIN
+            is_undone &= difference <= UNDONE_TOLERANCE
+            return _add(moment, min(self.event.by_us, behind_us)) if is_undone else moment
         moved = _add(moment, self.event.by_us)
         if self.before.net_us <= 0:
             return moved

@@ -227,7 +227,9 @@ def test_a_jump_does_not_delete_the_replica_of_a_destroyed_vm() -> None:
     assert replica.ref in example.pool.vms
 
 
-@pytest.mark.parametrize("steps_s", [(-MONTH_S,), (MONTH_S, -MONTH_S), (HOUR_S, -MONTH_S)])
+@pytest.mark.parametrize(
+    "steps_s", [(-MONTH_S,), (MONTH_S, -MONTH_S), (-MONTH_S, MONTH_S), (HOUR_S, -MONTH_S)]
+)
 def test_a_failover_states_the_true_loss_after_the_clock_was_set_back(
     steps_s: tuple[int, ...],
 ) -> None:
