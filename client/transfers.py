@@ -32,7 +32,7 @@ CAUSE_S_MAX: Final = 5.0
 _LOOK_S: Final = 0.05
 _ESTIMATE_S: Final = 1.0
 # Tells a disk that is full here from a connection that broke off.
-_NOT_WRITTEN: Final = "the file here cannot be written"
+_NOT_WRITTEN: Final = "the downloaded data cannot be written to the local file"
 _OWN: Final = {"User-Agent": USER_AGENT}
 
 # Receives the number of bytes so far, and of all; 0 if that is unknown.

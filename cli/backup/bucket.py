@@ -362,7 +362,7 @@ class Bucket:
         self._copies[backup.vm, backup.made] = _Copy("", tags)
 
     def using(self, backup: Backup, use: Callable[[Store, Backup], T], *, force: bool = False) -> T:
-        """Return what `use` makes of a backup, which is fetched for that; keep what it notes of its proof.
+        """Fetch a backup, call `use` with it and return the result. A boot check result is stored.
 
         With `force`, a backup with checksums is used even if restic could fetch only a part of it.
         """

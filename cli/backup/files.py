@@ -147,7 +147,7 @@ def backup_id(target: BackupTarget, backup: Backup) -> BackupId:
 def with_disks(
     store: Store, backup: Backup, use: Callable[[list[str], Callable[[], bool]], Awaitable[T]]
 ) -> T:
-    """Return what `use` makes of the sockets at which the disks can be read meanwhile.
+    """Serve the disks over NBD, call `use` with their sockets, and return its result.
 
     Every read is verified. The second argument of `use` returns whether a read has found damage.
 

@@ -65,9 +65,7 @@ def assert_own(image: Path) -> None:
         if below.resolve() != (at.parent / _name_below(at)).resolve():
             break
         at = below
-    raise DamagedFile(
-        at, "it is not a backup image, or refers to other files: somebody has changed it"
-    )
+    raise DamagedFile(at, "it has been changed: it is not a backup image, or refers to other files")
 
 
 def _home_of(image: Path) -> Path:

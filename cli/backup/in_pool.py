@@ -1,4 +1,4 @@
-"""Backups as the pool makes them by itself: the commands where no folder is named."""
+"""The backup commands that use the pool's schedules, when no directory is given."""
 
 import io
 from collections.abc import Callable, Iterator, Sequence

@@ -344,7 +344,7 @@ class Store:
     def using(
         self, backup: Backup, use: Callable[["Store", Backup], T], *, force: bool = False
     ) -> T:
-        """Return what `use` makes of a backup. Nothing is fetched, so `force` has no effect."""
+        """Call `use` with a backup, and return its result. Nothing is fetched, so `force` has no effect."""
         return use(self, backup)
 
     def path(self, backup: Backup | Item) -> Path:

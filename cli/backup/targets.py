@@ -93,7 +93,7 @@ class BackupTarget(Protocol):
         ...
 
     def using(self, backup: Backup, use: Callable[[Store, Backup], T], *, force: bool = False) -> T:
-        """Return what `use` makes of a backup with all that it holds; with `force`, even if it is damaged."""
+        """Call `use` with a complete backup, and return its result. `force` accepts a damaged backup."""
         ...
 
     def remove(self, backups: Sequence[Backup | Item]) -> None:

@@ -86,7 +86,7 @@ def await_snapshot(client: PoolClient, vm: str) -> None:
 
 
 def described(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
-    """Return what a copy of a VM's snapshot consists of.
+    """Return the records and disks that a copy of a VM's snapshot consists of.
 
     Raises:
         Failed: the pool is deleting the snapshot, so some of its disks may be missing.

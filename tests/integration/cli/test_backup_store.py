@@ -195,12 +195,12 @@ def test_whoever_can_write_to_the_backups_has_no_other_file_restored(
     (image.parent.parent / "plan.json").write_bytes(image.read_bytes())
     argv = ["qemu-img", "rebase", "-u", "-f", "qcow2", "-F", "qcow2", "-b", "link/../plan.json"]
     subprocess.run([*argv, image], check=True)
-    with pytest.raises(Failed, match="somebody has changed it"):
+    with pytest.raises(Failed, match="it has been changed"):
         assert_own(image)
 
     image.unlink()
     image.symlink_to(secret)
-    with pytest.raises(Failed, match="somebody has changed it"):
+    with pytest.raises(Failed, match="it has been changed"):
         place_of(image)
     with pytest.raises(Failed, match="Permission denied"), chunks_of(checked):
         pass
