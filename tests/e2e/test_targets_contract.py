@@ -193,6 +193,8 @@ def backups_in(source: Source, target: BackupTarget) -> Written:
 
 def replicas_in(source: Source, other: RunningPool) -> Iterator[Written]:
     uuid = source.client.call("VM.get_uuid", source.vm)
+    # As in `vmpool vm replicate`: the pool deletes the working snapshots of a VM that it does not replicate.
+    source.client.call("VM.replicate_to_pool", source.vm, "attic")
     with logged_in(target_of(options_in(other.data))) as there:
         # Else that pool deletes old replicas while this test does.
         (own,) = there.call("pool.get_all")

@@ -157,6 +157,14 @@ def test_the_working_snapshots_for_a_former_site_are_deleted(site: str) -> None:
         assert (order["every"], order["keep"]) == ("900", "24,7")
 
 
+def test_a_single_replication_to_a_site_keeps_its_working_snapshots() -> None:
+    example = call(a_disk(hosts=1), "VM.replicate_to_pool", VM, "attic")
+    label = SITE_SNAPSHOT.format("attic")
+    take_snapshots(example, label, label + MAKING)
+    call(example, "VM.report_site_replica", VM, "", "", "20200101T00:00:00Z")
+    assert sorted(remaining(example.after(7 * 24 * 3_600))) == [label, label + MAKING]
+
+
 def test_an_edit_of_a_replication_keeps_the_other_settings() -> None:
     example = call(ordered(max_loss=600), "VM.replicate", VM, NULL)
     order = record(example, "VM", VM)["replication"]
