@@ -59,7 +59,7 @@ def silent_except_for_this_one(patch: Patch) -> None:
 
 @pytest.mark.parametrize(
     ("put_in", "first", "within"),
-    [(answers_before_it_appends, 4, 25), (starts_once_more_later, 1, 10)],
+    [(answers_before_it_appends, 28, 25), (starts_once_more_later, 1, 10)],
 )
 def test_a_bug_that_clients_can_see_is_found(
     put_in: Callable[[Patch], None], first: int, within: int, monkeypatch: Patch

@@ -17,7 +17,7 @@ from pool_master.core.recovery import restarts as ha_restart
 from pool_master.shell.election.leadership import LeaderKey, Leadership
 from pool_master.shell.hosts import commands
 from pool_master.shell.hosts.failure_detector import FailureDetector
-from pool_master.shell.log import writer
+from pool_master.shell.log.pool_clock import PoolClock
 from pool_master.shell.log.writer import Writer
 from simulator.scenarios.player import play
 from simulator.scenarios.reader import load_scenario, scenario_names
@@ -120,7 +120,15 @@ def takes_the_last_event_for_now(patch: Patch) -> None:
 
 
 def stands_still_until_the_clock_is_there(patch: Patch) -> None:
-    patch.setattr(writer, "SLOWED", 0.0)
+    """Record forward steps of the wall clock, but stop the pool's time after a backward step."""
+    now_us = PoolClock.now_us
+
+    def never_earlier(self: PoolClock) -> int:
+        if self._wall_clock_us() < self._time_us:
+            return self._time_us
+        return now_us(self)
+
+    patch.setattr(PoolClock, "now_us", never_earlier)
 
 
 def drops_what_is_left_now_and_then(patch: Patch) -> None:

@@ -62,8 +62,8 @@ def gives_a_disk_to_two_guests(patch: Patch) -> None:
 def boots_from_half_an_import(patch: Patch) -> None:
     disk_error = disks.disk_error
 
-    def careless(pool: Pool, vbd: Vbd) -> XenApiError | None:
-        error = disk_error(pool, vbd)
+    def careless(pool: Pool, vbd: Vbd, *, ignores_merges: bool = False) -> XenApiError | None:
+        error = disk_error(pool, vbd, ignores_merges=ignores_merges)
         return None if isinstance(error, VdiMissing) else error
 
     patch.setattr(disks, "disk_error", careless)
