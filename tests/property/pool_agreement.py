@@ -1,11 +1,13 @@
 """Whether a whole pool is what the model says: its records, what is advertised, and what really runs.
 
 Rules: a difference is a sentence. What nobody asked for (default templates, hidden bases of disks, the memory of suspended
-guests) is not the model's.
+guests) is not the model's. Neither are background merges (ADR 64): the next call may meet a merge,
+and must have the same result as without it.
 """
 
 from typing import Any, Final
 
+from pool_master.core.storage.coalescing import LABEL as MERGE_LABEL
 from shared.protocol.messages import DomainState
 from tests.property.reference.model import Model
 from tests.property.reference.rules import ALIVE, NULL, STATES, UNADVERTISED
@@ -29,12 +31,23 @@ def differences(pool: WholePool, model: Model) -> list[str]:
     ]
     if wrong:
         return wrong
+    is_busy = any(record["current_operations"] for record in vdis.values())
+    merges = running_merges(pool) if is_busy else []
     return [
         *[each for ref, record in vms.items() for each in of_vm(model, ref, record)],
         *[each for ref, record in vbds.items() for each in of_vbd(model, ref, record)],
         *[each for ref, record in vifs.items() for each in of_vif(model, ref, record)],
-        *[each for ref, record in vdis.items() for each in of_vdi(model, ref, record)],
+        *[each for ref, record in vdis.items() for each in of_vdi(model, ref, record, merges)],
         *of_hypervisors(sight, model, vms),
+    ]
+
+
+def running_merges(pool: WholePool) -> list[str]:
+    """Return the tasks of the background merges that have not ended."""
+    return [
+        ref
+        for ref, task in pool.records("task").items()
+        if task["name_label"] == MERGE_LABEL and task["status"] in {"pending", "cancelling"}
     ]
 
 
@@ -133,14 +146,15 @@ def of_vif(model: Model, ref: str, record: dict[str, Any]) -> list[str]:
     )
 
 
-def of_vdi(model: Model, ref: str, record: dict[str, Any]) -> list[str]:
+def of_vdi(model: Model, ref: str, record: dict[str, Any], merges: list[str]) -> list[str]:
     vdi = model.vdis[ref]
+    operations = {task: x for task, x in record["current_operations"].items() if task not in merges}
     return compared(
         f"VDI {ref}",
         {
             "virtual_size": (int(record["virtual_size"]), vdi.size),
             "read_only": (record["read_only"], vdi.read_only and not vdi.is_a_snapshot),
-            "current_operations": (record["current_operations"], {}),
+            "current_operations": (operations, {}),
         },
     )
 

@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from simulator.clients.client import NEW_VM
 from simulator.world.cluster import MIB
-from tests.property.pool_agreement import differences, left_over
+from tests.property.pool_agreement import differences, left_over, running_merges
 from tests.property.reference.model import Model
 from tests.property.reference.rules import HALTED, NULL, RUNNING, STATES
 from tests.property.whole_pool import Refused, WholePool
@@ -393,6 +393,8 @@ class PoolMachine(RuleBasedStateMachine):
                 self.do("VM.hard_shutdown", ref)
         for ref in list(self.model.vms):
             self.do("VM.destroy", ref)
+        # Destroying the disks would cancel a merge that is stuck, and so hide it.
+        assert self.pool.recovered(lambda: running_merges(self.pool)) == [], "merges do not end"
         for ref in list(self.model.vdis):
             self.do("VDI.destroy", ref)
         left = self.pool.recovered(lambda: left_over(self.pool))

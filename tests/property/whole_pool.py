@@ -11,11 +11,14 @@ import random
 import tempfile
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final
+
+import pytest
 
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.simulated.machine import SimulatedMachine
-from host_agent.shell.simulated.storage import MARKER
+from host_agent.shell.simulated.storage import MARKER, SimulatedStorage
 from pool_master.shell.http.calls import Call, Success
 from pool_master.shell.http.peers import LocalRoot
 from shared.protocol.messages import DomainObservation
@@ -202,6 +205,15 @@ class LibvirtPool(WholePool):
         self.location = self._folder.name
         self._libvirt = contextlib.ExitStack()
         self._libvirt.enter_context(completed())
+        find = SimulatedStorage.find
+
+        async def find_file(*arguments: Any) -> Path | None:
+            # Only the simulated hypervisor understands the suffix after "#".
+            path = await find(*arguments)
+            return None if path is None else Path(str(path).rpartition("#")[0])
+
+        patch = self._libvirt.enter_context(pytest.MonkeyPatch.context())
+        patch.setattr(SimulatedStorage, "find", find_file)
         super().__init__(seed)
 
     def new_loop(self) -> SimulationLoop:

@@ -149,6 +149,9 @@ class Making(Rules):
     def vm_provision(self, ref: str) -> Foreseen:
         if error := self.operation_error(ref, "provision"):
             return refused(*error)
+        # The disk that a template describes is always device 0.
+        if self.vms[ref].disks_to_make and any(vbd.number == 0 for vbd in self.vbds_of(ref)):
+            return refused("DEVICE_ALREADY_EXISTS", "0")
 
         def effect(_answer: Any) -> None:
             vm = self.vms[ref]
