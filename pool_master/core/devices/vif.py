@@ -131,7 +131,9 @@ def move(pool: Pool, context: Context, self: Vif, network: Network) -> list[ev.E
     moved = changed(self, config=changed(self.config, network=network.ref))
     check_trunks(pool, moved.config)
     vm = pool.vms[self.config.VM]
-    if self.currently_attached and (error := lacking_network(pool, vm, moved, vm.resident_on)):
+    # The VIFs of a suspended VM remain attached, but the VM has no host.
+    is_on_host = self.currently_attached and vm.resident_on in pool.hosts
+    if is_on_host and (error := lacking_network(pool, vm, moved, vm.resident_on)):
         raise error
     event = nev.VifMoved(vif=self.ref, network=network.ref)
     is_same = self.config.network == network.ref

@@ -246,7 +246,8 @@ class Devices(Rules):
         vif = self.vifs[ref]
         if network not in self.networks:
             return refused("HANDLE_INVALID", "network", network)
-        if vif.attached and not self.networks[network]:
+        is_on_host = vif.attached and self.vms[vif.vm].power_state != SUSPENDED
+        if is_on_host and not self.networks[network]:
             return refused("VM_REQUIRES_NETWORK", vif.vm, network)
         if network != vif.network and self.vms[vif.vm].power_state in {PAUSED, SUSPENDED}:
             return refused("VM_BAD_POWER_STATE", vif.vm)

@@ -22,6 +22,7 @@ from shared.xenapi.errors import (
     NetworkContainsVif,
     NoHostsAvailable,
     OperationNotAllowed,
+    VmBadPowerState,
     VmRequiresNetwork,
 )
 from shared.xenapi.refs import NetworkRef, VifRef
@@ -446,6 +447,22 @@ def test_a_vif_moves_to_another_network_also_while_its_guest_has_it() -> None:
     absent = example.when_called("network.create", {"name_label": "", "bridge": ""}).then_so()
     there = next(ref for ref in absent.pool.networks if ref not in {first, second})
     absent.when_called("VIF.move", vif, there).then_refused("VM_REQUIRES_NETWORK", VM, there)
+
+
+def test_a_vif_of_a_suspended_vm_cannot_be_moved() -> None:
+    example = given(*a_pool(1), vm_created())
+    bridges = (HostNetwork(bridge="br0"), HostNetwork(bridge="br1"))
+    example.when_host_says(inventory(1, networks=bridges)).then_so()
+    first, second = example.pool.networks
+    mac = "02:00:00:00:00:0a"
+    wanted = {"device": "0", "network": first, "VM": VM, "MAC": mac, "other_config": {}}
+    example.when_called("VIF.create", wanted).then_so()
+    (vif,) = example.pool.vifs
+    example.and_given(vm_started(nics=(mac,)), ev.VmSuspended(vm=VM, image="image"))
+
+    refusal = example.when_called("VIF.move", vif, second).refusal
+
+    assert isinstance(refusal, VmBadPowerState)
 
 
 @pytest.mark.parametrize(
