@@ -3,6 +3,7 @@
 import json
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from hashlib import sha256
@@ -33,6 +34,7 @@ CHAIN_DEPTH_MAX: Final = SNAPSHOTS_KEPT + 4
 BACKUPS_MAX: Final = sum(BACKUPS_KEPT.values()) + 3
 # A qcow2 file also contains its tables.
 IMAGE_SIZE_MAX: Final = DISK_SIZE_MAX * 9 // 8
+PARALLEL_READS: Final = 3
 OPEN_FILES_MAX: Final = 60
 SCRUB_PERIOD: Final = timedelta(days=31)
 # Alerts and tasks have limits of their own. The index `uuids` has an entry for each of them.
@@ -123,9 +125,13 @@ class Checks:
     def check_snapshots(self) -> None:
         """Read every snapshot and replica through the pool, and compare it."""
         workload = self.workload
-        for ref, expectation in self._snapshots.items():
+        disks = [*map(workload.disk_of, self._snapshots)]
+        with ThreadPoolExecutor(PARALLEL_READS) as threads:
+            responses = [*threads.map(lambda vdi: get(workload.pool, vdi=vdi), disks)]
+        for (ref, expectation), (status, content) in zip(
+            self._snapshots.items(), responses, strict=True
+        ):
             label = workload.xenapi.VM.get_name_label(ref)
-            status, content = get(workload.pool, vdi=workload.disk_of(ref))
             assert status == 200, f"{label}: {content!r}"
             assert not (difference := expectation.difference(content)), f"{label}: {difference}"
 

@@ -10,6 +10,7 @@ from typing import Final
 import tests.support.forked  # noqa: F401 - makes `vmpool up` fork its programs
 from cli.app import main
 from machine.work.leaders_work import LeadersWork
+from pool_master.core.storage import coalescing
 from pool_master.shell.leader import reconcile_loop
 from pool_master.shell.leader.backups import look_after_backups
 
@@ -17,12 +18,13 @@ POLL_INTERVAL_S: Final = 0.25
 
 
 def shorten_intervals() -> None:
-    """Make the jobs that watch the time of day, or the work queue, poll more often."""
+    """Make the jobs that watch the time of day, or the work queue, poll more often, and merge sooner."""
     short = {"every_s": POLL_INTERVAL_S, "first_s": POLL_INTERVAL_S}
     for job in (look_after_backups, LeadersWork.look):
         vars(job)["period"] = vars(job)["period"]._replace(**short)
     controllers = tuple(replace(each, every_s=0.0) for each in reconcile_loop.CONTROLLERS)
-    vars(reconcile_loop).update(CONTROLLERS=controllers, OWED_S=POLL_INTERVAL_S, LOOK_S=0.1)
+    vars(reconcile_loop).update(CONTROLLERS=controllers, OWED_S=POLL_INTERVAL_S, LOOK_S=0.05)
+    vars(coalescing).update(OFFLINE_DELAY_S=POLL_INTERVAL_S)
 
 
 if __name__ == "__main__":
