@@ -102,12 +102,13 @@ def _run_night(workload: Workload, checks: Checks, fault: Fault | None) -> None:
         before = checks.restore_points()
         _log(workload, jump_clock(workload))
         assert before <= checks.restore_points(), "a clock jump deleted restore points"
-    earlier = workload.scheduled_backups()
+    earlier = workload.nightly_runs()
     if fault is Fault.FULL_STORAGE:
         with full_storage(workload) as name:
             _log(workload, f"{name} is full")
             workload.advance_to(hour=2)
-            workload.wait_for_nightly_jobs(earlier)
+            workload.wait_for_nightly_jobs(earlier, has_fault=True)
+        workload.wait_until_idle()
         return
     due = workload.advance_to(hour=2)
     if fault is Fault.KILLED_PROCESS:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -184,9 +185,7 @@ class Checks:
         # Each snapshot has an empty image of its own on top of the shared one.
         images_max = {"primary": len(VMS) * 2 * CHAIN_DEPTH_MAX, "secondary": len(REPLICATED) * 4}
         for sr, count in images_max.items():
-            files = [x for x in (self.workload.directory / sr).rglob("*") if x.is_file()]
-            assert sum(x.suffix == ".qcow2" for x in files) <= count, f"{sr} has too many images"
-            assert sum(x.stat().st_blocks * 512 for x in files) <= count * IMAGE_SIZE_MAX, sr
+            until(partial(self._has_at_most, sr, count), what=f"{sr} has {count} images at most")
         for name in VMS:
             entries = [*self.backup_directory(name).iterdir()]
             used = sum(x.stat().st_blocks * 512 for each in entries for x in each.glob("*"))
@@ -196,6 +195,17 @@ class Checks:
             assert used <= len(entries) * IMAGE_SIZE_MAX, f"the backups of {name} are too large"
         open_files = self.workload.pool.open_files()
         assert max(open_files.values()) <= OPEN_FILES_MAX, open_files
+
+    def _has_at_most(self, sr: str, images: int) -> bool:
+        """Return whether an SR has at most this many images, and uses no more space than they need."""
+        files = [*(self.workload.directory / sr).rglob("*")]
+        try:
+            used = sum(file.stat().st_blocks * 512 for file in files)
+        except FileNotFoundError:  # A merge has just ended.
+            return False
+        return (
+            sum(x.suffix == ".qcow2" for x in files) <= images and used <= images * IMAGE_SIZE_MAX
+        )
 
     def _chain_depths(self) -> Iterator[int]:
         for image in self.workload.directory.glob("*ary/**/*.qcow2"):

@@ -74,12 +74,12 @@ def damage_file(directory: Path, random: Random) -> str:
 def jump_clock(workload: Workload) -> str:
     """Set the clock wrong until the pool has reacted, then correct it. Describe the jump."""
     pool, jump = workload.pool, timedelta(days=workload.random.choice((-40, 30, 60)), hours=5)
-    earlier = workload.scheduled_backups()
+    earlier = workload.nightly_runs()
     pool.set_clock(pool.now + jump)
     workload.log_in()
     workload.wait_for_retention_hold(is_held=True)
     if jump > timedelta():
-        workload.wait_for_nightly_jobs(earlier)
+        workload.wait_for_nightly_jobs(earlier, has_fault=True)
     pool.set_clock(pool.now - jump)
     workload.log_in()
     workload.wait_for_retention_hold(is_held=False)

@@ -6,7 +6,6 @@ backup of each VM. It also keeps replicas of `server` and `office` on the second
 """
 
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
@@ -15,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from deploy.lab.guest import build_guest
 from tests.e2e.sdk.test_consoles import cookie, locations
@@ -34,8 +33,13 @@ INITIAL_SIZE: Final = 4 * MIB
 DISK_SIZE_MAX: Final = 8 * MIB
 SNAPSHOTS_KEPT: Final = 2
 BACKUPS_KEPT: Final = {"daily": 3, "weekly": 2, "monthly": 2}
-# The pool counts as idle after this time without a task: several rounds of its controllers.
-IDLE_PERIOD_S: Final = 0.4
+
+
+class NightlyRuns(NamedTuple):
+    """The tasks of scheduled backups, and the time of the snapshot schedule's last run."""
+
+    backup_tasks: set[str]
+    last_snapshot_run: str
 
 
 @dataclass
@@ -150,15 +154,22 @@ class Workload:
         """Return a VM's `power_state`."""
         return str(self.xenapi.VM.get_power_state(self.vms[name]))
 
-    def scheduled_backups(self) -> set[str]:
-        """Return the tasks of scheduled backups, including finished tasks."""
-        return {*self.xenapi.task.get_by_name_label("Scheduled backup")}
+    def nightly_runs(self) -> NightlyRuns:
+        """Return the runs of the backup and snapshot schedules so far."""
+        (schedule,) = self.xenapi.VMSS.get_all()
+        tasks = self.xenapi.task.get_by_name_label("Scheduled backup")
+        return NightlyRuns({*tasks}, str(self.xenapi.VMSS.get_last_run_time(schedule)))
 
-    def wait_for_nightly_jobs(self, earlier: set[str]) -> None:
-        """Wait until a scheduled backup that is not in `earlier` has ended, successfully or not."""
-        has_started = partial(self._poll, lambda: self.scheduled_backups() - earlier)
-        until(has_started, what="the nightly backup starts")
-        self.wait_until_idle()
+    def wait_for_nightly_jobs(self, earlier: NightlyRuns, *, has_fault: bool = False) -> None:
+        """Wait until both schedules have run again since `earlier`, successfully or not."""
+
+        def have_started() -> bool:
+            runs = self.nightly_runs()
+            is_new = runs.last_snapshot_run != earlier.last_snapshot_run
+            return is_new and bool(runs.backup_tasks - earlier.backup_tasks)
+
+        until(partial(self._poll, have_started), what="the nightly jobs start")
+        self.wait_until_idle(has_fault=has_fault)
 
     def wait_for_retention_hold(self, *, is_held: bool) -> None:
         """Wait until the pool has suspended retention because of its clock, or has resumed it."""
@@ -168,23 +179,34 @@ class Workload:
             what=f"retention is {'suspended' if is_held else 'resumed'}",
         )
 
-    def wait_until_idle(self) -> None:
-        """Wait until all hosts are live and no task has been pending for IDLE_PERIOD_S."""
-        busy_at = time.monotonic()
+    def wait_until_idle(self, *, has_fault: bool = False) -> None:
+        """Wait until all hosts are live, no task is pending and all replicas are up to date.
+
+        Args:
+            has_fault: A fault is still active, so replication may be stalled.
+        """
 
         def is_idle() -> bool:
-            nonlocal busy_at
-            if not self._poll(self._has_no_work):
-                busy_at = time.monotonic()
-            return time.monotonic() - busy_at >= IDLE_PERIOD_S
+            xenapi = self.xenapi
+            return (
+                not xenapi.task.get_all_records_where('field "status" = "pending"')
+                and all(x["live"] for x in xenapi.host_metrics.get_all_records().values())
+                and all(self._is_replicated(name, has_fault=has_fault) for name in REPLICATED)
+            )
 
-        until(is_idle, what="the pool is idle")
+        until(partial(self._poll, is_idle), what="the pool is idle")
 
-    def _has_no_work(self) -> bool:
-        xenapi = self.xenapi
-        return all(x["live"] for x in xenapi.host_metrics.get_all_records().values()) and not (
-            xenapi.task.get_all_records_where('field "status" = "pending"')
-        )
+    def _is_replicated(self, name: str, *, has_fault: bool) -> bool:
+        xenapi, vm = self.xenapi, self.vms[name]
+        status = xenapi.VM.get_replication(vm)
+        if has_fault:
+            return bool(status.get("problem")) or status["is_copying"] == "false"
+        if status["is_copying"] == "true" or status.get("problem") or "next" not in status:
+            return False
+        snapshots = xenapi.VM.get_all_records_where(f'field "snapshot_of" = "{vm}"').values()
+        # The replica, and the base snapshots of the next replica and of the next backup.
+        is_tidy = sum(not x["is_vmss_snapshot"] for x in snapshots) <= 3
+        return is_tidy and datetime.fromisoformat(status["next"]) > self.pool.now
 
     def _poll(self, condition: Callable[[], object]) -> bool:
         """Evaluate a condition; an unreachable master counts as false."""
