@@ -2,9 +2,11 @@
 
 Hosts send their time with each lease request, and masters with each update of the registry. Version
 0.1.0 sends none, and does not take part. A result is recorded only after two consecutive rounds
-agree, because a reading can be delayed, or date from before a step of all clocks.
+agree, because a reading can be delayed. Readings from before a step of the leader's clock are
+ignored, because the other clocks may have made the same step.
 """
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
@@ -50,6 +52,8 @@ class ClockMonitor:
         self._candidate: ClockComparison | None = None
         self._started_at = loop_time()
         self._heard_at: dict[str, float] = {}
+        self._step_count = writer.pool.record.clock.step_count if writer.pool.pools else 0
+        self._stepped_at = -math.inf
         writer.is_clock_compared = False
 
     @periodic(
@@ -61,7 +65,12 @@ class ClockMonitor:
     async def compare(self) -> None:
         """Record a step of the leader's clock, and a new result of the comparison."""
         await self._writer.follow_clock()
-        recorded = self._writer.pool.record.clock.comparison
+        status = self._writer.pool.record.clock
+        if status.step_count != self._step_count:
+            self._step_count, self._stepped_at = status.step_count, loop_time()
+            self._candidate = None
+            return
+        recorded = status.comparison
         found = compare_clocks(self._offsets_s(recorded), recorded)
         candidate, self._candidate = self._candidate, None
         if not is_same_result(found, recorded):
@@ -81,7 +90,7 @@ class ClockMonitor:
         offsets_s = {
             name: round((time_us - wall_us) / 1_000_000 + now - arrived_at)
             for name, (time_us, arrived_at) in self._readings()
-            if time_us and now - arrived_at <= READING_AGE_S_MAX
+            if time_us and arrived_at >= max(self._stepped_at, now - READING_AGE_S_MAX)
         }
         names: Iterable[str] = (*recorded.offsets_s, *offsets_s)
         heard_at = self._heard_at | dict.fromkeys(offsets_s, now)
