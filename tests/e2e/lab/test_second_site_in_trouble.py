@@ -68,7 +68,9 @@ def test_copies_are_as_old_as_their_pool_shows_whatever_the_clocks_do(sites: Sit
             machine.set_clock(ahead_s)
         gets_copies(sites.attic, 2)  # The first may have been begun, and dated, before.
         assert 0 <= age_of_last(sites.attic) < COPIES_S_MAX
-    assert len(copies(sites.attic)) <= KEPT + 1
+    # The second site has suspended retention, because its clock jumped and stayed ahead.
+    sites.attic.vmpool("pool", "confirm-time")
+    until(lambda: len(copies(sites.attic)) <= KEPT + 1, what="retention resumes")
 
 
 def test_a_guest_goes_on_from_an_old_copy_and_what_it_had_last_is_kept(sites: Sites) -> None:
