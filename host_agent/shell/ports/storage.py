@@ -4,7 +4,6 @@ Rules: every method may be repeated: what is already done counts as success. A d
 complete. A refusal is a XenApiError; an OSError is a failure of the storage itself.
 """
 
-import asyncio
 import json
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
@@ -128,6 +127,8 @@ class Work:
 
     async def sleep(self, seconds: float) -> None:
         """Sleep, but return early if the command is cancelled."""
+        import asyncio  # noqa: PLC0415 - the command line imports this module, and must start quickly
+
         for _ in range(round(seconds / CANCEL_POLL_INTERVAL_S)):
             await asyncio.sleep(CANCEL_POLL_INTERVAL_S)
             if self.is_cancelled():

@@ -88,10 +88,10 @@ async def test_a_memory_that_does_not_fit_is_not_written() -> None:
         await pool.leader.send(HOST, command("suspend", wish))
         outcome = await pool.leader.outcome("suspend")
         assert isinstance(outcome, CommandFailed)
-        assert (outcome.code, outcome.parameters) == (
-            "SR_SUSPEND_SPACE_INSUFFICIENT",
-            (SR.sr_uuid,),
-        )
+        assert outcome.code == "SR_SUSPEND_SPACE_INSUFFICIENT"
+        sr, needed, available = outcome.parameters
+        assert (sr, int(needed)) == (SR.sr_uuid, wish.room)
+        assert 0 < int(available) < wish.room
         assert pool.running() == [VM]
 
 
