@@ -117,9 +117,14 @@ def described(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
 
 def snapshots_of(client: PoolClient, vm: str) -> list[Record]:
     """Return the records of a VM's snapshots, the newest first, with their references as `ref`."""
-    found = [
-        {**client.call("VM.get_record", x), "ref": x} for x in client.call("VM.get_snapshots", vm)
-    ]
+    found = []
+    for ref in client.call("VM.get_snapshots", vm):
+        try:
+            found.append({**client.call("VM.get_record", ref), "ref": ref})
+        except Refused as error:
+            # Retention may delete a snapshot between the two calls.
+            if error.code != "HANDLE_INVALID":
+                raise
     return found[::-1]  # The pool lists them in order of creation; their dates may be wrong.
 
 

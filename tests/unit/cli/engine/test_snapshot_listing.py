@@ -1,0 +1,20 @@
+"""Listing a VM's snapshots while retention deletes them."""
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+from cli.engine.snapshots import snapshots_of
+from client.errors import Refused
+from client.pool_client import PoolClient
+
+
+def test_a_snapshot_that_is_deleted_during_the_listing_is_left_out() -> None:
+    def call(method: str, ref: str) -> Any:
+        if method == "VM.get_snapshots":
+            return ["old", "deleted", "new"]
+        if ref == "deleted":
+            raise Refused(["HANDLE_INVALID", "VM", ref])
+        return {}
+
+    client = cast("PoolClient", SimpleNamespace(call=call))
+    assert [each["ref"] for each in snapshots_of(client, "vm")] == ["new", "old"]
