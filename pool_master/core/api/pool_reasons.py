@@ -49,7 +49,7 @@ def _protection(record: PoolRecord) -> Iterator[Reason]:
         return
     yield Reason("High availability is on", "", clues(ref, "HaEnabled"))
     if record.ha_paused_until != EPOCH:
-        advice = f"It goes on by itself at {format_time(record.ha_paused_until)}."
+        advice = f"It resumes automatically at {format_time(record.ha_paused_until)}."
         yield Reason("High availability is paused", advice, clues(ref, "HaPaused"))
 
 
