@@ -30,7 +30,7 @@ _ORDERING: Final = {NEEDS.key: Role.POOL_OPERATOR, READY_ADDRESS.key: Role.POOL_
 def with_roles(model: ClassModel, field: Field, message: Message) -> Message:
     """Return a message that follows from a field and changes it, with the roles that it needs."""
     if field.name != "other_config" or model.field("tags") is None:
-        return replace(message, role=_ROLES.get(field.name, message.role))
+        return replace(message, role=field.role or _ROLES.get(field.name, message.role))
     keys = {**_SORTING, **(_CHOOSING_HOSTS | _ORDERING if model.name == "VM" else {})}
     decide = message.decide
     assert decide is not None

@@ -44,12 +44,14 @@ class Qualifier(StrEnum):
 class Spec:
     """The annotation that makes a record's attribute a field of the API.
 
-    `range` limits a number; ranges.py enforces it.
+    `range` limits a number; ranges.py enforces it. `role` is the least role that may change the
+    field, if that differs from the `write_role` of its class.
     """
 
     qualifier: Qualifier
     doc: str
     is_deprecated: bool = False
+    role: Role | None = None
     range: Range | None = None
 
 
@@ -241,6 +243,7 @@ class Field:
     doc: str
     default: Any = MANDATORY
     is_deprecated: bool = False
+    role: Role | None = None
     range: Range | None = None
     path: tuple[str, ...] = ()
     derive: Callable[[Any, Any], Any] | None = None
@@ -263,6 +266,7 @@ def fields_of(record: type, *, under: str = "") -> tuple[Field, ...]:
                 doc=spec.doc,
                 default=_default_of(attribute),
                 is_deprecated=spec.is_deprecated,
+                role=spec.role,
                 range=spec.range,
                 path=(under, attribute.name) if under else (attribute.name,),
             )
