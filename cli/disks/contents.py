@@ -59,7 +59,7 @@ def show_new_vm(client: PoolClient, terminal: Terminal, vm: str) -> None:
     record = client.call("VM.get_record", vm)
     about = f'field "obj_uuid" = "{record["uuid"]}"'
     for message in client.call("message.get_all_records_where", about).values():
-        if message["name"].startswith("VM_IMPORTED"):
+        if message["name"].startswith(("VM_IMPORTED", "VM_SETTINGS_ADJUSTED")):
             terminal.remark(message["body"])
     if terminal.is_json:
         shown_members = {name: record[name] for name in ("uuid", "name_label")}

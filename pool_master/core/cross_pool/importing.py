@@ -17,10 +17,17 @@ from pool_master.core.hosts.networks import created_network
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.vm_group_events import VmGrouped
+from pool_master.core.rules.adjustments import (
+    adjust_record,
+    adjust_vm,
+    for_device,
+    report_adjustments,
+)
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.counterparts import counterpart
 from pool_master.core.rules.mac import generated_mac
-from pool_master.core.rules.remaking import MAC, Fate, Way, changes_of, fate_of, remade, told
+from pool_master.core.rules.remaking import MAC, Fate, Way, changes_of, fate_of, told
+from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import STRING, command, map_of, record_of, set_of
 from pool_master.core.state.changed import changed
 from pool_master.core.state.network import NetworkConfig, VifConfig
@@ -79,7 +86,7 @@ def import_record(
     if created_vm(context) in pool.vms:
         return []
     way = _WAYS.get(mode) or _way_back(pool, args, pool_uuid)
-    made, said = _made(pool, context, args, way)
+    made, said, adjustments = _made(pool, context, args, way)
     draft = Draft(pool, context)
     draft.add(made)
     if fate_of("groups", way) is Fate.HERE:
@@ -90,26 +97,34 @@ def import_record(
             draft.add(*set_snapshot_schedule(draft.pool, draft.pool.vms[made.vm], vmss))
         elif way is not Way.CHECK:
             said.append("It came without its snapshot schedule.")
-    for number, vbd in enumerate(VBDs):
+    for number, old_vbd in enumerate(VBDs):
+        vbd, changes = adjust_record(draft.pool, context, "VBD", changed(old_vbd, VM=made.vm))
+        adjustments += for_device(f"VBD {vbd.userdevice}", changes)
         own = replace(context, command_id=f"{context.command_id}/VBD/{number}")
-        draft.add(*create_vbd(draft.pool, own, changed(vbd, VM=made.vm)))
-    for vif in VIFs:
+        draft.add(*create_vbd(draft.pool, own, vbd))
+    for old_vif in VIFs:
+        vif, changes = adjust_record(draft.pool, context, "VIF", changed(old_vif, VM=made.vm))
+        adjustments += for_device(f"VIF {vif.device}", changes)
         mac = vif.MAC if fate_of(MAC, way) is Fate.KEPT else ""
         if way is Way.AGAIN and mode is not ImportMode.PRESERVE and mac in _macs(pool):
             mac = generated_mac(derive(context.command_id, MAC), int(vif.device))
         own = replace(context, command_id=f"{context.command_id}/VIF/{vif.device}")
-        said += _connect(draft, own, changed(vif, VM=made.vm, MAC=mac), networks, mode)
+        said += _connect(draft, own, changed(vif, MAC=mac), networks, mode)
     if args.power_state is PowerState.SUSPENDED:
         draft.add(without_memory(made))
     if mode is not ImportMode.CHECK:
-        draft.add(*told(made.uuid, made.config.name_label, said, context.command_id))
+        name = made.config.name_label
+        draft.add(*told(made.uuid, name, said, context.command_id))
+        draft.add(*report_adjustments(made.uuid, name, adjustments, context.command_id))
     return draft.events
 
 
-def _made(pool: Pool, context: Context, old: OldVm, way: Way) -> tuple[ev.VmCreated, list[str]]:
-    """Return the new VM without devices, and what people have to know of it."""
+def _made(
+    pool: Pool, context: Context, old: OldVm, way: Way
+) -> tuple[ev.VmCreated, list[str], list[Adjustment]]:
+    """Return the new VM without devices, notes for the user, and the adjusted settings."""
     config = VmConfig(**{name: getattr(old, name) for name in CONSTRUCTOR_MEMBERS})
-    settings = remade(way, config, pool=pool, identity=context.command_id)
+    settings, adjustments = adjust_vm(pool, context, way, config)
     said = changes_of(way, config, settings)
     if not _has_room(pool, settings, context):
         settings = changed(settings, ha_restart_priority="")
@@ -117,7 +132,7 @@ def _made(pool: Pool, context: Context, old: OldVm, way: Way) -> tuple[ev.VmCrea
     made = new_vm(context.command_id, settings)
     if fate_of("uuid", way) is Fate.KEPT and _is_free(pool, old.uuid):
         made = changed(made, uuid=old.uuid, last_incarnation=last_incarnation(pool))
-    return made, said
+    return made, said, adjustments
 
 
 def _way_back(pool: Pool, old: OldVm, pool_uuid: str) -> Way:

@@ -24,6 +24,7 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log import vtpm_events as vev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.adjustments import adjust_vm, report_adjustments
 from pool_master.core.rules.compatibility import compatibility_error
 from pool_master.core.rules.disks import (
     copies_of,
@@ -35,7 +36,7 @@ from pool_master.core.rules.disks import (
 from pool_master.core.rules.domains import has_machine, started
 from pool_master.core.rules.lookup import network_of, sr_of
 from pool_master.core.rules.placement import host_error, needs_of
-from pool_master.core.rules.remaking import Way, changes_of, remade, told
+from pool_master.core.rules.remaking import Way, changes_of, told
 from pool_master.core.rules.sr_types import made_as, named_as
 from pool_master.core.rules.vifs import new_vif, nics_on
 from pool_master.core.schema.datamodel import EMPTY_MAP
@@ -150,12 +151,13 @@ def _created(pool: Pool, sent: SentVm, host: HostRef, context: Context) -> list[
         raise DuplicateVm(known)
     if any((x.host, x.vm_uuid) == (host, sent.uuid) for x in pool.stale_domains.values()):
         raise OperationNotAllowed("that host has yet to drop an older copy of the VM")
-    settings = remade(Way.LEAVES, sent.config, pool=pool, identity=context.command_id)
+    settings, adjustments = adjust_vm(pool, context, Way.LEAVES, sent.config)
     draft = Draft(pool, context)
     ref = created_vm(context)
     draft.add(new_vm(context.command_id, settings, uuid=sent.uuid))
     said = changes_of(Way.LEAVES, sent.config, settings)
     draft.add(*told(sent.uuid, settings.name_label, said, context.command_id))
+    draft.add(*report_adjustments(sent.uuid, settings.name_label, adjustments, context.command_id))
     if (vtpm := sent.vtpm) is not None:
         assert_new_vtpm(pool, sent.uuid)
         made = VtpmRef(derive_ref(context.command_id, "VTPM"))

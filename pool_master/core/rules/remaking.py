@@ -134,6 +134,20 @@ def remade(
     What is new derives from `identity`, the command's. `own` are the settings of the VM that is reverted.
     Numbers are clamped, because an older log or another pool can hold values outside their ranges.
     """
+    new = apply_fates(way, old, pool=pool, identity=identity, name=name, own=own)
+    return clamp_record("VM", new)[0]
+
+
+def apply_fates(
+    way: Way,
+    old: VmConfig,
+    *,
+    pool: Pool,
+    identity: str,
+    name: str = "",
+    own: VmConfig | None = None,
+) -> VmConfig:
+    """Return the settings after `TABLE` is applied, as `remade` does, but without clamping numbers."""
     new = changed(old, name_label=name or old.name_label)
     for part in TABLE:
         field, _, key = part.partition(":")
@@ -155,7 +169,7 @@ def remade(
             rest = {name: text for name, text in held.items() if name != key}
             value = {**rest, key: value} if value else rest
         new = changed(new, **{field: value})
-    return clamp_record("VM", new)
+    return new
 
 
 def _new(part: str, held: str, name: str, identity: str) -> str:

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from msgspec import Struct, structs
 
+from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import Field, Message, fields_of
 from shared.protocol.ranges import UNCHANGED, Range
 from shared.protocol.setting_values import Setting
@@ -60,18 +61,22 @@ def validate_record(class_name: str, record: Struct) -> None:
         raise InvalidValue(f"other_config:{setting.key}", f"{text} ({setting.problem(text)})")
 
 
-def clamp_record(class_name: str, record: Record) -> Record:
-    """Return the record with every number in its range. An unreadable setting is removed."""
-    values: dict[str, Any] = {
-        name: valid.clamp(getattr(record, name))
-        for name, valid in _field_ranges(type(record)).items()
-    }
-    for setting, _ in _invalid_settings(class_name, record):
+def clamp_record(class_name: str, record: Record) -> tuple[Record, list[Adjustment]]:
+    """Return the record with every number in its range, and the changes. An unreadable setting is removed."""
+    values: dict[str, Any] = {}
+    changes = []
+    for name, valid in _field_ranges(type(record)).items():
+        if (old := getattr(record, name)) not in valid:
+            values[name] = valid.clamp(old)
+            changes.append(Adjustment(name, f"the range is {valid}", old, values[name]))
+    for setting, text in _invalid_settings(class_name, record):
         held = values.setdefault("other_config", dict(_other_config(record)))
         held[setting.key] = str(value := setting.of(held))
         if value == setting.default:
             del held[setting.key]
-    return structs.replace(record, **values)
+        part = f"other_config:{setting.key}"
+        changes.append(Adjustment(part, setting.problem(text), text, held.get(setting.key)))
+    return structs.replace(record, **values), changes
 
 
 def _validate(name: str, value: float, valid: Range) -> None:

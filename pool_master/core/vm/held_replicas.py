@@ -15,12 +15,13 @@ from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.adjustments import adjust_vm, report_adjustments
 from pool_master.core.rules.alerts import last_alert
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.clock import may_expire
 from pool_master.core.rules.defects import despite_defects
 from pool_master.core.rules.disks import disks_of, vdi_in
-from pool_master.core.rules.remaking import Way, remade, time_gone_back
+from pool_master.core.rules.remaking import Way, time_gone_back
 from pool_master.core.rules.replicas import replica_room_error
 from pool_master.core.rules.replicator import source_of
 from pool_master.core.rules.vm_operations import guard_vm
@@ -87,7 +88,7 @@ def hold_replica(
         raise InvalidValue("source", source)
     _check_uuid(uuid)
     config = VmConfig(**{name: getattr(args, name) for name in CONSTRUCTOR_MEMBERS})
-    config = remade(Way.STANDBY, config, pool=pool, identity=context.command_id)
+    config, adjustments = adjust_vm(pool, context, Way.STANDBY, config)
     why = f"{A_REPLICA}{source} runs this VM, and `vmpool site failover` lets it go on here"
     held = pool.vms.get(VmRef(pool.uuids.get(("VM", uuid), "")))
     # What this pool has noted about the replica, and what somebody here wants of it, is none of the other pool's business.
@@ -102,21 +103,24 @@ def hold_replica(
         },
         blocked_operations={**config.blocked_operations, **dict.fromkeys(BLOCKED, why)},
     )
+    report = report_adjustments(uuid, config.name_label, adjustments, context.command_id)
     if held is None:
         # Somebody may have destroyed it after it had run here.
         made = new_vm(context.command_id, config, vm=created_vm(context), uuid=uuid)
-        return [changed(made, last_incarnation=last_incarnation(pool))]
+        return [changed(made, last_incarnation=last_incarnation(pool)), *report]
     if held.power_state is not PowerState.HALTED:
         raise VmBadPowerState(held.ref, expected=(PowerState.HALTED,), actual=held.power_state)
     if not source_of(held) and not takes_over:
         raise OperationNotAllowed(
             f"{held.config.name_label} is no replica: this pool runs it itself"
         )
-    return [
+    changes: list[ev.Event] = [
         ev.FieldSet(object_class="VM", ref=held.ref, field=name, value=getattr(config, name))
         for name in CONSTRUCTOR_MEMBERS
         if getattr(config, name) != getattr(held.config, name)
     ]
+    # The other pool repeats this call for every replica, so only a change is reported.
+    return [*changes, *report] if changes else []
 
 
 def _check_uuid(uuid: str) -> None:

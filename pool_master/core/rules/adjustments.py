@@ -1,0 +1,63 @@
+"""Adjusts records that come from an import, a restore, a failover or another pool.
+
+A setter or constructor refuses an invalid value, because its caller can correct the value. An import
+or a restore must succeed with the data that exists. It passes each record through `adjust_record`,
+and reports all changes to the user in one message about the VM.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from pool_master.core.log.context import Context
+from pool_master.core.rules.remaking import INFORMATION, Way, apply_fates
+from pool_master.core.schema.adjustment import Adjustment
+from pool_master.core.schema.ranges import Record, clamp_record
+from pool_master.core.state.alert import AlertRaised, alert_raised
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.vm import VmConfig
+from shared.xenapi.enums import MessageClass
+
+SETTINGS_ADJUSTED: Final = "VM_SETTINGS_ADJUSTED"
+ADJUSTMENTS_LISTED_MAX: Final = 20
+
+
+def adjust_record(
+    pool: Pool, context: Context, class_name: str, record: Record
+) -> tuple[Record, list[Adjustment]]:
+    """Return the record as the pool stores it for this caller, and the changes that were made."""
+    return clamp_record(class_name, record)
+
+
+def adjust_vm(
+    pool: Pool, context: Context, way: Way, config: VmConfig
+) -> tuple[VmConfig, list[Adjustment]]:
+    """Return the settings of a VM that is created from `config`, and the adjustments among the changes."""
+    settings = apply_fates(way, config, pool=pool, identity=context.command_id)
+    return adjust_record(pool, context, "VM", settings)
+
+
+def for_device(label: str, adjustments: Sequence[Adjustment]) -> list[Adjustment]:
+    """Return the adjustments with the name of their device, such as "VIF 0"."""
+    return [replace(each, part=f"{each.part} of {label}") for each in adjustments]
+
+
+def report_adjustments(
+    vm_uuid: str, name: str, adjustments: Sequence[Adjustment], identity: str
+) -> list[AlertRaised]:
+    """Return the event for a message that lists the adjustments, or no event if there are none."""
+    if not adjustments:
+        return []
+    sentences = [str(each) for each in adjustments[:ADJUSTMENTS_LISTED_MAX]]
+    if unlisted := len(adjustments[ADJUSTMENTS_LISTED_MAX:]):
+        sentences.append(f"{unlisted} more settings were adjusted.")
+    return [
+        alert_raised(
+            f"{identity}/adjustments",
+            SETTINGS_ADJUSTED,
+            f"{name}: {' '.join(sentences)}",
+            priority=INFORMATION,
+            cls=MessageClass.VM,
+            obj_uuid=vm_uuid,
+        )
+    ]
