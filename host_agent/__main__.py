@@ -7,6 +7,7 @@ agent continues those under way. Guests keep running until the watchdog's deadli
 """
 
 import shared.process.lean_imports  # noqa: F401 - before all that logs
+from host_agent.shell.measurements.endpoint import serving_metrics
 
 # isort: split
 import argparse
@@ -28,7 +29,6 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 import structlog
-from prometheus_client import start_http_server
 
 from host_agent.config import AgentConfig, host_name, load_config
 from host_agent.shell.agent import Agent
@@ -172,9 +172,9 @@ async def assembled(config: AgentConfig) -> AsyncIterator[tuple[Agent, list[Loop
     folder, backends = Path(config.data_dir), choose_backends(config)
     watchdog = watchdog_of(config, backends.targets)
     metrics = Metrics()
-    if config.metrics_port:
-        start_http_server(config.metrics_port, addr="127.0.0.1", registry=metrics.registry)
     async with contextlib.AsyncExitStack() as stack:
+        if config.metrics_port:
+            await stack.enter_async_context(serving_metrics(metrics.registry, config.metrics_port))
         journal = await open_journal(
             folder / JOURNAL,
             commands_max=config.journal_commands_max,

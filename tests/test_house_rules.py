@@ -171,7 +171,14 @@ def test_every_event_has_a_golden_file() -> None:
 
 
 # What opens a port.
-OPENERS: Final = ("create_server", "start_server", "TCPServer", "HTTPServer", "ThreadingHTTPServer")
+OPENERS: Final = (
+    "create_server",
+    "start_server",
+    "TCPServer",
+    "HTTPServer",
+    "ThreadingHTTPServer",
+    "start_http_server",
+)
 GATES: Final = ("shared/process/gate.py",)
 PRODUCT: Final = ("pool_master", "host_agent", "machine", "client", "cli", "shared")
 

@@ -36,12 +36,13 @@ from pool_master.shell.http.bodies import (
 )
 from pool_master.shell.http.calls import KEY, ONLY_WAITING, Call, Failure, Health, Success
 from pool_master.shell.http.credentials import HttpCredentials, credentials_of
-from pool_master.shell.http.peers import PEER, LocalRoot, Peer, disconnected, peer_of
+from pool_master.shell.http.peers import PEER, LocalRoot, Peer, Remote, disconnected, peer_of
 from pool_master.shell.http.responses import CORS, plain, refusal, respond
 from pool_master.shell.http.strangers import session_named, takes_long
 from pool_master.shell.server.page import PAGE_PATH, page_routes
 from pool_master.shell.server.protocol import CONSOLE_PATH, HttpLimits
 from pool_master.shell.server.repeats import ConnectionCalls
+from shared.process.local_requests import may_come_from_web_page
 from shared.xenapi.errors import (
     HostStillBooting,
     InternalError,
@@ -327,11 +328,20 @@ class _Front:
         return respond(body, "application/json", status=200 if health.is_leader else 503)
 
     async def metrics(self, request: Request) -> Response:
+        peer, is_encrypted = peer_of(request.scope), request.scope["scheme"] == "https"
+        if isinstance(peer, Remote):
+            is_page = may_come_from_web_page(request.headers, is_encrypted=is_encrypted)
+            peer = replace(peer, is_page=is_page)
         try:
-            await self.api.check_reader(credentials_of(request), peer_of(request.scope))
+            await self.api.check_reader(credentials_of(request), peer)
         except XenApiError as error:
             return refusal(error)
-        return respond(generate_latest(self.registry) + await self.figures(), CONTENT_TYPE_LATEST)
+        content = generate_latest(self.registry) + await self.figures()
+        response = respond(content, CONTENT_TYPE_LATEST)
+        # The request may have had no credentials, so a browser must not pass this to any page.
+        for name in CORS:
+            del response.headers[name]
+        return response
 
 
 def _closes(request: Request) -> bool:

@@ -183,13 +183,15 @@ class Sessions:
             self.logout(ref)
 
     async def check_reader(self, credentials: HttpCredentials, peer: Peer, pool: Pool) -> None:
-        """Check that a request for metrics comes from this machine or from somebody who may log in.
+        """Check that a request for metrics comes from a local program, or from a user who may log in.
 
         Raises:
             SessionInvalid, SessionAuthenticationFailed: it does not.
             PermissionDenied: it comes from another pool, or from somebody who sees only some VMs.
         """
-        if isinstance(peer, LocalRoot) or is_loopback(network_of(peer.address)):
+        if isinstance(peer, LocalRoot) or (
+            is_loopback(network_of(peer.address)) and not peer.is_page
+        ):
             return
         if credentials.password:
             user, password = credentials.user, credentials.password
