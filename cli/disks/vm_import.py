@@ -37,6 +37,7 @@ from client.output.render import Terminal
 from client.output.sizes import parse_capacity
 from client.pool_client import PoolClient
 from client.vm_record import vm_record
+from pool_master.core.schema.plain import IMPORTED_RECORD
 from pool_master.shell.transfers.ovf import OLD_HARDWARE, OvfVm
 from shared.xenapi.xva import INDEX
 
@@ -255,7 +256,7 @@ def _record_of(found: OvfVm, given: InputFile, wanted: _Wanted) -> dict[str, Any
         firmware="uefi" if found.has_uefi else "",
         has_secure_boot=found.has_secure_boot,
     )
-    record |= {"order": found.order, "start_delay": found.start_delay}
+    record |= {**IMPORTED_RECORD, "order": found.order, "start_delay": found.start_delay}
     record["platform"] = {**record["platform"], **found.platform}
     return record
 

@@ -10,28 +10,23 @@ from typing import Any, Final
 
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
+from pool_master.core.rules.protected import KEY_ROLES
 from pool_master.core.rules.roles import assert_role, role_for
 from pool_master.core.schema.datamodel import ClassModel, Field, Message
 from pool_master.core.schema.marshal import field_value
 from pool_master.core.state.pool import Pool
-from shared.protocol.settings import ALLOWED_HOSTS, NEEDS, PREFERRED_HOSTS, READY_ADDRESS
 from shared.xenapi.enums import Role
 
-_ROLES: Final = {"tags": Role.VM_OPERATOR, "affinity": Role.VM_POWER_ADMIN}
+_ROLES: Final = {"tags": Role.VM_OPERATOR}
 # `*` stands for any end.
 _SORTING: Final = {"folder": Role.VM_OPERATOR, "XenCenter.CustomFields.*": Role.VM_OPERATOR}
-_CHOOSING_HOSTS: Final = {
-    PREFERRED_HOSTS.key: Role.VM_POWER_ADMIN,
-    ALLOWED_HOSTS.key: Role.VM_POWER_ADMIN,
-}
-_ORDERING: Final = {NEEDS.key: Role.POOL_OPERATOR, READY_ADDRESS.key: Role.POOL_OPERATOR}
 
 
 def with_roles(model: ClassModel, field: Field, message: Message) -> Message:
     """Return a message that follows from a field and changes it, with the roles that it needs."""
     if field.name != "other_config" or model.field("tags") is None:
         return replace(message, role=field.role or _ROLES.get(field.name, message.role))
-    keys = {**_SORTING, **(_CHOOSING_HOSTS | _ORDERING if model.name == "VM" else {})}
+    keys = {**_SORTING, **(KEY_ROLES if model.name == "VM" else {})}
     decide = message.decide
     assert decide is not None
 

@@ -40,6 +40,7 @@ from pool_master.core.storage import shared_access as sr_reach
 from pool_master.core.storage import sr as sr_messages
 from pool_master.core.storage import vdi as vdi_messages
 from pool_master.core.vm import disk_migration
+from shared.xenapi.enums import Role
 from shared.xenapi.refs import (
     NULL,
     CrashdumpRef,
@@ -165,6 +166,7 @@ STORAGE_CLASSES: Final[tuple[ClassModel, ...]] = (
             *calls_in(vdi_messages, vdi_copies, changed_blocks, nbd, vdi_introduction),
             *calls_in(disk_migration),
         ),
+        write_role=Role.VM_ADMIN,
         bytes_max=8 * 1024,
         count_max=OF_VMS_MAX,
     ),
@@ -179,6 +181,7 @@ STORAGE_CLASSES: Final[tuple[ClassModel, ...]] = (
         "A virtual block device",
         VBD_FIELDS,
         calls_in(vbd_messages, vbd_plugging),
+        write_role=Role.VM_ADMIN,
         bytes_max=4 * 1024,
         count_max=OF_VMS_MAX,
     ),

@@ -26,6 +26,7 @@ from pool_master.core.rules.adjustments import (
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.counterparts import counterpart
 from pool_master.core.rules.mac import generated_mac
+from pool_master.core.rules.protected import drop_forbidden, role_of_actor
 from pool_master.core.rules.remaking import MAC, Fate, Way, changes_of, fate_of, told
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import STRING, command, map_of, record_of, set_of
@@ -33,7 +34,7 @@ from pool_master.core.state.changed import changed
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import VbdConfig
-from pool_master.core.state.vm import VmConfig
+from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.vm.creation import (
     CONSTRUCTOR_MEMBERS,
     NewVm,
@@ -94,7 +95,7 @@ def import_record(
         draft.add(VmGrouped(vm=made.vm, groups=groups))
     if (vmss := args.snapshot_schedule) in pool.snapshot_schedules:
         if fate_of("snapshot_schedule", way) is Fate.HERE:
-            draft.add(*set_snapshot_schedule(draft.pool, draft.pool.vms[made.vm], vmss))
+            adjustments += _restore_schedule(draft, draft.pool.vms[made.vm], vmss)
         elif way is not Way.CHECK:
             said.append("It came without its snapshot schedule.")
     for number, old_vbd in enumerate(VBDs):
@@ -133,6 +134,15 @@ def _made(
     if fate_of("uuid", way) is Fate.KEPT and _is_free(pool, old.uuid):
         made = changed(made, uuid=old.uuid, last_incarnation=last_incarnation(pool))
     return made, said, adjustments
+
+
+def _restore_schedule(draft: Draft, vm: Vm, vmss: VmssRef) -> list[Adjustment]:
+    """Add the VM to its snapshot schedule if the caller may, or else return why not."""
+    role = role_of_actor(draft.context.actor)
+    _, dropped = drop_forbidden(role, changed(vm, snapshot_schedule=vmss))
+    if not dropped:
+        draft.add(*set_snapshot_schedule(draft.pool, vm, vmss))
+    return dropped
 
 
 def _way_back(pool: Pool, old: OldVm, pool_uuid: str) -> Way:

@@ -60,6 +60,7 @@ def create(
 ) -> list[ev.Event]:
     """Create a new VIF instance, and return its handle. A running VM gets the device by VIF.plug, or at its next start.
 
+    Only a pool-operator can create a VIF with a locking mode, or add, remove or move a VIF of a VM that has a locked VIF.
     XenAPI reference 5.5: without a MAC in the request, one is generated from the VM's mac_seed.
     """
     if created_vif(context) in pool.vifs:

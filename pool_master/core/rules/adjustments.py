@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from pool_master.core.log.context import Context
+from pool_master.core.rules.protected import drop_forbidden, role_of_actor
 from pool_master.core.rules.remaking import INFORMATION, Way, apply_fates
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.ranges import Record, clamp_record
@@ -23,18 +24,24 @@ ADJUSTMENTS_LISTED_MAX: Final = 20
 
 
 def adjust_record(
-    pool: Pool, context: Context, class_name: str, record: Record
+    pool: Pool, context: Context, class_name: str, record: Record, *, old: Record | None = None
 ) -> tuple[Record, list[Adjustment]]:
-    """Return the record as the pool stores it for this caller, and the changes that were made."""
-    return clamp_record(class_name, record)
+    """Return the record as the pool stores it for this caller, and the changes that were made.
+
+    A setting that the caller's role may not set gets its default, or its value in `old`, which is
+    the record that this one replaces.
+    """
+    permitted, dropped = drop_forbidden(role_of_actor(context.actor), record, old)
+    clamped, changes = clamp_record(class_name, permitted)
+    return clamped, [*dropped, *changes]
 
 
 def adjust_vm(
-    pool: Pool, context: Context, way: Way, config: VmConfig
+    pool: Pool, context: Context, way: Way, config: VmConfig, *, old: VmConfig | None = None
 ) -> tuple[VmConfig, list[Adjustment]]:
     """Return the settings of a VM that is created from `config`, and the adjustments among the changes."""
     settings = apply_fates(way, config, pool=pool, identity=context.command_id)
-    return adjust_record(pool, context, "VM", settings)
+    return adjust_record(pool, context, "VM", settings, old=old)
 
 
 def for_device(label: str, adjustments: Sequence[Adjustment]) -> list[Adjustment]:

@@ -76,7 +76,7 @@ TABLE: Final[Mapping[str, str]] = {
     "affinity":                      "kept  kept  kept  here  here  here  here  none",
     "suspend_SR":                    "none  kept  kept  here  here  here  here  none",
     PREFERRED:                       "kept  kept  kept  here  here  here  here  kept",
-    ALLOWED:                         "kept  kept  kept  here  here  here  here  kept",
+    ALLOWED:                         "kept  kept  own   here  here  here  here  kept",
     # Care: what the pool does for it, and what people have ordered or forbidden.
     "ha_restart_priority":           "kept  none  own   none  kept  none  none  kept",
     "ha_always_run":                 "none  none  own   none  none  none  none  none",

@@ -11,19 +11,31 @@ from pool_master.core.state.network import Network, NetworkConfig, Pif, Vif, Vif
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.protocol.messages import NicConfig
-from shared.xenapi.enums import NetworkDefaultLockingMode, VifLockingMode
+from shared.xenapi.enums import NetworkDefaultLockingMode, Role, VifLockingMode
 from shared.xenapi.errors import VmRequiresNetwork
 from shared.xenapi.refs import NULL_HOST, HostRef, PifRef, VifRef, VmRef, derive, derive_ref
 
 # The capability reported by hosts that can create bridges for internal networks, which connect only VMs.
 INTERNAL_NETWORKS: Final = "internal-networks"
 DEVICES: Final = tuple(str(number) for number in range(16))
+# The least role that may add, remove or move the VIFs of a VM that has a locked VIF.
+VIF_LOCK_ROLE: Final = Role.POOL_OPERATOR
 
 
 def vifs_of(pool: Pool, vm: VmRef) -> list[Vif]:
     """Return the VM's VIFs, in device order."""
     found = [pool.vifs[VifRef(ref)] for ref in pool.linked("VM.VIFs", vm)]
     return sorted(found, key=lambda vif: int(vif.config.device))
+
+
+def is_locked(vif: VifConfig) -> bool:
+    """Return whether the VIF's own locking mode restricts its traffic."""
+    return vif.locking_mode in {VifLockingMode.LOCKED, VifLockingMode.DISABLED}
+
+
+def has_locked_vif(pool: Pool, vm: VmRef) -> bool:
+    """Return whether any VIF of the VM is locked or disabled."""
+    return any(is_locked(vif.config) for vif in vifs_of(pool, vm))
 
 
 def free_devices(pool: Pool, vm: VmRef) -> tuple[str, ...]:
@@ -33,13 +45,13 @@ def free_devices(pool: Pool, vm: VmRef) -> tuple[str, ...]:
 
 
 def copies_of_vifs(
-    pool: Pool, source: VmRef, made: VmRef, seed: str, identity: str
+    vifs: list[VifConfig], made: VmRef, seed: str, identity: str
 ) -> list[nev.VifCreated]:
     """Return the VIFs of a clone or copy: the source's, with addresses made from the new VM's `seed`, as xapi does."""
     copies = []
-    for vif in vifs_of(pool, source):
-        mac = generated_mac(seed, int(vif.config.device))
-        config = changed(vif.config, VM=made, MAC=mac)
+    for vif in vifs:
+        mac = generated_mac(seed, int(vif.device))
+        config = changed(vif, VM=made, MAC=mac)
         copies.append(new_vif(identity, config, is_mac_generated=True))
     return copies
 

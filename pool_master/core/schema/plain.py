@@ -31,6 +31,10 @@ PLAIN_VM: Final[dict[str, Any]] = {
     "recommendations": "",
 }
 
+# Marks a record for VM.create as the description of an existing VM, such as one in an OVF file. The
+# pool removes and reports the settings that the caller may not set, instead of refusing the call.
+IMPORTED_RECORD: Final = {"uuid": "00000000-0000-0000-0000-000000000000"}
+
 # As XenServer marks the devices whose disks end with their VM.
 OWNER: Final = "owner"
 # But for its VM and its VDI.

@@ -26,6 +26,7 @@ from shared.xenapi.enums import (
     NetworkDefaultLockingMode,
     NetworkOperation,
     NetworkPurpose,
+    Role,
     VifLockingMode,
 )
 from shared.xenapi.refs import (
@@ -66,7 +67,10 @@ class NetworkConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     tags: Annotated[tuple[str, ...], rw("user-specified tags for categorization purposes")] = ()
     purpose: Annotated[
         tuple[NetworkPurpose, ...],
-        constructor("nbd: backup programs may read snapshots by NBD from hosts in this network"),
+        constructor(
+            "nbd: backup programs may read snapshots by NBD from hosts in this network",
+            role=Role.POOL_ADMIN,
+        ),
     ] = (NetworkPurpose.NBD,)
     default_locking_mode: Annotated[
         NetworkDefaultLockingMode,
@@ -110,13 +114,18 @@ class VifConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     qos_algorithm_params: Annotated[StringMap, rw("parameters of it; stored only")] = NO_ENTRIES
     locking_mode: Annotated[
         VifLockingMode,
-        constructor("unlocked: all passes; locked: only what is allowed; disabled: nothing"),
+        constructor(
+            "unlocked: all passes; locked: only what is allowed; disabled: nothing",
+            role=Role.POOL_OPERATOR,
+        ),
     ] = VifLockingMode.NETWORK_DEFAULT
     ipv4_allowed: Annotated[
-        tuple[str, ...], constructor("the IPv4 addresses that a locked VIF may have")
+        tuple[str, ...],
+        constructor("the IPv4 addresses that a locked VIF may have", role=Role.POOL_OPERATOR),
     ] = ()
     ipv6_allowed: Annotated[
-        tuple[str, ...], constructor("the IPv6 addresses that a locked VIF may have")
+        tuple[str, ...],
+        constructor("the IPv6 addresses that a locked VIF may have", role=Role.POOL_OPERATOR),
     ] = ()
     trunks: Annotated[
         tuple[int, ...],

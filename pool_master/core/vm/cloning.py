@@ -13,9 +13,12 @@ from pool_master.core.devices.vtpm import vtpm_of_template
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.adjustments import for_device, report_adjustments
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.disks import disks_of, hosts_reaching, vbds_of_vm, vdi_in
+from pool_master.core.rules.inheritance import cloned_settings, inherited_vifs
 from pool_master.core.rules.lookup import sr_of
+from pool_master.core.rules.protected import drop_privileges, role_of_actor, role_of_task
 from pool_master.core.rules.remaking import Way, remade
 from pool_master.core.rules.scopes import put_into
 from pool_master.core.rules.sr_types import check_keeps_disks
@@ -136,7 +139,8 @@ def _accept(
         return []
     if not new_disks:
         done = ev.TaskSucceeded(task=context.task, result=f"<value>{new}</value>")
-        made = _new_vm(pool, vm, context.command_id, new_name, {})
+        role = role_of_actor(context.actor)
+        made = _new_vm(pool, vm, context.command_id, new_name, {}, role=role)
         return [*made, done]
     srs = [new_disk.config.SR for new_disk in new_disks] + [
         pool.vdis[new_disk.source].config.SR for new_disk in new_disks
@@ -162,19 +166,28 @@ def vm_made(
 ) -> list[ev.Event]:
     """Return the events that create the new VM, once all its disks are complete."""
     disks = {new_disk.source: new_disk.vdi for new_disk in operation.new_disks}
-    created, *devices = _new_vm(pool, vm, operation.identity, new_name, disks)
+    role = role_of_task(pool, operation.task)
+    created, *devices = _new_vm(pool, vm, operation.identity, new_name, disks, role=role)
     assert isinstance(created, ev.VmCreated)
     assert isinstance(operation.arguments, args.Clone)
     return [*put_into(pool, created, operation.arguments.scope), *devices]
 
 
 def _new_vm(
-    pool: Pool, vm: Vm, identity: str, new_name: str, disks: dict[VdiRef, VdiRef]
+    pool: Pool, vm: Vm, identity: str, new_name: str, disks: dict[VdiRef, VdiRef], *, role: Role
 ) -> list[ev.Event]:
-    created = new_vm(identity, _config(pool, vm, identity, new_name))
-    seed = created.config.other_config["mac_seed"]
-    vifs = copies_of_vifs(pool, vm.ref, created.vm, seed, identity)
-    return [created, *vifs, *copies_of_vbds(pool, vm.ref, created.vm, disks, identity)]
+    config, adjustments = cloned_settings(pool, vm, _config(pool, vm, identity, new_name), role)
+    created, configs = new_vm(identity, config), []
+    for vif in inherited_vifs(pool, vm, role):
+        permitted, dropped = drop_privileges(role, vif.config)
+        configs.append(permitted)
+        adjustments += for_device(f"VIF {permitted.device}", dropped)
+    return [
+        created,
+        *copies_of_vifs(configs, created.vm, config.other_config["mac_seed"], identity),
+        *copies_of_vbds(pool, vm.ref, created.vm, disks, identity),
+        *report_adjustments(created.uuid, config.name_label, adjustments, identity),
+    ]
 
 
 def copies_of_vbds(

@@ -54,7 +54,9 @@ def create(pool: Pool, context: Context, args: Annotated[NewVm, record_of("VM")]
     Fields of the record that the constructor does not know are ignored. VCPUs, devices and the order of memory's bounds
     are checked at start; now only that there is memory enough for a guest, or none, for it to be set later. The new VM is
     Halted, whatever power_state says; a message tells of one that was Suspended, because a resume can read only memory that
-    this pool has saved for the same VM. XenAPI reference 1.2; a repeated request creates nothing.
+    this pool has saved for the same VM. A setting whose setter requires a higher role than the caller's is refused; if the
+    record was read with get_record, the setting is removed instead, and a message reports that.
+    XenAPI reference 1.2; a repeated request creates nothing.
     """
     if created_vm(context) in pool.vms:
         return []

@@ -88,9 +88,10 @@ def hold_replica(
         raise InvalidValue("source", source)
     _check_uuid(uuid)
     config = VmConfig(**{name: getattr(args, name) for name in CONSTRUCTOR_MEMBERS})
-    config, adjustments = adjust_vm(pool, context, Way.STANDBY, config)
-    why = f"{A_REPLICA}{source} runs this VM, and `vmpool site failover` lets it go on here"
     held = pool.vms.get(VmRef(pool.uuids.get(("VM", uuid), "")))
+    old = None if held is None else held.config
+    config, adjustments = adjust_vm(pool, context, Way.STANDBY, config, old=old)
+    why = f"{A_REPLICA}{source} runs this VM, and `vmpool site failover` lets it go on here"
     # What this pool has noted about the replica, and what somebody here wants of it, is none of the other pool's business.
     noted = {k: v for k, v in held.config.other_config.items() if _is_mark(k)} if held else {}
     config = changed(

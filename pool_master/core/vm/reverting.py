@@ -6,20 +6,25 @@ that the revert replaces are deleted afterwards; disks that were added since the
 
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.adjustments import report_adjustments
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.defects import despite_defects, failed_by_defect, named
 from pool_master.core.rules.disks import disks_of, merge_error, vbds_of_vdi, vbds_of_vm, vdi_in
+from pool_master.core.rules.inheritance import inherited_vifs
 from pool_master.core.rules.lookup import vm_of
+from pool_master.core.rules.protected import drop_forbidden, role_of_actor, role_of_task
 from pool_master.core.rules.remaking import Way, remade
 from pool_master.core.rules.scopes import with_rights_of
 from pool_master.core.rules.storage_operations import vdi_operation_error
-from pool_master.core.rules.vifs import vifs_of
+from pool_master.core.rules.vifs import new_vif, vifs_of
 from pool_master.core.rules.vm_operations import guard_vm
+from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.changed import changed
@@ -31,10 +36,15 @@ from pool_master.core.storage.vdi import cloned_disk, unused_vdi
 from pool_master.core.vm.checkpoints import memory_copied, names_in_domain
 from pool_master.core.vm.cloning import vbd_of_new_vm
 from pool_master.core.vm.shutdown import hard_shutdown
-from pool_master.core.vm.snapshots import host_for_disks, vifs_as_they_are
+from pool_master.core.vm.snapshots import host_for_disks
 from shared.xenapi.enums import PowerState, Role, VdiOperation, VmOperation
 from shared.xenapi.errors import TaskCancelled, VmBadPowerState, XenApiError
 from shared.xenapi.refs import NULL_SR, VdiRef, VmRef
+
+_NO_MEMORY: Final = Adjustment(
+    "The checkpoint's memory state",
+    "it would resume without the current VIF locks. The VM is halted, and the checkpoint is unchanged",
+)
 
 
 @call(operation, operation=VmOperation.REVERT, role=Role.VM_POWER_ADMIN, errors=("SR_FULL",))
@@ -42,6 +52,7 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
     """Reverts the VM of this snapshot to its state at that time. A VM that is not Halted is shut down first, by force.
 
     From a checkpoint, the VM is Suspended afterwards, and its guest goes on at that time when it is resumed.
+    The VM keeps its allowed-hosts, its VIFs if one of them is locked, and the settings that the caller may not set.
     XenAPI reference 1.4; until all new disks are complete, only the VM's power state changes.
     """
     guard_vm(snapshot, VmOperation.REVERT)
@@ -53,18 +64,21 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
         cloned_disk(pool, context, unused_vdi(pool, vdi_in(pool, vbd), VdiOperation.CLONE), number)
         for number, vbd in enumerate(disks_of(pool, snapshot))
     )
-    if snapshot.power_state is PowerState.SUSPENDED:
+    role = role_of_actor(context.actor)
+    first: list[ev.Event] = []
+    if snapshot.power_state is PowerState.SUSPENDED and _has_other_vifs(pool, snapshot, role):
+        first += report_adjustments(vm.uuid, vm.config.name_label, [_NO_MEMORY], context.command_id)
+    elif snapshot.power_state is PowerState.SUSPENDED:
         new_disks = (*new_disks, memory_copied(pool, snapshot, context, len(new_disks)))
     arguments = args.Revert(vm_operation=VmOperation.REVERTING, snapshot=snapshot.ref)
-    first: list[ev.Event] = []
     if vm.power_state is not PowerState.HALTED:
         own = f"{context.command_id}/shutdown"
         shutdown = replace(context, command_id=own, label="VM.hard_shutdown")
-        first = hard_shutdown(pool, shutdown, vm)
+        first += hard_shutdown(pool, shutdown, vm)
         arguments = changed(arguments, shutdown=shutdown.task)
     elif not new_disks:
         done = ev.TaskSucceeded(task=context.task)
-        return [*_reverted(pool, vm, snapshot, context.command_id, {}), done]
+        return [*first, *_reverted(pool, vm, snapshot, context.command_id, {}, role=role), done]
     accepted = accept_storage(
         context,
         StorageTask.CLONE,
@@ -75,6 +89,15 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
         arguments=arguments,
     )
     return [*first, accepted]
+
+
+def _has_other_vifs(pool: Pool, checkpoint: Vm, role: Role) -> bool:
+    """Return whether the reverted VM gets other VIFs than its saved memory image would resume with."""
+    saved, restored = (
+        [changed(vif.config, VM=checkpoint.ref) for vif in vifs]
+        for vifs in (vifs_of(pool, checkpoint.ref), inherited_vifs(pool, checkpoint, role))
+    )
+    return saved != restored
 
 
 def decide_reverts(pool: Pool, _context: Context) -> list[ev.Event]:
@@ -112,7 +135,8 @@ def revert_made(
 ) -> list[ev.Event]:
     """Return the events that revert the VM, once all its new disks are complete, and delete the old disks."""
     disks = {new_disk.source: new_disk.vdi for new_disk in operation.new_disks}
-    events = _reverted(pool, vm, snapshot, operation.identity, disks)
+    role = role_of_task(pool, operation.task)
+    events = _reverted(pool, vm, snapshot, operation.identity, disks, role=role)
     for number, source in enumerate(disks):
         old = pool.vdis.get(pool.vdis[source].snapshot_of)
         if old is None:
@@ -128,13 +152,14 @@ def revert_made(
 
 
 def _reverted(
-    pool: Pool, vm: Vm, snapshot: Vm, identity: str, disks: dict[VdiRef, VdiRef]
+    pool: Pool, vm: Vm, snapshot: Vm, identity: str, disks: dict[VdiRef, VdiRef], *, role: Role
 ) -> list[ev.Event]:
     now, then = vm.config, with_rights_of(pool, snapshot.config, vm.config)
     config = changed(
         remade(Way.REVERT, then, pool=pool, identity=identity, name=now.name_label, own=now),
         is_a_template=now.is_a_template,
     )
+    config, adjustments = drop_forbidden(role, config, now)
     if snapshot.suspend_VDI in disks:
         # As after VM.suspend: nobody is to start a suspended VM but its user.
         config = changed(config, ha_always_run=False)
@@ -144,7 +169,11 @@ def _reverted(
     for number, vbd in enumerate(vbds_of_vm(pool, snapshot.ref)):
         vdi = disks.get(vbd.config.VDI, vbd.config.VDI)
         events.append(vbd_of_new_vm(identity, number, changed(vbd.config, VM=vm.ref, VDI=vdi)))
-    vifs = vifs_as_they_are(pool, snapshot.ref, vm.ref, identity)
+    events += report_adjustments(vm.uuid, now.name_label, adjustments, f"{identity}/settings")
+    vifs = [
+        new_vif(identity, changed(vif.config, VM=vm.ref), is_mac_generated=vif.MAC_autogenerated)
+        for vif in inherited_vifs(pool, snapshot, role)
+    ]
     if snapshot.suspend_VDI not in disks:
         return [*events, *vifs]
     memory = ev.VmMemorySet(

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Protocol
 
+from pool_master.core.api.authorization import decide_authorized
 from pool_master.core.api.reach import kept_in_scope, role_in_call
 from pool_master.core.api.session import Session
 from pool_master.core.log.context import Context
@@ -155,7 +156,9 @@ class Caller:
             if rights := rights_of(self.session, pool):
                 role = role_in_call(rights, method, self.message, self.values)
                 context = replace(context, actor=changed(context.actor, role=role.value))
-            events = decide(pool, request, context)
+            events = decide_authorized(
+                pool, context, message=self.message, request=request, values=self.values
+            )
             # Replicas have the tags that their own pool has given them.
             if self.session.role is not Role.REPLICATOR:
                 assert_scopes_kept(pool, events, method)

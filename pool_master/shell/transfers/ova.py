@@ -18,7 +18,7 @@ from urllib.parse import unquote
 from pool_master.core.log.context import Context
 from pool_master.core.rules.counterparts import counterpart
 from pool_master.core.rules.sr_types import check_keeps_disks
-from pool_master.core.schema.plain import OWN_VBD, PLAIN_VM, disk_record
+from pool_master.core.schema.plain import IMPORTED_RECORD, OWN_VBD, PLAIN_VM, disk_record
 from pool_master.core.storage.vdi import created_vdi
 from pool_master.core.vm.creation import created_vm
 from pool_master.shell.transfers.access import ClientTask, TransferCaller
@@ -211,6 +211,7 @@ class OvaImport:
         left_out = f"Imported without {'; '.join(vm.left_out)}." if vm.left_out else ""
         return {
             **PLAIN_VM,
+            **IMPORTED_RECORD,
             "name_label": self._name_of(vm),
             "name_description": left_out,
             "memory_static_max": memory,

@@ -1,0 +1,155 @@
+"""Checks the effect of every call against the roles of protected settings (I37, ADR 70).
+
+A role check in a setter does not cover `create`, an import, or a message that is added later. This
+module therefore applies a call's events to a fork of the pool, and compares each changed record
+with its previous state. The check does not depend on the message, so no message can bypass it.
+
+Messages that copy or import a VM remove forbidden settings themselves and report that
+(rules/adjustments.py, rules/inheritance.py). If such a message misses a setting, the call fails here.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import chain
+from typing import Any
+
+from pool_master.core.apply.transaction import Draft
+from pool_master.core.log.context import Context
+from pool_master.core.log.events import Event
+from pool_master.core.rules.adjustments import for_device, report_adjustments
+from pool_master.core.rules.inheritance import current_vm, inherited_vifs
+from pool_master.core.rules.protected import (
+    RESTRICTIONS,
+    ProtectedSetting,
+    forbidden_changes,
+    reset_settings,
+    role_of_actor,
+)
+from pool_master.core.rules.vifs import VIF_LOCK_ROLE, has_locked_vif, vifs_of
+from pool_master.core.schema.adjustment import Adjustment
+from pool_master.core.schema.datamodel import Kind, Message
+from pool_master.core.state.network import Vif, VifConfig
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.vm import Vm
+from shared.xenapi.enums import Role
+from shared.xenapi.errors import PermissionDenied
+from shared.xenapi.refs import VmRef
+
+
+def decide_authorized(
+    pool: Pool, context: Context, *, message: Message, request: Any, values: Sequence[Any]
+) -> list[Event]:
+    """Decide a call, and return its events if they change only what the caller's role may change.
+
+    Args:
+        request: The call's typed parameters.
+        values: The same parameters as the client sent them.
+
+    Raises:
+        PermissionDenied: The call would change a protected setting, or bypass a VIF lock.
+    """
+    assert message.decide is not None
+    role, method = role_of_actor(context.actor), context.label.removeprefix("Async.")
+    adjustments: list[Adjustment] = []
+    if message.name == "create" and message.parameters[0].type.kind is Kind.RECORD:
+        request, adjustments = _without_copied_settings(pool, role, message, request, values[0])
+    draft = Draft(pool, context)
+    draft.add(*message.decide(pool, request, context))
+    source = pool.vms.get(VmRef(values[0])) if values and isinstance(values[0], str) else None
+    touched = dict.fromkeys(chain.from_iterable(draft.touched))
+    for class_name, ref in touched:
+        old, new = (each.tables.get(class_name, {}).get(ref) for each in (pool, draft.pool))
+        for setting in _violations(pool, draft.pool, role, old=old, new=new, source=source):
+            text = f"the call would set {setting.name}, which requires the role {setting.role}"
+            raise PermissionDenied(method, f"{text}: use the default, or ask an administrator")
+        if class_name == "VIF" and not role.includes(VIF_LOCK_ROLE) and (vif := new or old):
+            _assert_locks_kept(pool, draft.pool, vif.config.VM, method)
+    return [*draft.events, *_report(draft, request, adjustments)]
+
+
+def _violations(
+    before: Pool, after: Pool, role: Role, *, old: Any, new: Any, source: Vm | None
+) -> Iterator[ProtectedSetting]:
+    """Yield the settings of one record that `role` may not change from `old` to `new`."""
+    if new is None or new is old:
+        return
+    origin: Any = None
+    if old is None and isinstance(new, Vm | Vif):
+        vm = new if isinstance(new, Vm) else after.vms[new.config.VM]
+        if vm.is_a_snapshot and vm.ref not in before.vms:
+            return  # A snapshot cannot run. Its settings are checked at a clone or a revert.
+        if isinstance(new, Vif):
+            # A revert replaces each VIF by a new object with the same device number.
+            old = _with_device(vifs_of(before, vm.ref), new)
+            origin = source and _with_device(inherited_vifs(before, source, role), new)
+        else:
+            origin = source
+    yield from forbidden_changes(role, new, old)
+    if isinstance(old, Vif) and old.config.network != new.config.network:
+        old = None  # An operator has granted the VIF's settings for its previous network only.
+    if (config := getattr(new, "config", None)) is None:
+        return
+    origins = [origin, current_vm(before, origin)] if isinstance(origin, Vm) else [origin]
+    for setting in forbidden_changes(role, config, old and old.config):
+        is_inherited = any(x and not setting.differs(config, x.config) for x in origins)
+        if not (is_inherited and setting.name in RESTRICTIONS):
+            yield setting
+
+
+def _with_device(vifs: list[Vif], other: Vif) -> Vif | None:
+    return next((vif for vif in vifs if vif.config.device == other.config.device), None)
+
+
+def _assert_locks_kept(before: Pool, after: Pool, ref: VmRef, method: str) -> None:
+    """Refuse to add, remove or move a VIF of a VM that has a locked VIF, or to change a MAC address.
+
+    A lock on one VIF has no effect if the VM can use another VIF instead.
+    """
+    if ref not in after.vms or not has_locked_vif(before, ref):
+        return
+    if _connections(before, ref) != _connections(after, ref):
+        raise PermissionDenied(
+            method,
+            f"{before.vms[ref].config.name_label} has a locked VIF, so adding, removing or moving"
+            f" its VIFs requires the role {VIF_LOCK_ROLE}: ask an administrator",
+        )
+
+
+def _connections(pool: Pool, vm: VmRef) -> list[tuple[str, str, str]]:
+    return [(x.config.device, x.config.network, x.config.MAC) for x in vifs_of(pool, vm)]
+
+
+def _without_copied_settings(
+    pool: Pool, role: Role, message: Message, request: Any, members: dict[str, Any]
+) -> tuple[Any, list[Adjustment]]:
+    """Remove the forbidden settings that a client has only read from another object.
+
+    Clients pass the result of `get_record` to `create`, and such a record has a uuid. A value that
+    the client has changed in the record stays in the request, and is refused.
+    """
+    parameter, uuid = message.parameters[0], members.get("uuid")
+    if not uuid or not isinstance(uuid, str):
+        return request, []
+    class_name, record = parameter.type.name, getattr(request, parameter.name)
+    ref = pool.uuids.get((class_name, uuid))
+    original = ref and pool.tables[class_name][ref]
+    copied = [
+        setting
+        for setting in forbidden_changes(role, record)
+        if not original or not setting.differs(record, getattr(original, "config", original))
+    ]
+    record, adjustments = reset_settings(record, copied)
+    return replace(request, **{parameter.name: record}), adjustments
+
+
+def _report(draft: Draft, request: Any, adjustments: list[Adjustment]) -> Sequence[Event]:
+    """Return the message about the removed settings, for the new VM or the VM of the new VIF."""
+    if not adjustments:
+        return []
+    if isinstance(request.args, VifConfig):
+        adjustments = for_device(f"VIF {request.args.device}", adjustments)
+    touched = chain.from_iterable(draft.touched)
+    vm = next((draft.pool.vms[VmRef(ref)] for name, ref in touched if name == "VM"), None)
+    if vm is None:
+        return []
+    return report_adjustments(vm.uuid, vm.config.name_label, adjustments, draft.context.command_id)
