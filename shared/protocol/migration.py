@@ -8,6 +8,7 @@ from typing import ClassVar
 from msgspec import Struct, field
 
 from shared.protocol.action import Action
+from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostsAuthority
 from shared.protocol.devices import NicConfig
 from shared.protocol.storage import DiskConfig, DiskOrder
@@ -21,7 +22,8 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
     `above` has an image for each device if the disks there are built on others that hold the same: then they get only what
     the guest has written above it, or all, if it does not write right above each of these any more.
     `drives` are emptied before, as the destination lacks their CDs. `nics` are its network interfaces as the destination
-    has them, if that is a host of another pool; `authority` is that pool's.
+    has them, if that is a host of another pool; `authority` is that pool's, and `address_policy` limits the URIs that it
+    has supplied.
     """
 
     needs_lease: ClassVar[bool] = True
@@ -36,6 +38,7 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
     above: dict[str, str] = field(default_factory=dict)
     drives: tuple[DiskConfig, ...] = ()
     authority: HostsAuthority = HostsAuthority()
+    address_policy: AddressPolicy | None = None
 
 
 class SettleMigration(Action, frozen=True, kw_only=True):

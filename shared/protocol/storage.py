@@ -5,6 +5,7 @@ from typing import ClassVar, Final
 from msgspec import Struct, field
 
 from shared.protocol.action import Action
+from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostsAuthority
 from shared.protocol.sr_places import RbdAccess
 from shared.protocol.vtpm import CopyVtpm
@@ -154,7 +155,7 @@ class MakeDisks(Action, frozen=True, kw_only=True):
 
     With a `post_install` script, existing disks are deleted first, because an interrupted run may have changed them. If the
     script fails, all are deleted. `authority` is that of the pool from which the VM comes, if
-    it is another one.
+    it is another one. `address_policy` limits the URLs from which the disks are read.
     """
 
     needs_lease: ClassVar[bool] = True
@@ -163,6 +164,7 @@ class MakeDisks(Action, frozen=True, kw_only=True):
     post_install: PostInstall | None = None
     vtpm: CopyVtpm | None = None
     authority: HostsAuthority = HostsAuthority()
+    address_policy: AddressPolicy = AddressPolicy()
 
 
 class DeleteDisk(Action, frozen=True, kw_only=True):

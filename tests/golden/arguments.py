@@ -3,10 +3,11 @@
 from typing import Final
 
 from pool_master.core.state import arguments as args
+from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostsAuthority
 from shared.protocol.migration import MigrateDomain
 from shared.xenapi.enums import OnCrashBehaviour, VmOperation, VmTrigger
-from shared.xenapi.refs import NetworkRef, SrRef, VdiRef, VifRef
+from shared.xenapi.refs import NetworkRef, SrRef, SubjectRef, VdiRef, VifRef
 from tests.support.facts import OTHER_VM, task
 
 _VDI: Final = VdiRef("OpaqueRef:vdi")
@@ -43,6 +44,10 @@ OF_VMS: Final[tuple[args.VmArguments, ...]] = (
         contents={_VDI: "https://192.0.2.2/secret"},
         authority=HostsAuthority(certificate="-----BEGIN", revoked="-----BEGIN"),
         allocated={_VDI: 1},
+        terms=args.TicketTerms(
+            subjects={SubjectRef("OpaqueRef:subject"): "digest"},
+            address_policy=AddressPolicy(pool_addresses=("192.0.2.1",), is_unrestricted=True),
+        ),
     ),
     args.Vcpus(VCPUs_at_startup=2),
     args.Scheduler(params={"weight": "9"}),

@@ -25,6 +25,7 @@ from host_agent.shell.ports.hypervisor import (
 )
 from host_agent.shell.ports.storage import Work
 from host_agent.shell.storage.bulk_writes import claim_for_copies
+from shared.protocol.foreign_addresses import checked_destination
 from shared.protocol.messages import (
     ChangeMedium,
     DiskSeen,
@@ -84,11 +85,12 @@ class MigrationRun:
             tasks.start_soon(self._cancel_when_interrupted)
             tasks.start_soon(self._end_at_hand_over)
             try:
-                for drive in self._action.drives:
+                action = await checked_destination(self._action)
+                for drive in action.drives:
                     await self._hypervisor.change(*self._turn.domain, ChangeMedium(disk=drive))
                 with self._foreign.accepted(self._vm_uuid, self._action.authority, stays=False):
                     await self._hypervisor.migrate(
-                        self._vm_uuid, self._incarnation, self._action, self._report_progress
+                        self._vm_uuid, self._incarnation, action, self._report_progress
                     )
             except (XenApiError, HypervisorUnavailable) as raised:
                 error = raised

@@ -7,12 +7,15 @@ not scanned: nobody would scan it again afterwards.
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from msgspec.structs import replace
+
 from host_agent.shell.commands.carries_out import Host, Result, carries_out
 from host_agent.shell.commands.live_copies import copy_live
 from host_agent.shell.commands.live_snapshots import resize, snapshot_live
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.storage import Work
 from host_agent.shell.storage import iso_uploads
+from shared.protocol.foreign_addresses import checked_disk_url
 from shared.protocol.messages import HostCommand
 from shared.protocol.sr_places import ISO
 from shared.protocol.storage import (
@@ -82,6 +85,7 @@ async def _(host: Host, pending: PendingCommand, make: MakeDisks) -> Result:
     if make.orders and make.orders[0].storage.type == ISO:
         return await iso_uploads.make(make.orders[0])  # VDI.create, which makes one
     vm_uuid = pending.command.vm_uuid
+    make = replace(make, orders=tuple([await _with_checked_source(x, make) for x in make.orders]))
     with (
         _making(host, pending) as work,
         host.foreign.accepted(vm_uuid, make.authority, stays=True),
@@ -94,6 +98,13 @@ async def _(host: Host, pending: PendingCommand, make: MakeDisks) -> Result:
         host.incoming_disks.expect(pending.command.task, make.orders)
         await _copy_vtpm(host, make.vtpm)
         return made
+
+
+async def _with_checked_source(order: DiskOrder, make: MakeDisks) -> DiskOrder:
+    """Apply the address policy to a disk that is read from another pool."""
+    if not order.source or order.source_storage is not None:
+        return order
+    return replace(order, source=await checked_disk_url(order.source, make.address_policy))
 
 
 @carries_out

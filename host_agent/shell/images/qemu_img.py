@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
-from urllib.parse import urlsplit
+from urllib.parse import parse_qsl, urlsplit
 
 from host_agent.shell.ports.storage import (
     CANCEL_POLL_INTERVAL_S,
@@ -29,6 +29,7 @@ from host_agent.shell.ports.storage import (
 )
 from shared.process.confined import CHECK_S_MAX, start_confined
 from shared.protocol.disk_locks import lock_error
+from shared.protocol.foreign_addresses import TLS_HOSTNAME
 from shared.protocol.sr_places import RbdAccess, host_and_port
 from shared.protocol.storage import DiskOrder, StorageConfig
 from shared.xenapi.errors import SrBackendFailure
@@ -93,6 +94,8 @@ def exported_place(url: str) -> ImagePlace:
     options["file.export"] = parts.path.removeprefix("/")
     if parts.scheme == "nbds":
         options[TLS_OPTION] = TLS_ID
+        if name := dict(parse_qsl(parts.query)).get(TLS_HOSTNAME):
+            options["file.tls-hostname"] = name
     return ImagePlace(options=options)
 
 

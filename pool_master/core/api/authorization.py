@@ -13,6 +13,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any
 
+from pool_master.core.api.accessors import NO_RECORDS
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
@@ -58,7 +59,7 @@ def decide_authorized(
     source = pool.vms.get(VmRef(values[0])) if values and isinstance(values[0], str) else None
     touched = dict.fromkeys(chain.from_iterable(draft.touched))
     for class_name, ref in touched:
-        old, new = (each.tables.get(class_name, {}).get(ref) for each in (pool, draft.pool))
+        old, new = (each.tables.get(class_name, NO_RECORDS).get(ref) for each in (pool, draft.pool))
         for setting in _violations(pool, draft.pool, role, old=old, new=new, source=source):
             text = f"the call would set {setting.name}, which requires the role {setting.role}"
             raise PermissionDenied(method, f"{text}: use the default, or ask an administrator")

@@ -24,7 +24,12 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log import vtpm_events as vev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.adjustments import adjust_vm, report_adjustments
+from pool_master.core.rules.adjustments import (
+    adjust_record,
+    adjust_vm,
+    for_device,
+    report_adjustments,
+)
 from pool_master.core.rules.compatibility import compatibility_error
 from pool_master.core.rules.disks import (
     copies_of,
@@ -37,8 +42,10 @@ from pool_master.core.rules.domains import has_machine, started
 from pool_master.core.rules.lookup import network_of, sr_of
 from pool_master.core.rules.placement import host_error, needs_of
 from pool_master.core.rules.remaking import Way, changes_of, told
+from pool_master.core.rules.revocation import changed_subjects
 from pool_master.core.rules.sr_types import made_as, named_as
 from pool_master.core.rules.vifs import new_vif, nics_on
+from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
 from pool_master.core.state.changed import changed
@@ -91,7 +98,12 @@ UNDONE: Final = ((TaskCancelled.code,), (VmMigrateFailed.code,))
 
 
 def decide_request(
-    pool: Pool, request: MigrationRequest, host: HostRef, context: Context
+    pool: Pool,
+    request: MigrationRequest,
+    host: HostRef,
+    context: Context,
+    *,
+    terms: args.TicketTerms = args.TicketTerms(),
 ) -> list[ev.Event]:
     """Return the events for what the other pool asks; a repeated request gives none.
 
@@ -105,7 +117,7 @@ def decide_request(
         is_new = request.stage is Stage.PREPARE and context.task not in pool.tasks
         if request.sent is None or not (is_new or request.stage is Stage.CHECK):
             return []
-        created = _created(pool, request.sent, host, context)
+        created = _created(pool, request.sent, host, context, terms=terms)
         return created if is_new else []
     assert isinstance(operation, Operation)
     phase = phase_of(operation)
@@ -138,31 +150,53 @@ def decide_unheard(pool: Pool, task: TaskRef) -> list[ev.Event]:
     return _undone(pool, operation, TaskCancelled(task))
 
 
+def is_revoked(pool: Pool, task: TaskRef) -> bool:
+    """Return whether the account that authorized a migration has been changed or removed since."""
+    operation = pool.operations.get(task)
+    if not isinstance(operation, Operation) or not isinstance(operation.arguments, args.Incoming):
+        return False
+    return bool(changed_subjects(pool, operation.arguments.terms.subjects))
+
+
+def decide_revoked(pool: Pool, task: TaskRef) -> list[ev.Event]:
+    """Return the events that end a migration whose ticket was revoked, if that is certainly safe.
+
+    Once this pool is ready for the guest, the other pool may have passed step 4 of ADR 35, and
+    removing the VM would lose the guest. The other pool must then abandon or settle the migration.
+    """
+    operation = pool.operations.get(task)
+    is_preparing = isinstance(operation, Operation) and phase_of(operation) is Phase.PREPARE
+    return decide_unheard(pool, task) if is_preparing else []
+
+
 def _is_halted(operation: Operation) -> bool:
     return isinstance(operation.arguments, args.Incoming) and operation.arguments.is_halted
 
 
-def _created(pool: Pool, sent: SentVm, host: HostRef, context: Context) -> list[ev.Event]:
+def _created(
+    pool: Pool, sent: SentVm, host: HostRef, context: Context, *, terms: args.TicketTerms
+) -> list[ev.Event]:
     """Return the events that create the VM with its devices, and begin its migration."""
     if host == NULL_HOST:
-        raise OperationNotAllowed("call host.migrate_receive again: what it returned has expired")
+        raise OperationNotAllowed(
+            "call host.migrate_receive again: its ticket has expired or was revoked"
+        )
     _check_names(sent)
-    if known := pool.uuids.get(("VM", sent.uuid)):
-        raise DuplicateVm(known)
-    if any((x.host, x.vm_uuid) == (host, sent.uuid) for x in pool.stale_domains.values()):
-        raise OperationNotAllowed("that host has yet to drop an older copy of the VM")
+    _check_uuid_is_free(pool, sent.uuid, host)
     settings, adjustments = adjust_vm(pool, context, Way.LEAVES, sent.config)
     draft = Draft(pool, context)
     ref = created_vm(context)
     draft.add(new_vm(context.command_id, settings, uuid=sent.uuid))
     said = changes_of(Way.LEAVES, sent.config, settings)
     draft.add(*told(sent.uuid, settings.name_label, said, context.command_id))
+    vifs, of_vifs = _vifs(draft.pool, ref, sent, context)
+    adjustments += of_vifs
     draft.add(*report_adjustments(sent.uuid, settings.name_label, adjustments, context.command_id))
     if (vtpm := sent.vtpm) is not None:
         assert_new_vtpm(pool, sent.uuid)
         made = VtpmRef(derive_ref(context.command_id, "VTPM"))
         draft.add(vev.VtpmCreated(vtpm=made, uuid=vtpm.uuid, vm=ref, is_unique=vtpm.is_unique))
-    draft.add(*_vifs(pool, ref, sent, context))
+    draft.add(*vifs)
     vdis = _new_vdis(pool, ref, sent, context)
     draft.add(*vdis.values())
     for number, disk in enumerate(sent.disks):
@@ -181,15 +215,19 @@ def _created(pool: Pool, sent: SentVm, host: HostRef, context: Context) -> list[
         devices={disk.vbd.userdevice: disk.device for disk in sent.disks},
         is_halted=sent.is_halted,
         allocated=_allocated(sent, vdis),
-        contents={
-            created.vdi: sent.disks[number].content
-            for number, created in vdis.items()
-            if sent.is_halted
-        },
+        contents={x.vdi: sent.disks[n].content for n, x in vdis.items() if sent.is_halted},
+        terms=terms,
     )
     kind, incarnation = VmOperation.MIGRATE_SEND, sent.incarnation
     accepted = accept(vm, kind, context, host=host, incarnation=incarnation, arguments=arguments)
     return preserving_plan(pool, [*draft.events, changed(accepted, destination=host)], context)
+
+
+def _check_uuid_is_free(pool: Pool, uuid: str, host: HostRef) -> None:
+    if known := pool.uuids.get(("VM", uuid)):
+        raise DuplicateVm(known)
+    if any((x.host, x.vm_uuid) == (host, uuid) for x in pool.stale_domains.values()):
+        raise OperationNotAllowed("that host has yet to drop an older copy of the VM")
 
 
 def _allocated(sent: SentVm, vdis: dict[int, sev.VdiCreated]) -> dict[VdiRef, int]:
@@ -216,9 +254,16 @@ def _check_names(sent: SentVm) -> None:
         check_mac(vif.MAC)
 
 
-def _vifs(pool: Pool, vm: VmRef, sent: SentVm, context: Context) -> list[nev.VifCreated]:
-    configs = [changed(x, VM=vm, network=network_of(pool, x.network).ref) for x in sent.vifs]
-    return [new_vif(context.command_id, config) for config in configs]
+def _vifs(
+    pool: Pool, vm: VmRef, sent: SentVm, context: Context
+) -> tuple[list[nev.VifCreated], list[Adjustment]]:
+    created, adjustments = [], []
+    for vif in sent.vifs:
+        wanted = changed(vif, VM=vm, network=network_of(pool, vif.network).ref)
+        config, changes = adjust_record(pool, context, "VIF", wanted)
+        created.append(new_vif(context.command_id, config))
+        adjustments += for_device(f"VIF {vif.device}", changes)
+    return created, adjustments
 
 
 def _new_vdis(pool: Pool, vm: VmRef, sent: SentVm, context: Context) -> dict[int, sev.VdiCreated]:
@@ -324,7 +369,8 @@ def _there(pool: Pool, operation: Operation) -> MigrateDomain:
 def _make_disks(pool: Pool, operation: Operation, vm: Vm) -> HostAction | None:
     assert isinstance(operation.arguments, args.Incoming)
     made = make_disks(pool, operation, vm, operation.arguments.contents)
-    return None if made is None else changed(made, authority=operation.arguments.authority)
+    authority, policy = operation.arguments.authority, operation.arguments.terms.address_policy
+    return None if made is None else changed(made, authority=authority, address_policy=policy)
 
 
 def _wait(*_: object) -> None:

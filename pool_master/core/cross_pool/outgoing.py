@@ -187,7 +187,8 @@ def _next(pool: Pool, operation: Operation, vm: Vm, answer: MigrationAnswer) -> 
                 *release_waiting(pool, operation, vm, vm.resident_on),
             ]
         case Phase.PREPARE if answer.there is not None:
-            there = changed(answer.there, options=operation.arguments.options)
+            # `drives` and `above` name files of this pool's host, which the other pool must not choose.
+            there = changed(answer.there, options=operation.arguments.options, drives=(), above={})
             # Of a Halted VM, the other pool has all now: there is no guest that would have to move.
             step = Phase.SETTLE if operation.arguments.is_halted else Phase.MOVE
             return [ev.OperationAdvanced(task=task, step=step, host=vm.resident_on, there=there)]

@@ -6,6 +6,7 @@ Rule: they are parts of events, so the same is true of them (I20).
 from msgspec import Struct, field
 
 from pool_master.core.schema.datamodel import StringMap
+from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostsAuthority
 from shared.protocol.migration import MigrateDomain
 from shared.xenapi.enums import OnCrashBehaviour, VmOperation, VmTrigger
@@ -14,6 +15,7 @@ from shared.xenapi.refs import (
     NULL_VDI,
     NetworkRef,
     SrRef,
+    SubjectRef,
     TaskRef,
     VdiRef,
     VifRef,
@@ -106,6 +108,18 @@ class Outgoing(Arguments, frozen=True):
     there: MigrateDomain | None = None
 
 
+class TicketTerms(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The conditions under which a ticket of host.migrate_receive lets a VM arrive.
+
+    Attributes:
+        subjects: The digests of the subjects that gave the ticket's user a role (rules/revocation.py).
+        address_policy: The limits for the addresses from which the host reads the disks.
+    """
+
+    subjects: dict[SubjectRef, str] = field(default_factory=dict)
+    address_policy: AddressPolicy = AddressPolicy()
+
+
 class Incoming(Arguments, frozen=True):
     """Arguments of a migration from another pool: the new disks, and the names in the guest by userdevice.
 
@@ -123,6 +137,7 @@ class Incoming(Arguments, frozen=True):
     contents: dict[VdiRef, str] = field(default_factory=dict)
     authority: HostsAuthority = HostsAuthority()
     allocated: dict[VdiRef, int] = field(default_factory=dict)
+    terms: TicketTerms = TicketTerms()
 
 
 class Vcpus(Arguments, frozen=True):

@@ -79,11 +79,14 @@ class Api:
         """Begin to answer calls as the leader, and resume Async calls that have waited under the previous leader."""
         self._repeated = RepeatedCalls(services.writer.pool)
         services.writer.listeners.append(self.sessions.committed)
+        self.sessions.end_outdated(services.writer.pool)
         self.leader.begin(services)
         self._async_calls.go_on_with_all(services)
 
     def depose(self) -> None:
         """Stop answering as the leader; calls that wait for changes fail or look for the new leader."""
+        if self.leader.services is not None:
+            self.sessions.record_subjects(self.leader.services.writer.pool)
         self._async_calls.end()
         self.leader.end()
 

@@ -98,6 +98,7 @@ class ShellCalls:
         self._events = EventCalls(sessions, audit)
         self.nbd = NbdExports(measurements, sessions)
         self.tickets = Tickets()
+        sessions.revocation_listeners.append(self.tickets.revoke)
         self._join_tokens = join_tokens
 
     async def login(self, values: list[Any], peer: Peer, services: LeaderServices) -> str:
@@ -225,7 +226,7 @@ class ShellCalls:
                 return await self._handle_silent_host(caller, request, services)
             case MigrateReceive():
                 addresses = services.leadership_transfer.addresses()
-                return self.tickets.issue(services.writer.pool, request, caller.actor, addresses)
+                return self.tickets.issue(services.writer.pool, request, caller.session, addresses)
             case GetUnknownDomains(host=host):
                 return await services.unknown_domains.of_host(services.writer.pool, host)
             case GetUnresponsiveHosts():

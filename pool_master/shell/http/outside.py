@@ -8,17 +8,20 @@ server answers next. A redirection is an address like the first.
 import asyncio
 import http.client
 import io
-import socket
 import ssl
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager
 from functools import partial
-from ipaddress import IPv6Address, ip_address
 from typing import Final
 from urllib.parse import SplitResult, urljoin, urlsplit
 
+from pool_master.config import is_loopback
+from pool_master.core.state.pool import Pool
 from pool_master.shell.http.addresses import netloc_of
+from shared.process.outbound import is_permitted, resolve
+from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.names import is_url
+from shared.xenapi.enums import Role
 from shared.xenapi.errors import ImportFailed
 
 REDIRECTIONS_MAX: Final = 5
@@ -42,26 +45,35 @@ def anywhere(_address: str) -> bool:
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-def is_reachable(address: str, own: Collection[str]) -> bool:
-    """Return whether users may have a master connect to this address; `own` are those of the pool's machines."""
-    found = ip_address(address.partition("%")[0])
-    if isinstance(found, IPv6Address) and found.ipv4_mapped:
-        found = found.ipv4_mapped
-    is_special = (
-        found.is_loopback
-        or found.is_link_local
-        or found.is_unspecified
-        or found.is_multicast
-        or found.is_reserved
-    )
-    return not is_special and str(found) not in own
-
-
 async def reach_beyond(machines: Iterable[str]) -> Reach:
     """Return what users may reach: nothing of the master's own, nor of these machines, which are the pool's."""
+    return partial(is_permitted, pool_addresses=await _resolve_all(machines))
+
+
+def machines_of(pool: Pool, masters: Iterable[str]) -> list[str]:
+    """Return the addresses or names of the pool's hosts and masters, some with a port."""
+    hosts = [each for host in pool.hosts.values() for each in (host.address, host.peer_address)]
+    return [*hosts, *masters]
+
+
+def is_local_pool(pool: Pool) -> bool:
+    """Return whether the pool can be reached only from its own machine, as after `vmpool up`."""
+    return is_loopback(urlsplit(pool.master_url).hostname or "")
+
+
+async def address_policy(pool: Pool, masters: Iterable[str], role: Role) -> AddressPolicy:
+    """Return the policy for a migration between pools that a user with this role has authorized.
+
+    Two local pools can reach each other only by the loopback interface, which an operator may use.
+    """
+    if is_local_pool(pool) and role.includes(Role.POOL_OPERATOR):
+        return AddressPolicy(is_unrestricted=True)
+    return AddressPolicy(pool_addresses=await _resolve_all(machines_of(pool, masters)))
+
+
+async def _resolve_all(machines: Iterable[str]) -> tuple[str, ...]:
     names = {urlsplit(f"//{netloc_of(each, None)}").hostname or "" for each in machines if each}
-    own = frozenset([each for name in names for each in await _addresses_of(name)])
-    return partial(is_reachable, own=own)
+    return tuple(sorted({each for name in names for each in await resolve(name)}))
 
 
 @asynccontextmanager
@@ -144,7 +156,7 @@ async def addresses_beyond(name: str, reach: Reach) -> list[str]:
     Raises:
         ImportFailed: there is none, or one that they may not.
     """
-    addresses = await _addresses_of(name)
+    addresses = await resolve(name)
     if not addresses:
         raise ImportFailed(f"nobody knows the address of {name}")
     if not all(map(reach, addresses)):
@@ -180,14 +192,6 @@ async def _connected(
         connection[1].transport.abort()
         raise ImportFailed(f"{name} is this pool: masters ask nothing there for users")
     raise ImportFailed(f"{name} cannot be reached: {problem}")
-
-
-async def _addresses_of(name: str) -> list[str]:
-    with suppress(OSError, UnicodeError):
-        loop = asyncio.get_running_loop()
-        found = await loop.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-        return [str(place[0]) for *_, place in found]
-    return []
 
 
 async def _answer(

@@ -10,12 +10,10 @@ import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
-from urllib.parse import urlsplit
 
 import structlog
 from msgspec.structs import replace
 
-from pool_master.config import is_loopback
 from pool_master.core.cross_pool.migrate_send import MigrationAnswer, MigrationRequest, Stage
 from pool_master.core.cross_pool.outgoing import (
     decide_answer,
@@ -30,21 +28,32 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
 from pool_master.core.rules.defects import text_of
 from pool_master.core.rules.disks import srs_of_vm
+from pool_master.core.rules.protected import role_of_task
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.shell.api.disk_calls import ask_about_vtpm
 from pool_master.shell.hosts.measurements import HostMeasurements
-from pool_master.shell.http.outside import Reach, anywhere, post_beyond, reach_beyond
+from pool_master.shell.http.outside import (
+    Reach,
+    address_policy,
+    anywhere,
+    is_local_pool,
+    machines_of,
+    post_beyond,
+    reach_beyond,
+)
 from pool_master.shell.leader.exported_disks import ExportedDisks
 from pool_master.shell.log.changes import Changes
 from pool_master.shell.log.writer import Commit, Proposal, Writer
 from shared.protocol.authorities import checked_authority
 from shared.protocol.certificate import HostsAuthority
 from shared.protocol.codec import decode, encode
+from shared.protocol.foreign_addresses import checked_destination
 from shared.protocol.vtpm import ReadVtpm
 from shared.xenapi.errors import (
     InternalError,
+    OperationNotAllowed,
     VmMigrateContactRemoteServiceFailed,
     XenApiError,
 )
@@ -194,15 +203,32 @@ class OutgoingVms:
                 asked = await self._with_vtpm(pool, asked)
             except XenApiError as error:
                 return asked, refusal(error)
-        return asked, await self._ask(arguments, asked, await self._reach())
+        answer = await self._ask(arguments, asked, await self._reach())
+        if answer is not None and asked.stage is Stage.PREPARE:
+            answer = await self._with_checked_destination(operation, answer)
+        return asked, answer
+
+    async def _with_checked_destination(
+        self, operation: Operation, answer: MigrationAnswer
+    ) -> MigrationAnswer:
+        """Return the answer with this pool's address policy, or a refusal if it violates the policy."""
+        if answer.there is None or reads_disks(operation):
+            return answer  # The host of a halted VM connects to no destination.
+        pool = self._writer.pool
+        policy = await address_policy(pool, self._masters(), role_of_task(pool, operation.task))
+        there = replace(answer.there, address_policy=policy)
+        try:
+            await checked_destination(there)
+        except OperationNotAllowed as error:
+            return refusal(error)
+        return replace(answer, there=there)
 
     async def _reach(self) -> Reach:
         """Return to whom users may have this master speak, by a `dest` that they have written themselves."""
         pool = self._writer.pool
-        if is_loopback(urlsplit(pool.master_url).hostname or ""):
+        if is_local_pool(pool):
             return anywhere
-        hosts = [each for x in pool.hosts.values() for each in (x.address, x.peer_address)]
-        return await reach_beyond([*hosts, *self._masters()])
+        return await reach_beyond(machines_of(pool, self._masters()))
 
     async def _with_vtpm(self, pool: Pool, asked: MigrationRequest) -> MigrationRequest:
         """Return the request with what the TPM of a Halted VM holds, if it has one."""

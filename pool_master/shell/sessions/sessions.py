@@ -20,6 +20,7 @@ from pool_master.core.api.subject import decide_set_password
 from pool_master.core.log import subject_events as sev
 from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.events import Actor, ActorKind
+from pool_master.core.rules.revocation import changed_subjects, subject_digests
 from pool_master.core.rules.roles import assert_role
 from pool_master.core.state.pool import Pool
 from pool_master.shell.http.credentials import HttpCredentials
@@ -85,6 +86,9 @@ class Sessions:
         self._now = sources.now
         self._new_id = sources.new_id
         self._held: OrderedDict[SessionRef, _Held] = OrderedDict()
+        # Called with a predicate for the affected sessions when a user's access is revoked.
+        self.revocation_listeners: list[Callable[[Callable[[Session], bool]], None]] = []
+        self._subjects_at_step_down: dict[SubjectRef, str] = {}
 
     def __len__(self) -> int:
         return len(self._held)
@@ -227,6 +231,16 @@ class Sessions:
                     valid_until=until and until - step,
                 )
 
+    def record_subjects(self, pool: Pool) -> None:
+        """Record the subjects when this master stops leading, and so stops seeing their changes."""
+        self._subjects_at_step_down = subject_digests(pool, pool.subjects)
+
+    def end_outdated(self, pool: Pool) -> None:
+        """End the sessions of the subjects that were changed while another master was the leader."""
+        for subject in changed_subjects(pool, self._subjects_at_step_down):
+            self._end_of(subject, but="")
+        self._subjects_at_step_down = {}
+
     def _end_of(self, subject: SubjectRef, *, but: str) -> None:
         self._end(lambda session: subject in session.subjects and session.uuid != but)
 
@@ -248,6 +262,8 @@ class Sessions:
     def _end(self, is_meant: Callable[[Session], bool]) -> None:
         for ref in [ref for ref, held in self._held.items() if is_meant(held.session)]:
             self.logout(ref)
+        for listener in self.revocation_listeners:
+            listener(is_meant)
 
     def _make_room(self, newcomer: Session) -> None:
         """End sessions above the limits, least recently used first; a user at the limit loses only own sessions."""

@@ -17,7 +17,7 @@ from starlette.requests import Request
 
 from pool_master.core.storage.vdi import created_vdi
 from pool_master.shell.api.requester import task_named
-from pool_master.shell.http.outside import opened, reach_beyond
+from pool_master.shell.http.outside import machines_of, opened, reach_beyond
 from pool_master.shell.http.responses import LengthMissing
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.http.xmlrpc import value_text
@@ -58,9 +58,7 @@ async def _file_of(caller: TransferCaller, request: Request) -> AsyncIterator[Ar
     name = name or unquote(PurePath(urlsplit(url).path).name) or "imported"
     name = name[-_NAME_CHARACTERS_MAX:]  # Its end says what it is.
     if url:
-        hosts = caller.pool.hosts.values()
-        machines = [each for host in hosts for each in (host.address, host.peer_address)]
-        reach = await reach_beyond([*machines, *caller.access.api.master_addresses()])
+        reach = await reach_beyond(machines_of(caller.pool, caller.access.api.master_addresses()))
         async with opened(url, reach) as (length, content):
             yield Arriving(name, length, content)
         return

@@ -2,6 +2,9 @@
 
 The ticket in a request is all that it needs. If the other pool asks no more before it has given the guest up, what has come
 of the VM is removed after a while.
+
+If the ticket is revoked during a migration, the other pool is told to stop. A request to settle or to
+abandon the migration is still accepted, because the guest may already have left its host (ADR 35).
 """
 
 import asyncio
@@ -20,7 +23,9 @@ from starlette.routing import Route
 from pool_master.core.cross_pool.incoming import (
     answer_request,
     decide_request,
+    decide_revoked,
     decide_unheard,
+    is_revoked,
     unsettled,
 )
 from pool_master.core.cross_pool.migrate_send import (
@@ -32,12 +37,13 @@ from pool_master.core.cross_pool.migrate_send import (
 )
 from pool_master.core.cross_pool.outgoing import refusal as refused
 from pool_master.core.devices.vtpm import host_of_vtpms
-from pool_master.core.log.events import Event
+from pool_master.core.rules.disks import DISKS_MAX
+from pool_master.core.state.arguments import TicketTerms
 from pool_master.core.state.pool import Pool
-from pool_master.shell.api.caller import LeaderServices
+from pool_master.shell.api.caller import LeaderServices, actor_of
 from pool_master.shell.api.disk_calls import ask_about_vtpm
 from pool_master.shell.api.dispatch import Api
-from pool_master.shell.api.tickets import Tickets
+from pool_master.shell.api.tickets import Ticket, Tickets
 from pool_master.shell.hosts.measurements import HostMeasurements
 from pool_master.shell.http.bodies import (
     BodyLimits,
@@ -45,12 +51,14 @@ from pool_master.shell.http.bodies import (
     NobodyKnown,
     whole_body,
 )
+from pool_master.shell.http.outside import address_policy
 from pool_master.shell.http.responses import plain, refusal, respond
 from pool_master.shell.log.writer import Proposal
 from shared.process.jobs import periodic
 from shared.protocol.authorities import checked_authority
 from shared.protocol.certificate import HostsAuthority
 from shared.protocol.codec import DecodeError, decode, encode
+from shared.protocol.foreign_addresses import checked_disk_url
 from shared.protocol.vtpm import ReadVtpm, WriteVtpm
 from shared.xenapi.errors import HostStillBooting, OperationNotAllowed, XenApiError
 from shared.xenapi.refs import NULL_HOST, SrRef, TaskRef, derive_ref
@@ -63,6 +71,10 @@ BODY_BYTES_MAX: Final = 8 << 20
 BODY_S_MAX: Final = 60.0
 # Longer than a change of leaders in the other pool takes, or the repair of a network.
 UNHEARD_S_MAX: Final = 3_600.0
+REVOKED: Final = (
+    "the migration was stopped, because the account that called host.migrate_receive in the"
+    " destination pool was changed or removed: call host.migrate_receive again"
+)
 ON_ITS_WAY: Final = (MigrationState.PREPARING, MigrationState.READY)
 
 
@@ -134,25 +146,26 @@ class IncomingVms:
         task = TaskRef(derive_ref(asked.identity, "task"))
         actor = None
         if ticket is not None:
-            actor = ticket.actor
+            actor = actor_of(ticket.session)
         elif task in writer.pool.tasks:
             actor = writer.pool.tasks[task].owner
         context = writer.context(asked.identity, METHOD, actor)
-        host = NULL_HOST if ticket is None else ticket.host
-
-        def decide(pool: Pool) -> list[Event]:
-            return decide_request(pool, asked, host, context)
-
-        self._heard_at[task] = asyncio.get_running_loop().time()
+        host, terms = NULL_HOST if ticket is None else ticket.host, TicketTerms()
         try:
+            if self._must_stop(writer.pool, asked, task):
+                await writer.submit(Proposal.of(context, partial(decide_revoked, task=task)))
+                return refused(OperationNotAllowed(REVOKED))
+            self._heard_at[task] = asyncio.get_running_loop().time()
             # Strangers, who have no ticket, are refused without asking a host.
             if ticket is not None and task not in writer.pool.tasks:
+                terms = await self._checked_terms(writer.pool, ticket, asked.sent)
                 await self._check_vtpm(writer.pool, asked.sent)
+            decide = partial(decide_request, request=asked, host=host, context=context, terms=terms)
             # Even if nothing is to be written: the writer answers only while no other master leads.
             await writer.submit(Proposal.of(context, decide))
             answer = answer_request(writer.pool, asked, task)
             if answer.state in ON_ITS_WAY:
-                await self._fill_vtpm(writer.pool, asked.sent)
+                await self._fill_vtpm(writer.pool, asked)
             if answer.there is not None:
                 answer = replace(answer, there=replace(answer.there, authority=self._authority()))
         except HostStillBooting:
@@ -160,6 +173,25 @@ class IncomingVms:
         except XenApiError as error:
             return refused(error)
         return answer
+
+    def _must_stop(self, pool: Pool, asked: MigrationRequest, task: TaskRef) -> bool:
+        """Return whether the request would continue a migration whose ticket was revoked."""
+        if asked.stage in {Stage.SETTLE, Stage.ABANDON} or task not in unsettled(pool):
+            return False
+        return self._tickets.is_revoked(asked.ticket) or is_revoked(pool, task)
+
+    async def _checked_terms(self, pool: Pool, ticket: Ticket, sent: SentVm | None) -> TicketTerms:
+        """Return the terms for a new migration.
+
+        Raises:
+            OperationNotAllowed: A disk is to be read from an address that the policy refuses.
+        """
+        policy = await address_policy(pool, self._api.master_addresses(), ticket.session.role)
+        # A request with more disks is refused later, and must not cause a DNS lookup for each.
+        for disk in sent.disks[:DISKS_MAX] if sent else ():
+            if disk.content:
+                await checked_disk_url(disk.content, policy)
+        return TicketTerms(subjects=ticket.subjects, address_policy=policy)
 
     async def _check_vtpm(self, pool: Pool, sent: SentVm | None) -> None:
         """Raise if the VM's TPM would get into the place of another one, or of itself.
@@ -176,11 +208,13 @@ class IncomingVms:
                 f"{host.hostname} has what a TPM of this VM holds: do both pools share the folder?"
             )
 
-    async def _fill_vtpm(self, pool: Pool, sent: SentVm | None) -> None:
+    async def _fill_vtpm(self, pool: Pool, asked: MigrationRequest) -> None:
         """Let the TPM of a Halted VM hold what it does in the other pool, before that one gives the VM up."""
-        if sent is None or sent.vtpm is None or not sent.vtpm.contents:
+        sent, vm = asked.sent, pool.vms.get(asked.vm)
+        if vm is None or sent is None or sent.vtpm is None or not sent.vtpm.contents:
             return
-        request = WriteVtpm(vm_uuid=sent.uuid, contents=sent.vtpm.contents)
+        # The uuid in a repeated request is not checked, and could be that of any VM in this pool.
+        request = WriteVtpm(vm_uuid=vm.uuid, contents=sent.vtpm.contents)
         await ask_about_vtpm(self._hosts, host_of_vtpms(pool, _srs_of(sent)), request)
 
     @periodic("removal of VMs that never arrive", every_s=60.0)
@@ -194,10 +228,11 @@ class IncomingVms:
         coming = unsettled(pool)
         self._heard_at = {task: self._heard_at.get(task, now) for task in coming}
         for task, heard_at in self._heard_at.items():
-            if now - heard_at < UNHEARD_S_MAX:
+            is_unheard = now - heard_at >= UNHEARD_S_MAX
+            if not is_unheard and not (is_revoked(pool, task) and decide_revoked(pool, task)):
                 continue
             context = services.writer.context(f"unheard/{task}", "migration")
-            decide = partial(decide_unheard, task=task)
+            decide = partial(decide_unheard if is_unheard else decide_revoked, task=task)
             with contextlib.suppress(XenApiError):
                 await services.writer.submit(Proposal.of(context, decide))
                 log.warning("incoming_vm.unheard", task=task)

@@ -7,6 +7,8 @@ from msgspec.structs import replace
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.simulated.actions import HOLDS_ON_TO_DEVICES, IGNORES_SHUTDOWN
 from host_agent.shell.simulated.machine import SimulatedTimings
+from shared.process import outbound
+from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.messages import (
     AttachNic,
     CancelCommand,
@@ -17,12 +19,14 @@ from shared.protocol.messages import (
     DetachNic,
     DomainState,
     ForgetDomain,
+    HostAction,
     NicConfig,
     RestartDomain,
     SettleMigration,
     ShutdownDomain,
     StartDomain,
 )
+from shared.protocol.storage import DiskOrder, MakeDisks, StorageConfig
 from simulator.world.virtual_time import run_virtual, virtual
 from tests.support.agents import (
     HOST,
@@ -164,6 +168,31 @@ async def test_a_migration_moves_the_guest_and_tells_its_progress() -> None:
         progress = bodies(await pool.leader.reports(), CommandProgressed)
         assert 1 < len(progress) <= 21
         assert [each.progress for each in progress] == sorted(each.progress for each in progress)
+
+
+async def nothing_but_loopback(_name: str) -> list[str]:
+    return ["127.0.0.1"]
+
+
+@virtual
+async def test_a_host_refuses_an_address_of_another_pool_that_is_its_own() -> None:
+    """The name had a permitted address when the leader checked it."""
+    uri, policy = "qemu+tcp://rebound.example/system", AddressPolicy()
+    storage = StorageConfig(sr_uuid=HOST, type="file")
+    disk = DiskOrder(storage=storage, name="d", size=1, source="nbd://rebound.example:1/x")
+    actions: dict[str, HostAction] = {
+        "migrate": replace(migrate(2), destination_uri=uri, address_policy=policy),
+        "read": MakeDisks(orders=(disk,)),
+    }
+    async with two_hosts(migrate_s=1.0) as pool:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(outbound, "resolve", nothing_but_loopback)
+            for name, action in actions.items():
+                await pool.leader.send(HOST, command(name, action))
+                outcome = await pool.leader.outcome(name)
+                assert isinstance(outcome, CommandFailed)
+                assert "may not connect" in outcome.parameters[0]
+        assert [guest.host for guest in pool.fabric.running()] == ["host1"]
 
 
 @pytest.mark.parametrize("error", [None, HypervisorUnavailable("it died"), KeyError("a defect")])

@@ -8,7 +8,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from pool_master.core.cross_pool.migrate_send import CROSSES_POOLS, MigrationState, Stage
+from pool_master.core.cross_pool.migrate_send import (
+    CROSSES_POOLS,
+    MigrationAnswer,
+    MigrationState,
+    Stage,
+)
 from pool_master.core.cross_pool.outgoing import refusal, request_for
 from pool_master.core.log.codec import without_secrets
 from pool_master.core.log.events import TaskDestroyed, VmDestroyed, VmHalted
@@ -22,7 +27,7 @@ from pool_master.core.vm.disk_migration import MOVES_DISKS
 from pool_master.core.vm.migration_steps import arrivals
 from shared.protocol.certificate import HostsAuthority
 from shared.protocol.messages import VTPM_STATE, MigrateDomain
-from shared.protocol.storage import MakeDisks
+from shared.protocol.storage import DiskConfig, MakeDisks
 from shared.protocol.vtpm import VTPM
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import (
@@ -81,6 +86,18 @@ def disks_of(pools: TwoPools) -> list[dict[str, Any]]:
     """The disks of the VM in the other pool."""
     vm = record(pools.there, "VM", VM_THERE)
     return [record(pools.there, "VDI", record(pools.there, "VBD", x)["VDI"]) for x in vm["VBDs"]]
+
+
+def test_the_other_pool_cannot_make_the_host_insert_one_of_its_files() -> None:
+    pools = TwoPools().send()
+    drive = DiskConfig(device="sda", source="/etc/shadow")
+    there = MigrateDomain(
+        destination_host="h", destination_uri="u", migrate_uri="", drives=(drive,)
+    )
+    pools.hear(Stage.PREPARE, MigrationAnswer(state=MigrationState.READY, there=there))
+    ((_, command),) = plan(pools.here.pool, [task(1)])
+    assert isinstance(command.action, MigrateDomain)
+    assert command.action.drives == ()
 
 
 def test_a_running_vm_leaves_one_pool_and_goes_on_in_the_other() -> None:

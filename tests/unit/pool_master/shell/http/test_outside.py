@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from pool_master.shell.http.outside import is_reachable, opened, post_beyond
+from pool_master.shell.http.outside import opened, post_beyond
+from shared.process.outbound import is_reachable
 from shared.xenapi.errors import ImportFailed
 
 # On a loopback address of its own, as a server elsewhere.

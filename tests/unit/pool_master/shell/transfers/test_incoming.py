@@ -22,9 +22,10 @@ from pool_master.shell.transfers.incoming import PATH, IncomingVms
 from shared.protocol.certificate import HostsAuthority
 from shared.protocol.codec import encode
 from shared.xenapi.refs import NULL, NetworkRef, TaskRef, derive_ref
-from tests.support.facts import ALICE, HOST, a_pool
+from tests.support.facts import HOST, a_pool
 from tests.support.http import LIMITS, LOOPBACK, WAIT_S, FakeApi
 from tests.support.spec import given
+from tests.unit.pool_master.shell.api.test_tickets import SESSION
 
 BEGUN = MigrationRequest(ticket="of an earlier leader", move="1", stage=Stage.CHECK)
 
@@ -41,7 +42,7 @@ async def test_a_large_request_begins_with_what_only_the_other_pool_knows(
     task = TaskRef(derive_ref(BEGUN.identity, "task"))
     pool = given(*a_pool(1), ev.TaskCreated(task=task, uuid="1", name_label="")).pool
     tickets, wanted = Tickets(), MigrateReceive(host=HOST, network=NetworkRef(NULL))
-    issued = tickets.issue(pool, wanted, ALICE, ())[TICKET]
+    issued = tickets.issue(pool, wanted, SESSION, ())[TICKET]
 
     async def awaited() -> Any:
         return SimpleNamespace(writer=SimpleNamespace(pool=pool))

@@ -1,0 +1,68 @@
+"""Applies the policy of shared/process/outbound.py to the addresses that another pool supplies.
+
+The leader checks them to refuse a migration early. The host that connects checks them again, because
+a name can resolve differently there, and because only the host knows all of its own addresses.
+"""
+
+from typing import Final
+from urllib.parse import quote, urlsplit
+
+from msgspec.structs import replace
+
+from shared.process.outbound import ForbiddenAddress, pin_url
+from shared.protocol.address_policy import AddressPolicy
+from shared.protocol.migration import MigrateDomain
+from shared.xenapi.errors import OperationNotAllowed
+
+# The query parameter of an NBD URL that names the host for which the certificate must be valid.
+TLS_HOSTNAME: Final = "tls-hostname"
+# Simulated hosts open no connection, and libvirt hosts refuse this scheme.
+_SIMULATED: Final = "simulated://"
+_WITHOUT_TLS: Final = ("+tcp://", "+ssh://")
+
+
+async def checked_disk_url(url: str, policy: AddressPolicy) -> str:
+    """Return the URL of another pool's disk, with the checked IP address as its host.
+
+    Raises:
+        OperationNotAllowed: The policy refuses the address.
+    """
+    if policy.is_unrestricted:
+        return url
+    pinned = await _pinned(url, policy)
+    name = urlsplit(url).hostname or ""
+    is_renamed = urlsplit(pinned).hostname != name
+    return f"{pinned}?{TLS_HOSTNAME}={quote(name)}" if is_renamed else pinned
+
+
+async def checked_destination(action: MigrateDomain) -> MigrateDomain:
+    """Return a migration whose destination is permitted; a migration within the pool is unchanged.
+
+    With TLS the host names stay in the URIs, because libvirt verifies certificates against them. A
+    rebound name then fails at the handshake.
+
+    Raises:
+        OperationNotAllowed: The policy refuses an address.
+    """
+    policy, uri, memory = action.address_policy, action.destination_uri, action.migrate_uri
+    if policy is None or policy.is_unrestricted or uri.startswith(_SIMULATED):
+        return action
+    if memory and "://" not in memory:
+        is_bare_ipv6 = memory.count(":") > 1 and not memory.startswith("[")
+        memory = f"tcp://[{memory}]" if is_bare_ipv6 else f"tcp://{memory}"
+    pinned = replace(
+        action,
+        destination_uri=await _pinned(uri, policy),
+        migrate_uri=memory and await _pinned(memory, policy),
+    )
+    return pinned if any(each in uri for each in _WITHOUT_TLS) else action
+
+
+async def _pinned(url: str, policy: AddressPolicy) -> str:
+    try:
+        return await pin_url(url, policy.pool_addresses)
+    except ForbiddenAddress as error:
+        raise OperationNotAllowed(
+            f"a host may not connect to the other pool's address, because {error}:"
+            " give the other pool's hosts addresses that are reachable over the network"
+        ) from error

@@ -1,0 +1,61 @@
+"""A host connects only to permitted addresses of another pool, and to the one that it has checked."""
+
+import pytest
+
+from host_agent.shell.images.qemu_img import exported_place
+from shared.process import outbound
+from shared.protocol.address_policy import AddressPolicy
+from shared.protocol.foreign_addresses import checked_destination, checked_disk_url
+from shared.protocol.migration import MigrateDomain
+from shared.xenapi.errors import OperationNotAllowed
+
+POLICY = AddressPolicy(pool_addresses=("198.51.100.5",))
+REMOTE = "198.51.100.7"
+
+
+def migration(uri: str, memory: str, policy: AddressPolicy | None = POLICY) -> MigrateDomain:
+    return MigrateDomain(
+        destination_host="", destination_uri=uri, migrate_uri=memory, address_policy=policy
+    )
+
+
+@pytest.mark.parametrize(
+    "host",
+    [
+        *("127.0.0.1", "localhost", "2130706433", "0x7f.1", "0", "[::1]", "[::]", ""),
+        *("[::ffff:127.0.0.1]", "[::ffff:198.51.100.5]", "198.51.100.5", "169.254.169.254"),
+    ],
+)
+async def test_a_forbidden_host_is_refused_in_every_url(host: str) -> None:
+    with pytest.raises(OperationNotAllowed) as refusal:
+        await checked_disk_url(f"nbd://{host}:10809/secret", POLICY)
+    assert "secret" not in str(refusal.value.description)
+    with pytest.raises(OperationNotAllowed):
+        await checked_destination(migration(f"qemu+tls://{host}/system", REMOTE))
+    for memory in (f"tcp://{host}:1", host.strip("[]") or ":1"):
+        with pytest.raises(OperationNotAllowed):
+            await checked_destination(migration(f"qemu+tls://{REMOTE}/system", memory))
+
+
+async def test_a_name_is_replaced_by_the_address_that_was_checked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def resolve(_name: str) -> list[str]:
+        return [REMOTE]
+
+    monkeypatch.setattr(outbound, "resolve", resolve)
+    options = exported_place(await checked_disk_url("nbds://a.example:1/x", POLICY)).options
+    assert (options["file.server.host"], options["file.tls-hostname"]) == (REMOTE, "a.example")
+    plain = await checked_destination(migration("qemu+tcp://a.example/system", "a.example"))
+    assert plain == migration(f"qemu+tcp://{REMOTE}/system", f"tcp://{REMOTE}")
+
+
+async def test_a_migration_within_the_pool_or_between_local_pools_is_not_checked() -> None:
+    for policy in (None, AddressPolicy(is_unrestricted=True)):
+        action = migration("qemu+tcp://127.0.0.1/system", "127.0.0.1", policy)
+        assert await checked_destination(action) == action
+
+
+def test_every_address_of_this_machine_is_local() -> None:
+    assert outbound.is_local_address("127.0.0.2")
+    assert not outbound.is_local_address(REMOTE)
