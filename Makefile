@@ -1,5 +1,5 @@
 # The way in: `make run` and `make test`. Each target sets up .venv (quick when that is done) and runs one command of it.
-.PHONY: run test check bench faults mutants nightly audit lab-up lab-down docs page package release clean setup
+.PHONY: run test check bench faults mutants nightly audit lab-up lab-down docs page package release lock pin-nats-server clean setup
 .DEFAULT_GOAL := run
 
 HOSTS ?= 3
@@ -62,6 +62,16 @@ RELEASES ?= bookworm trixie
 REPOSITORY ?= dist/repository
 release: setup
 	@SIGNING_KEY='$(SIGNING_KEY)' $(PYTHON) -m deploy.package.release $(REPOSITORY) $(RELEASES)
+
+# Writes requirements/*.txt from pyproject.toml. UPGRADE names packages that get their newest version, or is "all".
+lock:
+	@deploy/setup.sh --to-run
+	@$(PYTHON) -m deploy.dependencies.lock $(UPGRADE)
+
+# Pins the nats-server that Debian testing has now, in requirements/nats-server.json.
+pin-nats-server:
+	@deploy/setup.sh --to-run
+	@$(PYTHON) -m deploy.dependencies.nats_server pin
 
 setup:
 	@deploy/setup.sh

@@ -7,16 +7,18 @@ import os
 import shutil
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from deploy.dependencies.nats_server import FetchError, cached_package
 from deploy.lab.preflight import LabFailed
 from deploy.package.roots import bare_root, mount_layers
 from deploy.package.signing import SigningKey
 from shared.process.programs import ran
 
 CLONE: Final = "root/vmpool"
+CACHE: Final = "root/.cache/vmpool"
 KEYRING: Final = "keyring.gpg"
 MAKE_S_MAX: Final = 1_500.0
 CERTIFICATES: Final = "etc/ssl/certs/ca-certificates.crt"
@@ -47,7 +49,8 @@ class FreshClone:
 
     def make(self, target: str, *, seconds_max: float = MAKE_S_MAX, **settings: str) -> str:
         """Run `make`, which must end well; give what it prints."""
-        trusted = dict.fromkeys(("SSL_CERT_FILE", "PIP_CERT"), f"/{CERTIFICATES}")
+        names = ("SSL_CERT_FILE", "PIP_CERT", "NODE_EXTRA_CA_CERTS")
+        trusted = dict.fromkeys(names, f"/{CERTIFICATES}")
         given = [f"{name}={value}" for name, value in (trusted | settings).items()]
         enter = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-ec", INSIDE, "sh"]
         done = ran([*enter, self._root, CLONE, *given, "make", target], timeout_s=seconds_max)
@@ -72,21 +75,29 @@ def fresh_clone(folder: Path, release: str) -> Iterator[FreshClone]:
                 shutil.copy(name, clone.folder / name)
         shutil.copy("/etc/resolv.conf", root / "etc")
         shutil.copy(os.environ.get("SSL_CERT_FILE", f"/{CERTIFICATES}"), root / CERTIFICATES)
+        (root / CACHE).mkdir(parents=True, exist_ok=True)
+        with suppress(FetchError, FileNotFoundError):  # The clone then downloads the package.
+            shutil.copy(cached_package(), root / CACHE)
         yield clone
     finally:
         subprocess.run(["umount", "--recursive", "--lazy", str(root)], check=True)
 
 
-def package_of(release: str, folder: Path, key: SigningKey) -> Path:
+def package_of(release: str, folder: Path, key: SigningKey, *, is_release: bool = False) -> Path:
     """Build the package for a release on a machine that has it, and put it into `folder`, signed."""
     with fresh_clone(folder / f"{release}-fresh", release) as clone:
-        return built_package(clone, folder, key)
+        return built_package(clone, folder, key, is_release=is_release)
 
 
-def built_package(clone: FreshClone, folder: Path, key: SigningKey) -> Path:
-    """Build the package in a clone, which learns only the public key, and put what is built into `folder`."""
+def built_package(
+    clone: FreshClone, folder: Path, key: SigningKey, *, is_release: bool = False
+) -> Path:
+    """Build the package in a clone, which learns only the public key, and put what is built into `folder`.
+
+    A release requires Debian's nats-server. A package for tests can fall back to the copy on PyPI.
+    """
     (clone.folder / KEYRING).write_bytes(key.public())
-    clone.make("package", VMPOOL_KEYRING=KEYRING)
+    clone.make("package", VMPOOL_KEYRING=KEYRING, VMPOOL_TEST_PACKAGE="" if is_release else "yes")
     built = [Path(shutil.copy(each, folder)) for each in (clone.folder / "dist").iterdir()]
     (package,) = (each for each in built if each.suffix == ".deb")
     key.sign(package)

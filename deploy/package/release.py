@@ -16,9 +16,11 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
+from deploy.dependencies.nats_server import FetchError, fetch_package
 from deploy.lab.preflight import LabFailed, LabUnavailable, require_root
 from deploy.package.fresh import package_of
 from deploy.package.roots import run
+from deploy.package.sbom import assert_releasable
 from deploy.package.signing import SIGNING_KEY, SigningKey, signing_key
 
 NEEDS: Final = {"debootstrap": "debootstrap", "apt-ftparchive": "apt-utils", "npm": "npm"}
@@ -44,9 +46,10 @@ def main(repository: Path, releases: Sequence[str]) -> None:
         raise SystemExit("release: commit what you have changed, so that others can build the same")
     try:
         require_root()
+        fetch_package()  # Into this machine's cache, which outlives the machines that build.
         with signing_key(name) as key:
             build(repository, releases, key)
-    except (LabUnavailable, LabFailed) as error:
+    except (LabUnavailable, LabFailed, FetchError) as error:
         raise SystemExit(f"release: {error}") from None
     print(f"release: {repository} is ready for a web server")
 
@@ -61,7 +64,8 @@ def build(repository: Path, releases: Iterable[str], key: SigningKey) -> None:
             print(f"release: building for {release}", flush=True)
             folder = Path(drafts) / release
             folder.mkdir()
-            packages.append(package_of(release, folder, key))
+            packages.append(package_of(release, folder, key, is_release=True))
+            assert_releasable(packages[-1].with_suffix(".cdx.json"))
         assert_as_signed(repository, key)  # That took minutes.
         for package in packages:
             add(repository, package)

@@ -1,0 +1,31 @@
+"""The committed web UI is exactly what its sources and its locked dependencies produce."""
+
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from shared.process.programs import ran
+
+ROOT: Final = Path(__file__).parents[2]
+BUILD_TIMEOUT_S: Final = 600.0
+
+
+def read_files(directory: Path) -> dict[Path, bytes]:
+    files = (path for path in directory.rglob("*") if path.is_file())
+    return {path.relative_to(directory): path.read_bytes() for path in files}
+
+
+@pytest.mark.skipif(shutil.which("npm") is None and not os.environ.get("CI"), reason="needs npm")
+def test_a_new_build_of_the_web_ui_equals_the_committed_build(tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "ui", tmp_path / "ui", ignore=shutil.ignore_patterns("node_modules"))
+    done = ran([tmp_path / "ui/build.sh"], timeout_s=BUILD_TIMEOUT_S)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+    built, committed = (read_files(root / "pool_master/ui") for root in (tmp_path, ROOT))
+    different = sorted(
+        str(name) for name in built | committed if built.get(name) != committed.get(name)
+    )
+    assert not different, "pool_master/ui differs from a new build: run `make page`"
