@@ -136,7 +136,7 @@ async def _stores(bus: "NatsBus", place: LogPlace, end: int) -> dict[str, str | 
     found: dict[str, str | None] = {}
     for name, state in (await all_stores(bus, topics, place.name, timeout_s=STORE_S_MAX)).items():
         found[name] = None
-        if state is not None:
+        if state is not None and not state.is_unsupported:
             held = state.ends.get(topics.log_stream, 0)
             found[name] = state.damage or (f"the records behind {held} are missing" * (held < end))
     return found

@@ -16,6 +16,7 @@ from machine.doctor.findings import Finding
 from machine.joining.ports import listener, who_answers
 from machine.log_store.files import StoreFiles
 from machine.log_store.keeper import RUNBOOK
+from machine.log_store.server_version import ServerVersion
 from machine.system.programs import LOGS, NATS, has_systemd
 from pool_master.config import MasterConfig
 from pool_master.shell.log.stream import JetStreamLog, LogUnavailable
@@ -98,8 +99,12 @@ def own_store(folder: Path, pool: str) -> Iterator[Finding]:
     """Return what is damaged in the store of this machine's nats-server, if that has one."""
     if not folder.exists():
         return
-    found = StoreFiles(folder, gapless=Topics(pool).log_stream).look(is_urgent=True)
-    if found.damage:
+    files = StoreFiles(folder, gapless=Topics(pool).log_stream, server=ServerVersion("127.0.0.1"))
+    found = files.look(is_urgent=True)
+    if found.is_unsupported:
+        text = f"the store of the log is neither checked nor repaired: {found.damage}"
+        yield Finding("wrong", text, f"reinstall vmpool's package, then {restart_of(NATS)}")
+    elif found.damage:
         text = f"what nats-server has on this disk is damaged: {found.damage}"
         advice = f"vmpool-machine mends it if it can; else see {RUNBOOK}"
         yield Finding("wrong", text, advice)

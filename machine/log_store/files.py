@@ -8,7 +8,9 @@ Rules: nothing here writes, or waits for nats-server. What was found to be right
 on, in parts, so only new records and a part that has changed cost much; a file that nobody has written to is read only now
 and then, or when that is urgent. A file may just be written or removed, so damage is what is there at a second look, too.
 
-Formats, as nats-server 2.15 has them (server/filestore.go and raft.go): a block has records of length, sequence, time,
+The files of an unsupported version of nats-server are not read at all: see server_version.py.
+
+Formats of the supported versions (server/filestore.go and raft.go): a block has records of length, sequence, time,
 length of the subject, subject, perhaps headers, message, and a HighwayHash of all but the lengths. A snapshot of a Raft
 group ends with one, and that of `meta.inf` is in `meta.sum`. Other files are made anew from these.
 """
@@ -27,6 +29,7 @@ from struct import Struct
 from typing import Final
 
 from machine.log_store.highway_hash import highway_hash
+from machine.log_store.server_version import ServerVersion
 from shared.messaging.stores import StoreState
 
 STREAMS: Final = "jetstream/*/streams/*"
@@ -87,7 +90,15 @@ class StoreFiles:
     `expendable` is one whose records are not read, as mending would lose more of them than damage does.
     """
 
-    def __init__(self, folder: Path, *, gapless: str, expendable: str = "") -> None:
+    def __init__(
+        self,
+        folder: Path,
+        *,
+        gapless: str,
+        expendable: str = "",
+        server: ServerVersion | None = None,
+    ) -> None:
+        self._server = server or ServerVersion()
         self._folder = folder
         self._gapless = gapless
         self._expendable = expendable
@@ -103,6 +114,8 @@ class StoreFiles:
             self._is_urgent.set()
         try:
             with self._looking:
+                if reason := self._server.check():
+                    return StoreState(damage=reason, is_unsupported=True)
                 state = self._look()
                 if state.damage or self._has_missed:
                     time.sleep(AGAIN_S)

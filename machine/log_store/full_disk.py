@@ -5,7 +5,6 @@ the log has a copy less, and its master is behind.
 """
 
 import asyncio
-import json
 import shutil
 from pathlib import Path
 from typing import Final
@@ -13,13 +12,12 @@ from typing import Final
 import structlog
 
 from machine.config.nats_config import CLIENT_PORT
+from machine.log_store.server_version import read_greeting
 from machine.system.programs import NATS, Programs
 
 LOOK_S: Final = 5.0
-ANSWER_S_MAX: Final = 3.0
 # Else it would be full again at once.
 ROOM_BYTES_MIN: Final = 256 << 20
-_GREETING: Final = b"INFO "
 
 log = structlog.get_logger(__name__)
 
@@ -42,15 +40,5 @@ async def keep_streams_on(
 
 async def _lacks_streams(address: str, port: int) -> bool:
     """Return whether a server runs there that says in its greeting that it has no streams."""
-    try:
-        async with asyncio.timeout(ANSWER_S_MAX):
-            reader, writer = await asyncio.open_connection(address, port)
-            try:
-                greeting = await reader.readline()
-            finally:
-                writer.close()
-        return greeting.startswith(_GREETING) and not json.loads(
-            greeting.removeprefix(_GREETING)
-        ).get("jetstream")
-    except (OSError, ValueError):
-        return False
+    greeting = await asyncio.to_thread(read_greeting, address, port)
+    return greeting is not None and not greeting.get("jetstream")

@@ -18,6 +18,7 @@ log = structlog.get_logger(__name__)
 
 DAMAGED: Final = "LOG_STORE_DAMAGED"
 MENDED: Final = "LOG_STORE_MENDED"
+UNSUPPORTED: Final = "LOG_STORE_UNSUPPORTED"
 RUNBOOK: Final = "docs/how-to/runbook/store-damaged.md"
 LOOK_S: Final = 5.0
 # Each attempt may stop the server for a while.
@@ -78,6 +79,7 @@ class StoreKeeper:
         self._was_short = False
         self._news: deque[tuple[str, str]] = deque(maxlen=NEWS_MAX)
         self._told = ""
+        self._reported_version = ""
 
     async def run(self) -> None:
         """Look after it until cancelled."""
@@ -96,6 +98,10 @@ class StoreKeeper:
     async def look(self) -> bool:
         """Look once, have mended what is found, and return whether the store is whole."""
         self._state = await asyncio.to_thread(self._files.look)
+        if self._state.is_unsupported:
+            self._report_unsupported(self._state.damage)
+            return False
+        self._reported_version = ""
         damage = self._state.damage or await self._lack()
         if not damage:
             self._told = ""
@@ -110,6 +116,12 @@ class StoreKeeper:
         self._told = ""
         self._say(MENDED, "is whole again. If this happens repeatedly, replace its disk")
         return True
+
+    def _report_unsupported(self, reason: str) -> None:
+        if reason != self._reported_version:
+            self._reported_version = reason
+            log.error("store.unsupported", why=reason)
+            self._say(UNSUPPORTED, f"is neither checked nor repaired: {reason}. See {RUNBOOK}")
 
     async def _carry_out(self, work: Callable[[], Awaitable[None]]) -> bool:
         """Do some mending, and return whether it succeeded; tell people if not."""

@@ -17,6 +17,7 @@ from machine.log_store.full_disk import keep_streams_on
 from machine.log_store.keeper import MENDED, Mending, StoreKeeper
 from machine.log_store.refill import Refill
 from machine.log_store.restore import CopyRestore
+from machine.log_store.server_version import ServerVersion
 from machine.system.programs import Programs
 from shared.messaging.nats_bus import Credentials, NatsKeyValue, connecting
 from shared.messaging.stores import MENDING
@@ -52,7 +53,12 @@ async def _keep(plan: Plan, machine: Machine, programs: Programs) -> None:
     who = Credentials(nkey_seed_file=f"/{MASTER_SEED}", tls=tls)
     # A server that has the only copy of the published events can fill itself with none but the newest.
     expendable = topics.event_stream if plan.replicas < MASTERS else ""
-    files = StoreFiles(folder, gapless=topics.log_stream, expendable=expendable)
+    files = StoreFiles(
+        folder,
+        gapless=topics.log_stream,
+        expendable=expendable,
+        server=ServerVersion(machine.address),
+    )
 
     async def tell(alert: str, text: str) -> None:
         await asyncio.to_thread(create_message, api_of(plan), alert, text, machine.name)

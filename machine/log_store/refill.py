@@ -139,6 +139,8 @@ class Refill:
         """
         found = await self._states()
         for name, state in found.items():
+            if state.is_unsupported:
+                raise Doubt(f"the store of {name} cannot be checked: {state.damage}")
             if state.damage:
                 raise Doubt(f"that of {name} is damaged, too ({state.damage})")
         return [*found.values()]

@@ -22,6 +22,9 @@ class StoreState(Struct, kw_only=True):
 
     damage: str = ""
     ends: dict[str, int] = {}
+    # The files were not read, because the version of nats-server is not supported. `damage` then
+    # has the reason, so that a machine with an older vmpool does not rely on this store either.
+    is_unsupported: bool = False
 
 
 async def store_of(
