@@ -42,6 +42,7 @@ STEPS=(
     "webkit env VMPOOL_BROWSER=webkit $PYTEST -m not(lab) $PAGE"
     "fuzz $PYTEST -m nightly tests/fuzz"
     "others $PYTEST -m nightly tests --ignore=tests/contract --ignore=tests/e2e --ignore=tests/fuzz"
+    "newest deploy/try-newest.sh"
     "seeds env VMPOOL_SIM_SEEDS=200 nice $PYTEST tests/sim/test_simulation.py"
     "examples env HYPOTHESIS_PROFILE=nightly nice $PYTEST tests/sim/test_state_machine.py tests/property"
     "sites env HYPOTHESIS_PROFILE=nightly nice $PYTEST tests/sim/test_two_sites.py"

@@ -40,7 +40,9 @@ def bare_root(release: str) -> Path:
     draft.parent.mkdir(parents=True, exist_ok=True)
     # One that is younger than this machine's debootstrap is made like the youngest that it knows.
     script = [] if (SCRIPTS / release).exists() else [str(SCRIPTS / "sid")]
-    options = (f"--include={','.join(AS_IT_COMES)}", f"--components={ARCHIVES[archive]}")
+    options = [f"--include={','.join(AS_IT_COMES)}", f"--components={ARCHIVES[archive]}"]
+    # Without the archive's keyring, debootstrap would only warn and install unverified packages.
+    options.append("--force-check-gpg")
     run("debootstrap", "--variant=minbase", *options, release, str(draft), archive, *script)
     # Else packages would start their programs, which could be taken for those of this machine.
     policy = draft / "usr/sbin/policy-rc.d"

@@ -1,0 +1,19 @@
+#!/usr/bin/env bash
+# Runs `make test` in a temporary clone with the newest versions that pyproject.toml allows, and with the nats-server that Debian
+# testing has now. Part of `make nightly`. The lock files and the .venv of this directory stay unchanged.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+clone=$(mktemp --directory)
+trap 'rm -rf "$clone"' EXIT
+chmod 755 "$clone" # QEMU runs as another user
+git clone --quiet . "$clone"
+cd "$clone"
+
+make lock UPGRADE=all
+# An unsupported nats-server fails the run, but the newest Python packages are still tested.
+status=0
+make pin-nats-server || status=$?
+make test
+((status == 0)) || echo "the tests passed, but not with the newest nats-server: it could not be pinned"
+exit "$status"
