@@ -1,5 +1,6 @@
-"""Completes a package's SBOM (CycloneDX) with the parts that are not installed Python packages."""
+"""Describes the parts of a release that are not installed Python packages, for its SBOMs (CycloneDX)."""
 
+import base64
 import json
 import sys
 from importlib.metadata import version
@@ -44,6 +45,35 @@ def describe_nats_server() -> dict[str, Any]:
         "licenses": [{"license": {"id": "Apache-2.0"}}],
         "hashes": [{"alg": "SHA-256", "content": pin.sha256}],
         "properties": [{"name": "debian:static-built-using", "value": pin.built_using}],
+    }
+
+
+def describe_web_ui(lock_file: Path, ui_version: str) -> dict[str, Any]:
+    """Return the SBOM of the web UI. Debian 12 and 13 have npm 9, which lacks `npm sbom`."""
+    lock = json.loads(lock_file.read_bytes())
+    components = []
+    for path, package in lock["packages"].items():
+        if not path or package.get("dev"):
+            continue
+        name = path.rpartition("node_modules/")[2]
+        digest = base64.b64decode(package["integrity"].removeprefix("sha512-"))
+        components.append(
+            {
+                "type": "library",
+                "name": name,
+                "version": package["version"],
+                "purl": f"pkg:npm/{quote(name)}@{package['version']}",
+                "licenses": [{"expression": package["license"]}] if "license" in package else [],
+                "hashes": [{"alg": "SHA-512", "content": digest.hex()}],
+            }
+        )
+    application = {"type": "application", "name": lock["name"], "version": ui_version}
+    return {
+        "bomFormat": "CycloneDX",
+        "specVersion": "1.6",
+        "version": 1,
+        "metadata": {"component": application},
+        "components": components,
     }
 
 

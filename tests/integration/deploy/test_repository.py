@@ -182,12 +182,12 @@ def test_one_key_follows_another_as_the_how_to_says(tmp_path: Path) -> None:
         assert_signed(last, old)
 
 
-@pytest.mark.skipif(shutil.which("npm") is None, reason="needs npm")
 def test_what_the_page_is_made_of_is_listed(tmp_path: Path) -> None:
     list_page_contents(tmp_path, "0.2.0")
     listed = json.loads((tmp_path / "vmpool-page-0.2.0.cdx.json").read_bytes())
     assert listed["bomFormat"] == "CycloneDX"
     assert {"preact", "uplot"} <= {each["name"] for each in listed["components"]}
+    assert "esbuild" not in {each["name"] for each in listed["components"]}
 
 
 def test_a_release_without_a_key_says_how_to_make_one(
