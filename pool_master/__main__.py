@@ -215,7 +215,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                     while_leading=(partial(end_if_it_hangs, config.authority_s),),
                     authority=partial(_hosts_authority, config),
                     flooding=hosts.flooding,
-                    leaders_jobs=(calls.nbd.renew, incoming.remove_unheard),
+                    leaders_jobs=(*calls.jobs, incoming.remove_unheard),
                     until_history=waiting,
                 )
             )

@@ -14,6 +14,7 @@ from pool_master.core.rules.adjustments import SETTINGS_ADJUSTED
 from pool_master.core.rules.protected import RESTRICTIONS, ProtectedSetting, protected_settings
 from pool_master.core.schema.datamodel import MANDATORY, Kind, Message, Parameter
 from pool_master.core.schema.marshal import constructor_type
+from pool_master.core.schema.plain import IMPORTED_RECORD
 from pool_master.core.state.network import VifConfig
 from pool_master.core.state.vm import VmConfig
 from pool_master.shell.http.calls import Success
@@ -188,6 +189,8 @@ def test_default_values_and_records_that_were_read_are_accepted(teams: Teams) ->
     assert settings_of(teams, vm) == {}
     assert [name for name in names if name not in reported(teams, vm)] == []
     assert user.refusal("VM.create", {**record, "order": "8"})[0] == DENIED
+    from_ovf = user.call("VM.create", {**NEW_VM, **IMPORTED_RECORD, "order": "8"})
+    assert (settings_of(teams, from_ovf), "order" in reported(teams, from_ovf)) == ({}, True)
 
 
 def parameters_for(teams: Teams, message: Message, own: dict[str, str]) -> list[Any]:

@@ -97,6 +97,8 @@ class ShellCalls:
         self._measurements = measurements
         self._events = EventCalls(sessions, audit)
         self.nbd = NbdExports(measurements, sessions)
+        # The periodic jobs that the leader runs for sessions.
+        self.jobs = (self.nbd.renew, sessions.end_expired)
         self.tickets = Tickets()
         sessions.revocation_listeners.append(self.tickets.revoke)
         self._join_tokens = join_tokens

@@ -33,6 +33,7 @@ from pool_master.shell.sessions.directory import LdapDirectory
 from pool_master.shell.sessions.oidc import OidcProvider
 from pool_master.shell.sessions.sign_in_log import SignInLog
 from shared.process.gate import network_of
+from shared.process.jobs import periodic
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     EventsLost,
@@ -44,6 +45,7 @@ from shared.xenapi.refs import NULL_SUBJECT, REF_PREFIX, SessionRef, SubjectRef
 
 SESSIONS_MAX: Final = 5_000
 SESSIONS_PER_USER_MAX: Final = 500
+EXPIRY_INTERVAL_S: Final = 15.0
 IDLE_MAX: Final = timedelta(hours=24)
 
 # Events after which a subject must log in again.
@@ -297,6 +299,17 @@ class Sessions:
         held.session = replace(held.session, last_active=now)
         self._held.move_to_end(held.session.ref)
         return held.session
+
+    @periodic("expiry of sessions", every_s=EXPIRY_INTERVAL_S)
+    async def end_expired(self) -> None:
+        """End the sessions whose API token or directory login has expired.
+
+        A console or an NBD export makes no calls, so `use` would never end its session.
+        """
+        now = self._now()
+        for ref, held in list(self._held.items()):
+            if held.session.valid_until is not None and now >= held.session.valid_until:
+                self.logout(ref)
 
     def logout(self, ref: SessionRef) -> None:
         """End a session; calls that wait under it fail."""

@@ -130,10 +130,14 @@ def test_a_ticket_outlives_its_session_but_not_its_api_token(teams: Teams) -> No
     end = (teams.api.sessions._now() + timedelta(seconds=20)).strftime("%Y%m%dT%H:%M:%SZ")
     token = teams.pool.call("subject.create_token", "brief", role_ref(ROLE), end, [])
     sender = Sender(teams, "brief", User(teams, token))
+    idle = User(teams, token)
     sender.user.call("session.logout")
     assert not sender.ask(Stage.CHECK).error
     teams.pool.wait(20.0)
     assert sender.ask(Stage.CHECK).error
+    # An idle session keeps its consoles and NBD exports open until it ends.
+    teams.pool.run(teams.api.sessions.end_expired())
+    assert teams.api.sessions.get(idle.session) is None
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "[::ffff:127.0.0.1]", "169.254.169.254"])
