@@ -24,10 +24,11 @@ from shared.protocol.console import (
     WriteConsole,
 )
 from shared.protocol.messages import DomainObservation
+from shared.protocol.quotas import HOST_CONSOLES
 from shared.xenapi.enums import ConsoleProtocol, PowerState
 from shared.xenapi.errors import OperationNotAllowed, VmBadPowerState, XenApiError
 
-CONSOLES_MAX: Final = 64
+CONSOLES_MAX: Final = HOST_CONSOLES.total_max
 UNREAD_S_MAX: Final = 60.0
 WRITE_S_MAX: Final = 20.0
 

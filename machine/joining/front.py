@@ -118,6 +118,10 @@ class _Pool:
         """Return False: sessions are on the leader."""
         return False
 
+    def quota_owner(self, _ref: str) -> str | None:
+        """Return no owner: sessions are on the leader."""
+        return None
+
     def may_change_state(self, _method: str) -> bool:
         """Return False: no call is carried out."""
         return False

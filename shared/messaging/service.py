@@ -13,7 +13,8 @@ import structlog
 from shared.messaging.bus import BusUnavailable, Handler, MessageTooLarge
 from shared.messaging.link import Message, Unsubscribable
 
-ANSWERS_AT_ONCE_MAX: Final = 256
+# More than the requests that all consoles and transfers of a host can have open (quotas.py).
+ANSWERS_AT_ONCE_MAX: Final = 1_024
 
 log = structlog.get_logger(__name__)
 

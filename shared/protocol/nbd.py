@@ -4,6 +4,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from shared.protocol.quotas import POOL
 from shared.protocol.storage import ExportDisk
 
 # How often a master renews the exports of sessions that last, and how long a host keeps one that is not renewed.
@@ -12,10 +13,14 @@ LASTS_S: Final = 60.0
 
 
 class ExportByNbd(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """Export a disk to which nobody writes, for as long as the session is renewed."""
+    """Export a disk to which nobody writes, for as long as the session is renewed.
+
+    The export and its connections count against the quota of `owner`.
+    """
 
     disk: ExportDisk
     session: str
+    owner: str = POOL
 
 
 class RenewNbd(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

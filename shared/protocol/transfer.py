@@ -5,12 +5,15 @@ master sends all requests, a few at a time, in any order: each names its place. 
 without requests for IDLE_S_MAX ends, because its master is gone, and so does one when another master leads. If the host can,
 a client moves the content itself: the master only asks where, and the transfer ends if no client comes there within
 FOLLOW_S_MAX. One that has come may be slow: IDLE_S_MAX counts for it only if its machine does not answer.
+
+The `owner` in a request is the user against whose quota the host counts the client's connection.
 """
 
 from typing import Final
 
 from msgspec import Struct
 
+from shared.protocol.quotas import POOL
 from shared.protocol.storage import ExportDisk
 from shared.xenapi.refs import derive
 
@@ -38,6 +41,7 @@ class OpenTransfer(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     transfer: str
     length: int = 0
     is_direct: bool = False
+    owner: str = POOL
 
 
 class ReadTransfer(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -92,6 +96,7 @@ class OfferVm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     folders: dict[str, str] = {}
     compression: str = ""
     also_at: str = ""
+    owner: str = POOL
 
 
 class ExpectClient(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -104,6 +109,7 @@ class ExpectClient(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     visit: str
     brings_vm: bool = False
     also_at: str = ""
+    owner: str = POOL
 
 
 class HearClient(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

@@ -60,6 +60,9 @@ class FakeApi:
     def is_session(self, ref: str) -> bool:
         return ref == SESSION
 
+    def quota_owner(self, ref: str) -> str | None:
+        return "rita" if ref == SESSION else None
+
     def may_change_state(self, method: str) -> bool:
         return ".get" not in method and method not in BLOCKED[:1]
 

@@ -10,8 +10,8 @@ import secrets
 import socket
 import ssl
 import threading
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from http.server import BaseHTTPRequestHandler
 from typing import Any, Final
@@ -20,14 +20,19 @@ import structlog
 
 from host_agent.shell.streams.fetching import fetch
 from host_agent.shell.streams.kernel import NICENESS, STALLED_S_MAX
-from host_agent.shell.streams.stream import Receiving, Stream
+from host_agent.shell.streams.stream import Receiving, Stream, respond
 from shared.process.gate import Gate, Places, Visitor
 from shared.process.sockets import keep_asking
 from shared.process.tls import TlsSettings
+from shared.protocol.quotas import HOST_STREAMS, POOL, ServerBusy, SlotPool
 from shared.xenapi.paths import handler_path
 
 # The leader sends clients here: each comes with a ticket. All may come from one machine, as that of a backup program.
-PLACES: Final = Places(total_max=64, of_network_max=64, stranger_s_max=30.0)
+# There are more connections than streams, so that a client without a slot still gets its error.
+_CONNECTIONS_MAX: Final = HOST_STREAMS.total_max + 32
+PLACES: Final = Places(
+    total_max=_CONNECTIONS_MAX, of_network_max=_CONNECTIONS_MAX, stranger_s_max=30.0
+)
 
 log = structlog.get_logger(__name__)
 
@@ -39,10 +44,12 @@ class StreamServer:
         self.url = ""
         self._trusted: ssl.SSLContext | None = None
         self._offered: dict[str, Stream] = {}
+        self._slots = SlotPool(HOST_STREAMS)
+        self._slots_lock = threading.Lock()
 
-    def offer(self, stream: Stream, also_at: str = "") -> str:
+    def offer(self, stream: Stream, also_at: str = "", *, owner: str = POOL) -> str:
         """Return the address at which the next request gets the stream; one for the target `also_at` gets it, too."""
-        ticket = secrets.token_urlsafe(24)
+        ticket, stream.owner = secrets.token_urlsafe(24), owner
         self._offered[ticket] = stream
         if also_at:
             self._offered[also_at] = stream
@@ -60,6 +67,21 @@ class StreamServer:
                 self.withdraw(stream)
                 return stream
         return None
+
+    @contextmanager
+    def slot(self, owner: str) -> Iterator[None]:
+        """Hold a slot while the block runs, in any thread.
+
+        Raises:
+            ServerBusy: the quota does not permit it.
+        """
+        with self._slots_lock:
+            self._slots.acquire(owner)
+        try:
+            yield
+        finally:
+            with self._slots_lock:
+                self._slots.release(owner)
 
     def fetch(self, stream: Receiving, url: str) -> None:
         """Let an import get its content from where another host's server offers it."""
@@ -158,8 +180,15 @@ class _Request(BaseHTTPRequestHandler):
         if stream is None or stream.method != self.command:
             self.send_error(404, "There is no transfer at this address, or it has begun.")
             return
-        self._on_known()
-        stream.run(self)
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(self._streams.slot(stream.owner))
+            except ServerBusy as error:
+                stream.refuse(error)
+                respond(self, error)
+                return
+            self._on_known()
+            stream.run(self)
 
     def log_message(self, *_: object) -> None:
         """Log nothing: the transfer's command says what came of it."""

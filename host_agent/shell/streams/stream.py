@@ -30,6 +30,7 @@ from host_agent.shell.streams.kernel import (
     send_file,
 )
 from shared.process.sockets import is_answered
+from shared.protocol.quotas import POOL, ServerBusy
 from shared.protocol.transfer import UNKNOWN_BYTES
 from shared.xenapi.chunks import CHUNKED, HEAD
 from shared.xenapi.errors import VdiIoError, XenApiError
@@ -41,6 +42,7 @@ REST_S_MAX: Final = 5.0
 # The end of an export, which its client gets when the command has ended.
 _KEPT_BYTES: Final = 512
 _REFUSED: Final = 409
+_BUSY: Final = 503
 # How long after the event loop has looked at the lease a thread may write: less than what a host has to stop its guests.
 PERMITTED_S: Final = 2.0
 _LOOK_S: Final = 0.05
@@ -61,6 +63,7 @@ class Stream:
 
     def __init__(self) -> None:
         self.moved = 0
+        self.owner = POOL
         self.on_end: Callable[[Problem, bool], object] = lambda _problem, _is_complete: None
         self.result: Future[Problem] = Future()
         self.is_stopped = False
@@ -87,6 +90,10 @@ class Stream:
             self.on_end(error, False)
         else:
             self.on_end(None, True)
+
+    def refuse(self, error: XenApiError) -> None:
+        """End the transfer instead of running it."""
+        self.on_end(error, False)
 
     def move(self, request: BaseHTTPRequestHandler) -> None:
         """Move everything.
@@ -400,7 +407,8 @@ def respond(request: BaseHTTPRequestHandler, problem: Problem) -> None:
     if problem is not None:
         words = problem.description if isinstance(problem, XenApiError) else [str(problem)]
         text = " ".join(words) + "\n"
-    request.send_response(_REFUSED if problem else 200)
+    status = _BUSY if isinstance(problem, ServerBusy) else _REFUSED
+    request.send_response(status if problem else 200)
     request.send_header("Content-Type", "text/plain")
     request.send_header("Content-Length", str(len(text.encode())))
     request.send_header("Connection", "close")

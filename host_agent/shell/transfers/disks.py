@@ -32,7 +32,7 @@ from host_agent.shell.streams.vm_export import SendingVm
 from host_agent.shell.streams.vm_import import FilledDisk, ReceivingVm
 from host_agent.shell.transfers.changed_blocks import ListedBlocks
 from host_agent.shell.transfers.exported_images import ExportedImage, layers_of, layout_of
-from host_agent.shell.transfers.transfer import Transfer
+from host_agent.shell.transfers.transfer import StreamProgress, Transfer
 from host_agent.shell.transfers.transfer_files import TransferFiles
 from host_agent.shell.transfers.visits import Report, Visits, not_reported
 from shared.protocol.disk_images import RAW
@@ -279,6 +279,7 @@ class DiskTransfers:
         transfer.used_at, term = anyio.current_time(), transfer.check()
         self._open[name] = transfer
         self._opened.notify()
+        progress = StreamProgress(STALLED_S_MAX)
         try:
             while not transfer.ended.is_set():
                 transfer.work.check()
@@ -293,7 +294,8 @@ class DiskTransfers:
                 idle_s_max = FOLLOW_S_MAX if is_awaited else IDLE_S_MAX
                 idle_s = anyio.current_time() - transfer.used_at
                 is_slow = transfer.stream.is_connected and idle_s <= STALLED_S_MAX
-                if idle_s > idle_s_max and not is_slow:
+                is_trickling = not progress.suffices(transfer.stream, anyio.current_time())
+                if is_trickling or (idle_s > idle_s_max and not is_slow):
                     break
                 needs_master = isinstance(transfer.stream, ReceivingVm)
                 if newest_term > term and (needs_master or not (has_client or is_awaited)):
@@ -361,7 +363,7 @@ class DiskTransfers:
         transfer.length = transfer.length or request.length
         url = ""
         if request.is_direct and self.streams.url:
-            url = self._offered([request.transfer], transfer.stream)
+            url = self._offered([request.transfer], transfer.stream, owner=request.owner)
         return TransferOpened(size=transfer.size, url=url)
 
     def _fetched(self, request: FetchTransfer, stream: Stream) -> TransferAnswer:
@@ -384,7 +386,9 @@ class DiskTransfers:
             return TransferEnded()
         offered = self._open[next(iter(request.folders))].stream
         if isinstance(offered, SendingVm):  # The answer to an earlier request was lost.
-            return TransferOpened(url=self.streams.offer(offered, request.also_at))
+            return TransferOpened(
+                url=self.streams.offer(offered, request.also_at, owner=request.owner)
+            )
         disks, size = dict[str, Sending](), sum(self._open[x].size for x in request.folders)
         for name, folder in request.folders.items():
             transfer = self._open[name]
@@ -392,7 +396,10 @@ class DiskTransfers:
             disks[folder] = transfer.stream
             transfer.length = size  # Each shows the progress of all.
         stream = SendingVm(request.index, disks, compression=request.compression)
-        return TransferOpened(url=self._offered([*request.folders], stream, request.also_at))
+        url = self._offered(
+            [*request.folders], stream, also_at=request.also_at, owner=request.owner
+        )
+        return TransferOpened(url=url)
 
     def _let_in(self, request: LetClientIn) -> TransferAnswer:
         visitor, names = self._visits.visitor(request.visit), [*request.transfers.values()]
@@ -413,10 +420,12 @@ class DiskTransfers:
         visitor.goal.set_result(goal)
         return TransferBytes()
 
-    def _offered(self, names: Sequence[str], stream: Stream, also_at: str = "") -> str:
+    def _offered(
+        self, names: Sequence[str], stream: Stream, *, owner: str, also_at: str = ""
+    ) -> str:
         """Return where a client can move the content of these transfers itself, by one request."""
         self._move_by(names, stream)
-        return self.streams.offer(stream, also_at)
+        return self.streams.offer(stream, also_at, owner=owner)
 
     def _move_by(self, names: Sequence[str], stream: Stream) -> None:
         """Let the transfers end with this stream."""

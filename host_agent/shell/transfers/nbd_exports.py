@@ -53,7 +53,9 @@ class NbdExports:
         names = (disk.storage, disk.location, disk.format, disk.layers)
         find = partial(self._storage.image_of, *names)
         await find()  # which raises if it is not there
-        port, name = await self._server.export(find, request.session, disk.layers)
+        port, name = await self._server.export(
+            find, request.session, layers=disk.layers, owner=request.owner
+        )
         shown = await asyncio.to_thread(self._certificate.read_text)
         return NbdExported(
             port=port,

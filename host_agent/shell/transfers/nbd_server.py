@@ -21,15 +21,17 @@ from host_agent.shell.images.nbd import BUFFER_BYTES, despite_merges, served_ima
 from host_agent.shell.ports.storage import ImagePlace
 from shared.process.gate import Gate, Places, Visitor
 from shared.protocol.nbd import LASTS_S
-from shared.xenapi.errors import OperationNotAllowed, XenApiError
+from shared.protocol.quotas import NBD_CONNECTIONS, NBD_EXPORTS, POOL, SlotPool
+from shared.xenapi.errors import XenApiError
 
-EXPORTS_MAX: Final = 64
 CONNECTIONS_MAX: Final = 16  # of one export
 # Until a client has named its export.
 NEGOTIATION_S_MAX: Final = 30.0
+# Including connections that have not named their export yet.
+_ALL_CONNECTIONS_MAX: Final = NBD_CONNECTIONS.total_max + 128
 PLACES: Final = Places(
-    total_max=EXPORTS_MAX * CONNECTIONS_MAX,
-    of_network_max=EXPORTS_MAX * CONNECTIONS_MAX,
+    total_max=_ALL_CONNECTIONS_MAX,
+    of_network_max=_ALL_CONNECTIONS_MAX,
     stranger_s_max=NEGOTIATION_S_MAX,
 )
 OPTION_BYTES_MAX: Final = 8_192
@@ -61,6 +63,9 @@ class _Export:
     layers: tuple[str, ...]
     session: str
     ends_at: float
+    owner: str
+    # From this time on it may be evicted while it has no connection.
+    evictable_at: float
     writers: list[asyncio.StreamWriter] = field(default_factory=list)
 
 
@@ -94,28 +99,45 @@ class NbdServer:
         self._listen, self._port, self._tls = listen, port, tls
         self._accepts_plain = accepts_plain
         self._exports: dict[str, _Export] = {}
+        self._connections = SlotPool(NBD_CONNECTIONS)
         self._gate = Gate("snapshots by NBD", PLACES)
         self._open_port = 0
         self._next_look: asyncio.TimerHandle | None = None
 
     async def export(
-        self, find: FindImage, session: str, layers: tuple[str, ...] = ()
+        self, find: FindImage, session: str, *, layers: tuple[str, ...] = (), owner: str = POOL
     ) -> tuple[int, str]:
         """Export an image, which is built on `layers`, for as long as the session is renewed; return the port and a name.
 
         Raises:
-            OperationNotAllowed: there are too many exports.
+            ServerBusy: the owner's quota is used up.
             OSError: the port is taken.
         """
-        if len(self._exports) >= EXPORTS_MAX:
-            raise OperationNotAllowed(f"the host exports {EXPORTS_MAX} disks by NBD already")
+        self._check_quota(owner)
         name = secrets.token_hex(32)
         now = asyncio.get_running_loop().time()
-        self._exports[name] = _Export(name, find, layers, session, now + LASTS_S)
+        self._exports[name] = _Export(
+            name, find, layers, session, now + LASTS_S, owner, now + LASTS_S
+        )
         if not self._open_port:
             self._open_port = self._gate.listen(self._listen, self._port, self._accept)
             self.end_late()
         return self._open_port, name
+
+    def _check_quota(self, owner: str) -> None:
+        """Raise ServerBusy unless the owner may have another export.
+
+        XenAPI has no call that ends an export, so a user's oldest idle export is evicted instead.
+        """
+        own = [export for export in self._exports.values() if export.owner == owner]
+        error = NBD_EXPORTS.refusal(owner, held=len(own), total=len(self._exports))
+        if error is None:
+            return
+        now = asyncio.get_running_loop().time()
+        idle = next((x for x in own if not x.writers and x.evictable_at <= now), None)
+        if idle is None or owner == POOL:
+            raise error
+        del self._exports[idle.name]
 
     def renew(self, sessions: tuple[str, ...]) -> None:
         """Let the exports of these sessions last longer."""
@@ -151,8 +173,9 @@ class NbdServer:
         client = _Connection(*await visitor.streams(None, limit=BUFFER_BYTES))
         try:
             if (chosen := await self._negotiated(client)) is not None:
-                visitor.let_in()
-                await _serve(client, *chosen)
+                with self._connections.slot(chosen[0].owner):
+                    visitor.let_in()
+                    await _serve(client, *chosen)
         except XenApiError as error:
             log.info("nbd.connection_ended", why=str(error))
         finally:
@@ -205,6 +228,7 @@ def _name_in(option: int, data: bytes) -> str:
 async def _serve(client: _Connection, export: _Export, option: bytes) -> None:
     """Connect the client with a qemu-nbd, which goes on with the option that named the export."""
     export.writers.append(client.writer)
+    export.evictable_at = 0.0
     try:
         async with AsyncExitStack() as stack:
             reader, writer = await despite_merges(export.layers, lambda: _opened(stack, export))

@@ -10,6 +10,7 @@ import anyio
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import Work
 from host_agent.shell.streams.stream import Receiving, Stream
+from shared.process.progress import ProgressBudget
 from shared.xenapi.errors import XenApiError
 
 
@@ -51,3 +52,21 @@ class Transfer:
             if not self.moved:
                 await anyio.to_thread.run_sync(self.stream.expect, self.length)
             await anyio.to_thread.run_sync(self.stream.check_space)
+
+
+class StreamProgress:
+    """Checks that a stream's client moves enough data, from the time at which it connects."""
+
+    def __init__(self, grace_period_s: float) -> None:
+        self._budget = ProgressBudget(grace_period_s)
+        self._moved = 0
+        self._checked_at: float | None = None
+
+    def suffices(self, stream: Stream, now: float) -> bool:
+        """Record the progress since the last call, and return whether the transfer may continue."""
+        if not stream.has_client:
+            return True
+        moved, waited_s = stream.moved, 0.0 if self._checked_at is None else now - self._checked_at
+        self._budget.record(moved - self._moved, waited_s=waited_s)
+        self._moved, self._checked_at = moved, now
+        return self._budget.remaining_s >= 0

@@ -48,6 +48,11 @@ class Visitor(Stream):
         finally:
             self.has_left = True
 
+    def refuse(self, error: XenApiError) -> None:
+        """Report to the leader that the client was refused."""
+        self.has_left = True
+        self.said.set_result(ClientSaid(length=1, error=tuple(error.description)))
+
     def _run(self, request: BaseHTTPRequestHandler) -> None:
         self._sockets.append(request.connection)
         self.task = parse_qs(urlsplit(request.path).query).get("task_id", [""])[0]

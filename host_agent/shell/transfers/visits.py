@@ -64,6 +64,8 @@ class Visits:
             visitor.result.set_result(ReportedError(*request.error) if request.error else None)
             if not visitor.goal.done():
                 visitor.goal.set_result(None)
+            if not visitor.said.done():
+                visitor.stop()  # The leader no longer waits for the rest of the index.
             return TransferBytes()
         said = asyncio.wrap_future(visitor.said)
         await asyncio.wait((said,), timeout=OPEN_WAIT_S)
@@ -88,7 +90,9 @@ class Visits:
 
         visitor.on_end = end
         self._expected[request.visit] = _Expected(visitor, now + FOLLOW_S_MAX)
-        return TransferOpened(url=self._streams.offer(visitor, request.also_at))
+        return TransferOpened(
+            url=self._streams.offer(visitor, request.also_at, owner=request.owner)
+        )
 
     async def _end(self, name: str, visitor: Visitor, problem: Problem) -> None:
         """Let the task end that a client has named here, if no leader has begun to work under it."""

@@ -26,6 +26,7 @@ from pool_master.core.schema.datamodel import (
 )
 from pool_master.core.state.subject import Grant
 from shared.protocol.codec import EPOCH
+from shared.protocol.quotas import POOL
 from shared.xenapi.enums import EventOperation, Role
 from shared.xenapi.refs import (
     NULL,
@@ -50,6 +51,7 @@ class Session:
     `address` is the client's, empty for local root; a session by an API token ends at `valid_until`. One with a
     `past_position` is answered from the pool as it was at that position of the log. With `grants`, `role` is the highest of
     these, and does not count for all VMs. `subjects` are all from which it has a role.
+    `quota_owner` is the owner of the slots that the session uses (shared/protocol/quotas.py).
     """
 
     ref: SessionRef
@@ -59,6 +61,7 @@ class Session:
     address: str = ""
     valid_until: datetime | None = None
     past_position: int = 0
+    quota_owner: str = POOL
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     this_host: Annotated[HostRef, runtime("currently connected host")] = NULL_HOST
     this_user: Annotated[UserRef, runtime("currently connected user")] = UserRef(NULL)

@@ -29,6 +29,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.vm.replication import shown_time
 from pool_master.core.vm.site_replicas import failover_ended, replica_failed, replicas_wanted
 from shared.protocol.codec import EPOCH
+from shared.protocol.quotas import owner_of
 from shared.protocol.ranges import DELAY_RANGE
 from shared.protocol.settings import PARALLEL_COPIES
 from shared.xenapi.enums import PowerState, Role
@@ -49,7 +50,9 @@ from shared.xenapi.work import (
 # The error of a task about backups.
 BACKUP_FAILED: Final = "BACKUP_FAILED"
 # Of each schedule; what adds or checks backups locks its target, and so is alone.
-READERS_MAX: Final = 3
+READERS_MAX: Final = 4
+# Of these, for one user: a restore whose client reads slowly must not block all other users.
+READERS_PER_USER_MAX: Final = 3
 _READING: Final = (BackupAction.RESTORE, BackupAction.LIST, BackupAction.TAKE)
 
 # Entries, each with how many of its lane may run at once.
@@ -210,6 +213,7 @@ def _backups(pool: Pool) -> Entries:
             target=target,
         )
         yield scan, 1
+    readers = Counter[tuple[str, str]]()
     for ref, asked in pool.in_flight(BackupWork).items():
         task, name = pool.tasks.get(ref), asked.schedule
         if task is None:
@@ -236,4 +240,9 @@ def _backups(pool: Pool) -> Entries:
             time_zone=(settings_of(pool.record, name) or pool.record).time_zone,
         )
         is_alone = asked.action not in _READING
+        if not is_alone and work.status is WorkStatus.RUNNING:
+            key = work.lane, owner_of(task.owner.name)
+            readers[key] += 1
+            if readers[key] > READERS_PER_USER_MAX:
+                work = changed(work, status=WorkStatus.WAITING)
         yield work, 0 if name in unscanned else 1 if is_alone else READERS_MAX

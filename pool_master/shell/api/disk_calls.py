@@ -25,7 +25,6 @@ from shared.protocol.nbd import (
     NbdRenewed,
     RenewNbd,
 )
-from shared.protocol.storage import ExportDisk
 from shared.protocol.transfer import CHANGED_BYTES, ChangedBlocks, ReadChangedBlocks, TransferAnswer
 from shared.protocol.vtpm import ReadVtpm, VtpmAnswer, VtpmRequest, WriteVtpm
 from shared.xenapi.errors import (
@@ -111,16 +110,14 @@ def _held(contents: str) -> bytes:
     return held
 
 
-async def export_by_nbd(
-    hosts: HostMeasurements, host: Host, disk: ExportDisk, session: str
-) -> NbdExported:
+async def export_by_nbd(hosts: HostMeasurements, host: Host, export: ExportByNbd) -> NbdExported:
     """Have a host export a disk for as long as the session is renewed, and return where.
 
     Raises:
         CannotContactHost: the host does not answer.
         XenApiError: the disk cannot be exported.
     """
-    answer: NbdAnswer = await hosts.ask(host, ExportByNbd(disk=disk, session=session), NbdAnswer)  # type: ignore[arg-type]
+    answer: NbdAnswer = await hosts.ask(host, export, NbdAnswer)  # type: ignore[arg-type]
     if isinstance(answer, NbdRefused):
         raise ReportedError(*answer.error_info)
     assert isinstance(answer, NbdExported), "the answer to an export"
@@ -148,7 +145,8 @@ class NbdExports:
         if found is None:
             return []
         host, disk = found
-        answer = await export_by_nbd(self._hosts, host, disk, session.uuid)
+        export = ExportByNbd(disk=disk, session=session.uuid, owner=session.quota_owner)
+        answer = await export_by_nbd(self._hosts, host, export)
         self._exporting.setdefault(host.uuid, (host, set()))[1].add(session.ref)
         return [
             {

@@ -6,6 +6,7 @@ call that conflicts with a running operation waits for it and is tried again (Xe
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any, Final
 
@@ -35,6 +36,7 @@ from pool_master.shell.log.writer import Proposal, ProposalDropped
 from pool_master.shell.process.metrics import Metrics
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from pool_master.shell.sessions.sessions import Sessions
+from shared.protocol.quotas import CALLS, EVENT_WAITS, SlotPool
 from shared.xenapi.errors import (
     HostStillBooting,
     MessageMethodUnknown,
@@ -50,6 +52,8 @@ TASK_WAIT_S: Final = 30.0
 # Hosts hear of a change with their next lease, and confirm it with the one after that.
 HEARD_S_MAX: Final = 5.0
 ASYNC: Final = "Async."
+# A user at the quota needs this call to end the calls that wait. It never waits itself.
+_FREEING_SLOTS: Final = ("session.logout",)
 
 
 class Api:
@@ -68,6 +72,8 @@ class Api:
         self.master_addresses: Callable[[], Sequence[str]] = tuple
         # What no other leader could finish, as its content passes through this master, in words.
         self.transfers: dict[int, str] = {}
+        self.call_slots = SlotPool(CALLS)
+        self._wait_slots = SlotPool(EVENT_WAITS)
         self._shell_calls = shell_calls
         self._sources = sources
         self.metrics = metrics or Metrics()
@@ -107,6 +113,11 @@ class Api:
     def is_session(self, ref: str) -> bool:
         """Return whether somebody is signed in with this session."""
         return self.sessions.get(ref) is not None
+
+    def quota_owner(self, ref: str) -> str | None:
+        """Return the owner of the slots that a session uses; None if the session is unknown."""
+        session = self.sessions.get(ref)
+        return None if session is None else session.quota_owner
 
     def may_change_state(self, method: str) -> bool:
         """Return whether the call may change the pool: an `Async.` query does too, because it creates a task."""
@@ -150,12 +161,15 @@ class Api:
         services = await self.leader.for_session(session, watches_until)
         caller = self._caller(call, name, found, is_async=is_async)
         caller.assert_reach(services.writer.pool)
-        answer = self._answer_for(caller, services, watches_until)
-        if not caller.session.grants:
-            return await answer
-        return await without_hidden(
-            caller, answer, lambda: (self.leader.services or services).writer.pool
-        )
+        slots = self.call_slots if wait_s is None else self._wait_slots
+        is_exempt = name in _FREEING_SLOTS
+        with nullcontext() if is_exempt else slots.slot(caller.session.quota_owner):
+            answer = self._answer_for(caller, services, watches_until)
+            if not caller.session.grants:
+                return await answer
+            return await without_hidden(
+                caller, answer, lambda: (self.leader.services or services).writer.pool
+            )
 
     async def _answer_for(
         self, caller: Caller, services: LeaderServices, watches_until: float | None

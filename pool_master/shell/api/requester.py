@@ -59,7 +59,8 @@ async def requester(api: Api, request: Request, method: str) -> AsyncIterator[Re
                 # Figures of a hidden VM are answered like those of one that is gone.
                 names = (x for key, x in request.query_params.multi_items() if key != "vm_uuid")
                 assert_request(rights, method, names)
-            yield Requester(session, services)
+            with api.call_slots.slot(session.quota_owner):
+                yield Requester(session, services)
             problem = None
         except XenApiError as error:
             given = [*request.query_params.values()]

@@ -8,7 +8,6 @@ the user's API token.
 """
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
@@ -22,9 +21,9 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.vm.disk_migration import HOST
 from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.process.sources import REAL_SOURCES
+from shared.protocol.quotas import TICKETS
 from shared.xenapi.refs import NULL, HostRef, SubjectRef
 
-TICKETS_MAX: Final = 1_000
 VALID_S: Final = 3_600.0
 
 
@@ -66,8 +65,10 @@ class Tickets:
             valid_s = min(valid_s, (session.valid_until - session.last_active).total_seconds())
         subjects = subject_digests(pool, session.subjects)
         self._held[ticket] = Ticket(host, session, subjects, now + valid_s)
-        if len(self._held) > TICKETS_MAX:
-            self._evict()
+        for evicted in TICKETS.surplus(
+            (key, x.session.quota_owner) for key, x in self._held.items()
+        ):
+            del self._held[evicted]
         leader = urlsplit(pool.master_url)
         others = (f"{leader.scheme}://{netloc_of(each, leader.port)}" for each in addresses)
         masters = ",".join(dict.fromkeys((pool.master_url, *others)))
@@ -88,9 +89,3 @@ class Tickets:
         for ticket, held in list(self._held.items()):
             if is_affected(held.session):
                 self._held[ticket] = replace(held, is_revoked=True)
-
-    def _evict(self) -> None:
-        """Remove the oldest ticket of the user who has the most, so that no user displaces others."""
-        users = {ticket: held.session.auth_user_name for ticket, held in self._held.items()}
-        ((user, _),) = Counter(users.values()).most_common(1)
-        del self._held[next(ticket for ticket in users if users[ticket] == user)]

@@ -2,11 +2,13 @@
 
 A session needs the role vm-operator at least, and pool-admin for a host's own console; with name and password, a session for
 this console alone is created. A console ends with its session, and with the user's rights for its VM. It is
-connected only after the access is in the log. The number of open consoles is limited.
+connected only after the access is in the log. Each user has a quota of open consoles, in the pool and on
+each host.
 """
 
 import asyncio
 import contextlib
+from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -21,16 +23,16 @@ from pool_master.core.rules.roles import assert_role
 from pool_master.shell.api.caller import LeaderServices, actor_of, rights_of
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.console.host_stream import HostConsole
-from pool_master.shell.console.http import ConsoleRequest, ConsoleSession, TooManyConsoles
+from pool_master.shell.console.http import ConsoleRequest, ConsoleSession
 from pool_master.shell.http.peers import Peer
 from pool_master.shell.log.changes import LOOK_S
 from pool_master.shell.log.writer import Proposal
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
+from shared.protocol.quotas import CONSOLES, HOST_CONSOLES, SlotPool
 from shared.xenapi.errors import XenApiError
 
-CONSOLES_MAX: Final = 200
 CLOSE_S_MAX: Final = 2.0
 
 
@@ -44,7 +46,8 @@ class ConsoleAccess:
         self._bus = bus
         self._topics = topics
         self._sources = sources
-        self._open = 0
+        self._slots = SlotPool(CONSOLES)
+        self._host_slots = defaultdict[str, SlotPool](partial(SlotPool, HOST_CONSOLES))
 
     @asynccontextmanager
     async def opened(self, request: ConsoleRequest, peer: Peer) -> AsyncIterator[ConsoleSession]:
@@ -64,18 +67,14 @@ class ConsoleAccess:
             target = console_of(services.writer.pool, ref=request.ref, uuid=request.uuid)
             if target.vm.is_control_domain:
                 assert_role(session.role, HTTP_ROLES[HOST_CONSOLE_METHOD], HOST_CONSOLE_METHOD)
-            if self._open >= CONSOLES_MAX:
-                raise TooManyConsoles(f"{CONSOLES_MAX} consoles are open already")
+            owner = session.quota_owner
             ended = self._api.sessions.ended(session.ref)
-            self._open += 1
-            try:
+            with self._slots.slot(owner), self._host_slots[target.host].slot(owner):
                 async with (
                     self._console(target, session, services) as console,
                     _end_of_rights(session, target.vm.ref, services, ended) as end,
                 ):
                     yield ConsoleSession(console=console, session_ended=end)
-            finally:
-                self._open -= 1
 
     @asynccontextmanager
     async def _console(

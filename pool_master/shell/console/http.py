@@ -18,15 +18,11 @@ from starlette.types import Receive, Scope, Send
 from pool_master.shell.console.websocket import WebSocket
 from pool_master.shell.http.credentials import HttpCredentials, credentials_of
 from pool_master.shell.http.peers import Peer, peer_of
-from pool_master.shell.http.responses import ServerBusy, plain, refusal
+from pool_master.shell.http.responses import plain, refusal
 from pool_master.shell.http.tunnel import TUNNEL, ByteStream, Tunnel
 from shared.xenapi.errors import XenApiError
 
 log = structlog.get_logger(__name__)
-
-
-class TooManyConsoles(ServerBusy):
-    """The master's maximum number of open consoles is reached."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

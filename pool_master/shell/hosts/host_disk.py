@@ -8,6 +8,7 @@ from typing import Final
 
 from shared.messaging.bus import Bus, BusUnavailable
 from shared.protocol.codec import DecodeError, decode, encode
+from shared.protocol.quotas import POOL
 from shared.protocol.transfer import (
     CHUNK_BYTES_MAX,
     FOLLOW_S_MAX,
@@ -58,11 +59,14 @@ class HostDisk:
         self._hole_end = 0
         self._asked_at = 0.0
         self.url = ""
+        self.owner = POOL
         self.is_handed_over = False
 
     async def open(self, length: int = 0, *, is_direct: bool = False) -> int:
         """Wait until the host is ready, and return the size of the content; `length` is what an import will bring."""
-        request = OpenTransfer(transfer=self.name, length=length, is_direct=is_direct)
+        request = OpenTransfer(
+            transfer=self.name, length=length, is_direct=is_direct, owner=self.owner
+        )
         async with asyncio.timeout(READY_S_MAX):
             while True:
                 answer = await self._ask(request)

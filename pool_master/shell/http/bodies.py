@@ -11,12 +11,14 @@ from typing import Final
 
 from starlette.types import Message, Receive
 
+from shared.protocol.quotas import POOL
+
 # A login with a provider's token has 20 KB.
 SMALL_BYTES: Final = 32 * 1024
-# With so much in all, or of one address, no larger body or answer is added. Each may last for hours: with a call that waits,
-# or until its client reads it.
+# With so much in all, or of one user (else address), no larger body or answer is added. Each may last for hours: with a
+# call that waits, or until its client reads it.
 HELD_BYTES_MAX: Final = 512 * 1024 * 1024
-HELD_OF_ADDRESS_BYTES_MAX: Final = 256 * 1024 * 1024
+HELD_OF_OWNER_BYTES_MAX: Final = 256 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,11 +42,11 @@ class NobodyKnown(Exception):
 
 
 class HeldBodies:
-    """How many bytes of large bodies and answers one server holds, by the addresses of their clients."""
+    """How many bytes of large bodies and answers one server holds, by user, or else by client address."""
 
     def __init__(self) -> None:
         self.total = 0
-        self.by_address = Counter[str]()
+        self.by_owner = Counter[str | None]()
 
 
 class HeldBody:
@@ -53,7 +55,13 @@ class HeldBody:
     def __init__(self, held: HeldBodies) -> None:
         self.address = ""
         self._all = held
+        self._owner: str | None = None
         self.size = 0
+
+    def charge_to(self, owner: str | None) -> None:
+        """Count the present request against this owner's limit; with None, against the address's."""
+        if not self.size:
+            self._owner = owner
 
     def grow(self, count: int) -> None:
         """Hold so many bytes more.
@@ -62,20 +70,31 @@ class HeldBody:
             RequestRefused: there are too many already.
         """
         held = self._all
-        is_greedy = held.by_address[self.address] >= HELD_OF_ADDRESS_BYTES_MAX
-        if is_greedy or held.total >= HELD_BYTES_MAX:
-            raise RequestRefused(503, "Too much is being sent at once: try again later.\n")
+        if self._owner is None:
+            self._owner = f"address {self.address}"
+        if held.by_owner[self._owner] >= HELD_OF_OWNER_BYTES_MAX:
+            raise _too_much_held(f"{HELD_OF_OWNER_BYTES_MAX >> 20} MiB per user")
+        if self._owner != POOL and held.total >= HELD_BYTES_MAX:
+            raise _too_much_held(f"{HELD_BYTES_MAX >> 20} MiB for all users")
         self.size += count
         held.total += count
-        held.by_address[self.address] += count
+        held.by_owner[self._owner] += count
 
     def release(self) -> None:
         """Forget all: the client has its answer."""
         held, size, self.size = self._all, self.size, 0
         held.total -= size
-        held.by_address[self.address] -= size
-        if not held.by_address[self.address]:
-            del held.by_address[self.address]
+        owner, self._owner = self._owner, None
+        held.by_owner[owner] -= size
+        if not held.by_owner[owner]:
+            del held.by_owner[owner]
+
+
+def _too_much_held(limit: str) -> RequestRefused:
+    text = (
+        f"Large requests and unread responses have reached the limit of {limit}. Try again later.\n"
+    )
+    return RequestRefused(503, text)
 
 
 async def whole_body(

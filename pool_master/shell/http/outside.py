@@ -18,7 +18,9 @@ from urllib.parse import SplitResult, urljoin, urlsplit
 from pool_master.config import is_loopback
 from pool_master.core.state.pool import Pool
 from pool_master.shell.http.addresses import netloc_of
+from shared.process.event_loop import loop_time
 from shared.process.outbound import is_permitted, resolve
+from shared.process.progress import BYTES_PER_S_MIN, ProgressBudget
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.names import is_url
 from shared.xenapi.enums import Role
@@ -218,12 +220,16 @@ async def _answer(
 
 
 async def _content(reader: asyncio.StreamReader, length: int, host: str) -> AsyncIterator[bytes]:
+    budget = ProgressBudget(_STALLED_S_MAX)
     while length:
+        began = loop_time()
         try:
-            async with asyncio.timeout(_STALLED_S_MAX):
+            async with asyncio.timeout(budget.remaining_s):
                 piece = await reader.read(min(length, _READ_BYTES))
         except OSError as error:  # TimeoutError is one.
-            raise ImportFailed(f"{host} has stopped sending: {error}") from error
+            why = str(error) or f"it sent less than {BYTES_PER_S_MIN} bytes per second"
+            raise ImportFailed(f"{host} has stopped sending: {why}") from error
+        budget.record(len(piece), waited_s=loop_time() - began)
         if not piece:
             raise ImportFailed(f"{host} has ended the connection too early")
         length -= len(piece)

@@ -25,12 +25,14 @@ class Remote:
     """The caller came over TCP and must log in.
 
     `is_page`: a browser sends this for a page of another site, of which whoever sits there may know nothing. `asked_port` is
-    the one at which the client reaches this master, None if it names none.
+    the one at which the client reaches this master, None if it names none. `is_same_machine`: the connection
+    comes from the address at which it has arrived, or from a loopback address.
     """
 
     address: str
     is_page: bool = False
     asked_port: int | None = None
+    is_same_machine: bool = False
 
     @property
     def counted_as(self) -> str:
@@ -47,8 +49,13 @@ def peer_of(scope: Scope) -> Peer:
     headers = Headers(scope=scope)
     # Browsers name no origin when they load an image or follow a link.
     is_page = is_foreign(headers) or headers.get("sec-fetch-site") in {"cross-site", "same-site"}
+    address, server = client[0] if client else "", scope.get("server")
+    is_loopback = address.startswith(("127.", "::ffff:127."))
     return scope.get(PEER) or Remote(
-        address=client[0] if client else "", is_page=is_page, asked_port=_port_of(headers)
+        address=address,
+        is_page=is_page,
+        asked_port=_port_of(headers),
+        is_same_machine=is_loopback or bool(server and server[0] == address),
     )
 
 

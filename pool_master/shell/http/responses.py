@@ -6,6 +6,7 @@ from typing import Final
 from starlette.datastructures import URL
 from starlette.responses import Response
 
+from shared.protocol.quotas import ServerBusy
 from shared.xenapi.errors import (
     CannotContactHost,
     HandleInvalid,
@@ -26,10 +27,6 @@ CORS: Final = {
     "Access-Control-Allow-Origin": "*",
     "Access-Control-Allow-Headers": "X-Requested-With",
 }
-
-
-class ServerBusy(OperationNotAllowed):
-    """The master's maximum number of such connections is reached."""
 
 
 class LengthMissing(OperationNotAllowed):

@@ -9,7 +9,7 @@ from pool_master.core.storage.nbd import host_to_export
 from pool_master.shell.api.disk_calls import export_by_nbd
 from pool_master.shell.hosts.measurements import HostMeasurements
 from pool_master.shell.http.addresses import netloc_of
-from shared.protocol.nbd import LASTS_S, RENEWED_S, NbdRenewed, RenewNbd
+from shared.protocol.nbd import LASTS_S, RENEWED_S, ExportByNbd, NbdRenewed, RenewNbd
 from shared.xenapi.errors import CannotContactHost, SrHasNoPbds
 from shared.xenapi.refs import TaskRef, VdiRef
 
@@ -48,7 +48,7 @@ class ExportedDisks:
         if found is None:
             raise SrHasNoPbds(vdi.config.SR)
         host, disk = found
-        place = await export_by_nbd(self._hosts, host, disk, self._task)
+        place = await export_by_nbd(self._hosts, host, ExportByNbd(disk=disk, session=self._task))
         self._exporting.setdefault(host.uuid, (host, now))
         scheme = "nbd" if place.accepts_plain or not place.certificate else "nbds"
         return f"{scheme}://{netloc_of(host.address, place.port)}/{place.name}"

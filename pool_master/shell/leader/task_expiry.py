@@ -4,6 +4,7 @@ Tasks that clients have made and never ended go as well, after a week: who made 
 machine fails if nobody has begun it within minutes.
 """
 
+from dataclasses import replace
 from datetime import timedelta
 from typing import Final
 
@@ -16,11 +17,12 @@ from pool_master.core.vm.transfers import is_kept
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.jobs import periodic
 from shared.protocol.codec import moment_from_us
+from shared.protocol.quotas import FINISHED_TASKS, owner_of
 from shared.xenapi.errors import XenApiError
 
 # XenAPI reference 4.5: finished tasks are destroyed after 65 minutes; above FINISHED_MAX, the oldest earlier.
 AGE_MAX: Final = timedelta(minutes=65)
-FINISHED_MAX: Final = 1_000
+FINISHED_MAX: Final = FINISHED_TASKS.total_max
 AT_ONCE_MAX: Final = 500
 # XenServer takes one without progress for forgotten after 24 hours; some backups take longer.
 UNFINISHED_AGE_MAX: Final = timedelta(days=7)
@@ -37,12 +39,14 @@ def tasks_to_forget(pool: Pool) -> list[ev.Event]:
     finished = [
         task for task in pool.tasks.values() if task.is_finished and not is_kept(pool, task)
     ]
-    surplus = len(finished) - FINISHED_MAX
     finished.sort(key=lambda task: task.finished)
+    # A user with many tasks must not evict the results that other users have yet to read.
+    owners = ((task.ref, owner_of(task.owner.name)) for task in finished)
+    surplus = set(replace(FINISHED_TASKS, total_max=FINISHED_MAX).surplus(owners))
     forgotten: list[ev.Event] = [
         ev.TaskDestroyed(task=task.ref)
-        for number, task in enumerate(finished)
-        if number < surplus
+        for task in finished
+        if task.ref in surplus
         or now - task.finished > AGE_MAX
         or is_to_be_destroyed(task)
         or is_step_of_copy(task)

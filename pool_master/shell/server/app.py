@@ -67,6 +67,10 @@ class ApiPort(Protocol):
         """Return whether somebody is signed in with this session."""
         ...
 
+    def quota_owner(self, ref: str) -> str | None:
+        """Return the owner of the slots that a session uses; None if the session is unknown."""
+        ...
+
     def may_change_state(self, method: str) -> bool:
         """Return whether repeating the call could change the pool again."""
         ...
@@ -246,7 +250,9 @@ class _Front:
 
     def _is_known(self, body: bytes, request: Request) -> bool:
         is_root = isinstance(peer_of(request.scope), LocalRoot)
-        return is_root or self.api.is_session(session_named(body))
+        session = session_named(body)
+        request.scope["state"]["body"].charge_to(self.api.quota_owner(session))
+        return is_root or self.api.is_session(session)
 
     async def _parsed(self, parse: Callable[[bytes], T], body: bytes, request: Request) -> T:
         """Return the call in `body`.
@@ -262,10 +268,11 @@ class _Front:
             return await asyncio.to_thread(parse, body)
 
     async def _outcome(self, call: Call, request: Request, body: bytes) -> Success | Failure:
+        session = str(call.parameters[0]) if call.parameters else ""
+        request.scope["state"]["body"].charge_to(self.api.quota_owner(session))
         if not self.api.may_change_state(call.method) or _closes(request):
             return await self._call(call, request)
         calls: ConnectionCalls = request.scope["state"]["calls"]
-        session = str(call.parameters[0]) if call.parameters else ""
         return await calls.once(session, body, lambda: self._call(call, request))
 
     async def _call(self, call: Call, request: Request) -> Success | Failure:

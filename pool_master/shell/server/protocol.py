@@ -142,6 +142,7 @@ class BoundedHttpProtocol(HttpToolsProtocol):
             "calls": self._calls,
             "body": self._body,
             "unreceived": self._unreceived,
+            "abort": self._abort,
         }
         super().__init__(config, connections, state)
         self._all: Final = connections
@@ -155,6 +156,9 @@ class BoundedHttpProtocol(HttpToolsProtocol):
         self._is_endless = False
         self.ended: Final = asyncio.Event()
         self.timeout_keep_alive: float = connections.limits.idle_s_max  # type: ignore[assignment]
+
+    def _abort(self) -> None:
+        self.transport.abort()
 
     def _unreceived(self) -> int:
         """Return how many bytes of the answer the client's machine does not have yet; some, if it has left."""

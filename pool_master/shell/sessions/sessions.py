@@ -34,6 +34,7 @@ from pool_master.shell.sessions.oidc import OidcProvider
 from pool_master.shell.sessions.sign_in_log import SignInLog
 from shared.process.gate import network_of
 from shared.process.jobs import periodic
+from shared.protocol.quotas import POOL, SESSIONS, owner_of
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     EventsLost,
@@ -43,8 +44,6 @@ from shared.xenapi.errors import (
 )
 from shared.xenapi.refs import NULL_SUBJECT, REF_PREFIX, SessionRef, SubjectRef
 
-SESSIONS_MAX: Final = 5_000
-SESSIONS_PER_USER_MAX: Final = 500
 EXPIRY_INTERVAL_S: Final = 15.0
 IDLE_MAX: Final = timedelta(hours=24)
 
@@ -115,6 +114,7 @@ class Sessions:
             grants=who.grants,
             subjects=who.subjects,
             address=address,
+            quota_owner=self._quota_owner(who, peer),
             valid_until=who.valid_until,
             this_host=writer.pool.record.master,
             last_active=self._now(),
@@ -128,6 +128,16 @@ class Sessions:
         self._make_room(session)
         self._held[session.ref] = _Held(session)
         return session.ref
+
+    def _quota_owner(self, who: Identity, peer: Peer) -> str:
+        """Return the owner of a session's slots.
+
+        The pool's jobs run on the leader's machine, and log in as the administrator of `password_file`.
+        """
+        is_admin = who.role is Role.POOL_ADMIN and self.accounts.is_configured(who.name)
+        if isinstance(peer, LocalRoot) or (is_admin and peer.is_same_machine):
+            return POOL
+        return owner_of(who.name)
 
     def look_back(self, session: Session, position: int) -> SessionRef:
         """Create a session like this one, in which the pool is as it was at a position of the log."""
@@ -269,12 +279,9 @@ class Sessions:
 
     def _make_room(self, newcomer: Session) -> None:
         """End sessions above the limits, least recently used first; a user at the limit loses only own sessions."""
-        name = newcomer.auth_user_name
-        own = [ref for ref, held in self._held.items() if held.session.auth_user_name == name]
-        for ref in own[: max(0, len(own) + 1 - SESSIONS_PER_USER_MAX)]:
+        sessions = (*(held.session for held in self._held.values()), newcomer)
+        for ref in SESSIONS.surplus((x.ref, x.quota_owner) for x in sessions):
             self.logout(ref)
-        while len(self._held) >= SESSIONS_MAX:
-            self.logout(next(iter(self._held)))
         oldest = self._now() - IDLE_MAX
         while self._held:
             ref, held = next(iter(self._held.items()))

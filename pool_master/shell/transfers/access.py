@@ -1,7 +1,7 @@
 """Begins and ends transfers of disks on the leader.
 
 Each is an operation in the log, which the disk's host carries out. If the client leaves, or this master stops, the host ends
-the operation; if the host does not answer, its loss does. The number of transfers at a time is limited.
+the operation; if the host does not answer, its loss does. Each user has a quota of concurrent transfers.
 """
 
 import asyncio
@@ -32,12 +32,12 @@ from pool_master.shell.api.requester import requester
 from pool_master.shell.hosts.host_disk import HostDisk, TransferBroken
 from pool_master.shell.http.calls import Call, Failure
 from pool_master.shell.http.peers import Peer, peer_of
-from pool_master.shell.http.responses import ServerBusy
 from pool_master.shell.log.changes import while_running
 from pool_master.shell.log.writer import Proposal
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
+from shared.protocol.quotas import TRANSFERS, SlotPool
 from shared.xenapi.errors import (
     CannotContactHost,
     HostStillBooting,
@@ -49,7 +49,6 @@ from shared.xenapi.errors import (
 )
 from shared.xenapi.refs import NULL_TASK, TaskRef, VdiRef
 
-TRANSFERS_MAX: Final = 32
 PROGRESS_STEP: Final = 0.02
 # How long a client waits for its refusal until what half an import has made is gone, and how often that is looked at.
 REMOVAL_S_MAX: Final = 60.0
@@ -71,7 +70,7 @@ class TransferAccess:
     topics: Topics
     sources: Sources = REAL_SOURCES
     trusted: ssl.SSLContext | None = None
-    running: int = field(default=0, init=False)
+    slots: SlotPool = field(default_factory=lambda: SlotPool(TRANSFERS), init=False)
 
     @asynccontextmanager
     async def caller(self, request: Request, method: str) -> AsyncIterator["TransferCaller"]:
@@ -81,9 +80,7 @@ class TransferAccess:
             XenApiError: access is refused, or this master does not lead.
         """
         async with requester(self.api, request, method) as found:
-            if self.running >= TRANSFERS_MAX:
-                raise ServerBusy(f"{TRANSFERS_MAX} transfers are running already")
-            self.running += 1
+            self.slots.acquire(owner := found.session.quota_owner)
             caller = TransferCaller(
                 self, found.services, found.session, peer_of(request.scope), method
             )
@@ -92,7 +89,7 @@ class TransferAccess:
             try:
                 yield caller
             finally:
-                self.running -= 1
+                self.slots.release(owner)
                 self.api.transfers.pop(id(caller), None)
 
 
@@ -110,6 +107,11 @@ class TransferCaller:
     def pool(self) -> Pool:
         """The pool now."""
         return self.services.writer.pool
+
+    @property
+    def owner(self) -> str:
+        """The owner of the slots that the transfer uses on hosts."""
+        return self.session.quota_owner
 
     async def call(self, method: str, *parameters: Any, command_id: str = "") -> Any:
         """Return the result of a call of the API, made by this client; new objects are named after `command_id`.
@@ -178,6 +180,7 @@ class TransferCaller:
             raise HostStillBooting  # It is in the log, but no longer for this master to carry out.
         topic = self.access.topics.console(host_of(self.pool, operation.host).uuid)
         disk = HostDisk(self.access.bus, topic, operation.command_id, task)
+        disk.owner = self.owner
         try:
             async with while_running(task, self.services.writer, self.services.changes):
                 yield disk

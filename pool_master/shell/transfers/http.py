@@ -14,7 +14,7 @@ could not go there, and to that host for imports whose client does not ask befor
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
@@ -44,6 +44,8 @@ from pool_master.shell.transfers.visits import (
     moved_to,
     refused,
 )
+from shared.process.event_loop import loop_time
+from shared.process.progress import BYTES_PER_S_MIN, ProgressBudget
 from shared.process.sockets import reading_s
 from shared.protocol.disk_images import RAW
 from shared.protocol.transfer import CHUNK_BYTES_MAX, ZEROES
@@ -60,6 +62,9 @@ from shared.xenapi.refs import NULL_TASK, NULL_VDI, REF_PREFIX, TaskRef, VdiRef
 IMPORT_PATH: Final = "/import_raw_vdi"
 EXPORT_PATH: Final = "/export_raw_vdi"
 RECEIPT_LOOK_S: Final = 0.01
+# For a client that reads too slowly (progress.py). It is long because the kernel accepts more data
+# only after the client has read a large part of the socket buffer.
+DOWNLOAD_GRACE_PERIOD_S: Final = 900.0
 TAR: Final = "tar"
 PART: Final = re.compile(r"(\d{1,18})-(\d{1,18})", re.ASCII)
 
@@ -237,7 +242,7 @@ async def _receive_elsewhere(caller: TransferCaller, request: Request, visit: Vi
     """Begin the import of a client that names its task only at the host."""
     try:
         said = await visit.said()
-        if said is None or not said.length:
+        if said is None or not said.length or said.error:
             return
         wanted = transfer_of(caller.pool, request, length=said.length)
         wanted = replace(wanted, task=TaskRef(said.task or NULL_TASK), host=visit.host)
@@ -358,6 +363,8 @@ class Download:
         self._send = send
         self._unreceived = unreceived
         self._last = b""
+        self._budget = ProgressBudget(DOWNLOAD_GRACE_PERIOD_S)
+        self.is_stalled = False
         self._sent, self._began_at = 0, 0.0
         self.has_begun = False
         self.conclude: Callable[[], Awaitable[None]] | None = None
@@ -387,21 +394,41 @@ class Download:
         if last:
             self._began_at = self._began_at or asyncio.get_running_loop().time()
             self._sent += len(last)
-            await self._send({"type": "http.response.body", "body": last, "more_body": True})
+            async with self._waiting_for_client(len(last)):
+                await self._send({"type": "http.response.body", "body": last, "more_body": True})
             # The transport receives the bytes, and may ask for a pause, only at the end of this iteration of the event loop.
             await asyncio.sleep(0)
 
     async def received(self) -> None:
         """Wait until the client has everything but the last piece: one that dies before has not got it."""
-        while self._unreceived():  # noqa: ASYNC110 - the kernel does not tell
-            await asyncio.sleep(RECEIPT_LOOK_S)
+        async with self._waiting_for_client(self._unreceived()):
+            while self._unreceived():  # noqa: ASYNC110 - the kernel does not tell
+                await asyncio.sleep(RECEIPT_LOOK_S)
         await asyncio.sleep(
             reading_s(self._sent, asyncio.get_running_loop().time() - self._began_at)
         )
 
     async def end(self) -> None:
         """Send the last piece."""
-        await self._send({"type": "http.response.body", "body": self._last})
+        async with self._waiting_for_client(len(self._last)):
+            await self._send({"type": "http.response.body", "body": self._last})
+
+    @asynccontextmanager
+    async def _waiting_for_client(self, byte_count: int) -> AsyncIterator[None]:
+        """Limit the time of a block that waits until the client has taken these bytes.
+
+        Raises:
+            VdiIoError: the client reads too slowly.
+        """
+        began = loop_time()
+        try:
+            async with asyncio.timeout(self._budget.remaining_s + byte_count / BYTES_PER_S_MIN):
+                yield
+        except TimeoutError as error:
+            self.is_stalled = True
+            why = f"the client read less than {BYTES_PER_S_MIN} bytes per second"
+            raise VdiIoError(f"the download was aborted: {why}") from error
+        self._budget.record(byte_count, waited_s=loop_time() - began)
 
 
 async def download(
@@ -424,6 +451,8 @@ async def download(
         await response.conclude()
     if working.cancelled() or (error := working.exception()) is None:
         return
+    if response.is_stalled and (abort := scope.get("state", {}).get("abort")):
+        abort()  # An orderly close would wait for the client to read the rest.
     if not isinstance(error, XenApiError) or response.has_begun:
         # The server then closes the connection, and the client misses the rest.
         raise error

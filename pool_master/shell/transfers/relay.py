@@ -17,10 +17,12 @@ from starlette.responses import Response
 from starlette.types import Receive
 
 from pool_master.shell.http.responses import plain, refusal
+from shared.process.event_loop import loop_time
+from shared.process.progress import ProgressBudget
 from shared.protocol.transfer import UNKNOWN_BYTES
 from shared.xenapi.errors import VdiIoError
 
-# Without any data from the client.
+# The grace period for a client that sends too slowly (progress.py).
 STALLED_S_MAX: Final = 60.0
 _CONNECT_S_MAX: Final = 10.0
 # As many times as long as writing has taken.
@@ -31,7 +33,7 @@ log = structlog.get_logger(__name__)
 
 
 class ClientLeft(Exception):
-    """The client has disconnected, or sends nothing any more."""
+    """The client has disconnected, or makes no progress."""
 
 
 async def body_of(receive: Receive) -> AsyncIterator[bytes]:
@@ -40,16 +42,19 @@ async def body_of(receive: Receive) -> AsyncIterator[bytes]:
     Raises:
         ClientLeft: it has not arrived completely.
     """
-    has_more = True
+    has_more, budget = True, ProgressBudget(STALLED_S_MAX)
     while has_more:
+        began = loop_time()
         try:
-            async with asyncio.timeout(STALLED_S_MAX):
+            async with asyncio.timeout(budget.remaining_s):
                 message = await receive()
         except TimeoutError as error:
             raise ClientLeft from error
         if message["type"] == "http.disconnect":
             raise ClientLeft
-        yield message.get("body", b"")
+        body = message.get("body", b"")
+        budget.record(len(body), waited_s=loop_time() - began)
+        yield body
         has_more = message.get("more_body", False)
 
 

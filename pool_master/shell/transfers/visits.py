@@ -182,7 +182,7 @@ async def expected(
     visit = Visit(caller, host, caller.context().command_id)
     try:
         answer = await visit._ask(
-            ExpectClient(visit=visit.name, brings_vm=brings_vm, also_at=also_at)
+            ExpectClient(visit=visit.name, brings_vm=brings_vm, also_at=also_at, owner=caller.owner)
         )
     except TransferBroken:
         return None

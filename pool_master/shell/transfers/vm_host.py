@@ -55,6 +55,7 @@ async def is_sent_by_host(
             folders=folders,
             compression=compression,
             also_at=repeated(request),
+            owner=caller.owner,
         )
         url = await _offered(caller, host, offer)
         for disk in disks.values():

@@ -35,7 +35,6 @@ from pool_master.shell.api.caller import rights_of, sight_of
 from pool_master.shell.api.requester import task_named
 from pool_master.shell.http.bodies import HeldBody, RequestRefused
 from pool_master.shell.http.parameters import is_set
-from pool_master.shell.http.responses import ServerBusy
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.transfers.access import ClientTask, TransferAccess, TransferCaller
@@ -63,6 +62,7 @@ from pool_master.shell.transfers.visits import (
 from pool_master.shell.transfers.vm_host import is_sent_by_host
 from pool_master.shell.transfers.xva import VmExport, describe, records_of
 from pool_master.shell.transfers.xva_index import VmImport, vms_in
+from shared.protocol.quotas import ServerBusy
 from shared.xenapi.enums import ImportMode, PowerState, VmOperation
 from shared.xenapi.errors import (
     DefaultSrNotFound,
@@ -233,6 +233,7 @@ async def _import_metadata(caller: TransferCaller, request: Request) -> None:
     async with caller.task(task_named(request)) as task:
         data = bytearray()
         held: HeldBody = request.scope["state"]["body"]
+        held.charge_to(caller.owner)
         async for piece in body_of(request.receive):
             data += piece
             _hold(held, len(piece))

@@ -3,6 +3,8 @@
 import asyncio
 import shutil
 import subprocess
+from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from uuid import uuid4
@@ -18,6 +20,7 @@ from host_agent.shell.transfers.nbd_server import NbdServer
 from shared.process.certificates import kept_or_self_signed
 from shared.process.tls import TlsSettings
 from shared.protocol.nbd import ExportByNbd, NbdExported
+from shared.protocol.quotas import NBD_EXPORTS
 from shared.protocol.storage import ExportDisk, StorageConfig
 from shared.xenapi.errors import OperationNotAllowed
 
@@ -63,7 +66,7 @@ async def test_an_export_is_read_by_its_name_and_no_longer_than_it_is_renewed(
     assert (tmp_path / "copy").read_bytes() == CONTENT
     assert "not available" in await read(port, "other", tmp_path / "copy")
 
-    monkeypatch.setattr(nbd_server, "EXPORTS_MAX", 1)
+    monkeypatch.setattr(nbd_server, "NBD_EXPORTS", replace(NBD_EXPORTS, total_max=1))
     with pytest.raises(OperationNotAllowed):
         await server.export(find, "session")
     monkeypatch.setattr(nbd_server, "LASTS_S", 0.0)
@@ -119,3 +122,23 @@ async def test_a_snapshot_is_still_read_once_images_below_it_were_merged(tmp_pat
         (tmp_path / "ca-cert.pem").write_text(exported.certificate)
         assert await read(exported.port, exported.name, tmp_path / "copy", tls=tmp_path) == ""
     assert (tmp_path / "copy").read_bytes() == CONTENT
+
+
+async def test_a_user_at_the_quota_loses_only_an_own_idle_export(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(nbd_server, "NBD_EXPORTS", replace(NBD_EXPORTS, per_user_max=1))
+    server = NbdServer(listen="127.0.0.1", port=0, tls=lambda: None, accepts_plain=True)
+    find = partial(found, image(tmp_path))
+    with closing(server):
+        port, first = await server.export(find, "one", owner="eve")
+        with pytest.raises(OperationNotAllowed, match="limit of 1 per user"):
+            await server.export(find, "two", owner="eve")
+        _, others = await server.export(find, "three", owner="bob")
+        assert await read(port, first, tmp_path / "copy") == ""
+        async with asyncio.timeout(30):
+            while any(x.writers for x in server._exports.values()):  # noqa: ASYNC110 - no event
+                await asyncio.sleep(0.01)
+        await server.export(find, "two", owner="eve")
+        assert "not available" in await read(port, first, tmp_path / "copy")
+        assert await read(port, others, tmp_path / "copy") == ""

@@ -3,7 +3,7 @@
 import contextlib
 import random
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
 import pytest
@@ -28,6 +28,7 @@ from shared.protocol.console import (
     ConsoleMessage,
     OpenConsole,
 )
+from shared.protocol.quotas import CONSOLES, HOST_CONSOLES
 from shared.xenapi.enums import ConsoleProtocol, Role
 from shared.xenapi.errors import XenApiError
 from simulator.memory.broker import MemoryBroker
@@ -39,6 +40,7 @@ TOPICS = Topics("console")
 PEER = Remote(address="192.0.2.9")
 USERS = {
     "vera": User.with_password("vera", "secret", Role.VM_OPERATOR),
+    "otto": User.with_password("otto", "secret", Role.VM_OPERATOR),
     "rita": User.with_password("rita", "secret", Role.READ_ONLY),
 }
 
@@ -183,12 +185,21 @@ async def test_a_console_that_ends_or_is_not_answered_is_over(
 
 
 async def test_so_many_consoles_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(console_access, "CONSOLES_MAX", 1)
+    monkeypatch.setattr(console_access, "CONSOLES", replace(CONSOLES, per_user_max=1))
     async with stage() as master:
         async with master.opened():
             assert await master.refusal() == [
                 "OPERATION_NOT_ALLOWED",
-                "1 consoles are open already",
+                "too many open consoles: user vera has reached the limit of 1 per user. Close one, or try again later",
             ]
         async with master.opened():
+            pass
+
+
+async def test_one_user_cannot_take_all_consoles_of_a_host() -> None:
+    async with stage() as master, contextlib.AsyncExitStack() as stack:
+        for _ in range(HOST_CONSOLES.per_user_max):
+            await stack.enter_async_context(master.opened())
+        assert "on this host: user vera has reached the limit of 32" in (await master.refusal())[1]
+        async with master.opened("otto"):
             pass

@@ -7,10 +7,17 @@ from contextlib import AsyncExitStack
 import httpx
 import pytest
 
-from pool_master.shell.http.bodies import HELD_BYTES_MAX, SMALL_BYTES
+from pool_master.shell.http.bodies import (
+    HELD_BYTES_MAX,
+    SMALL_BYTES,
+    HeldBodies,
+    HeldBody,
+    RequestRefused,
+)
 from pool_master.shell.http.calls import Success
 from pool_master.shell.http.strangers import VALUES_MAX
 from pool_master.shell.server.protocol import HttpLimits
+from shared.protocol.quotas import POOL
 from tests.support.http import (
     BRIEF_S,
     LIMITS,
@@ -244,4 +251,20 @@ async def test_what_strangers_send_is_not_held() -> None:
         bodies.total -= HELD_BYTES_MAX
         await clients[0].send(b" ")
         assert b"SESSION_INVALID" in (await clients[0].answer())[2]
-    assert (bodies.total, bodies.by_address) == (0, {})
+    assert (bodies.total, bodies.by_owner) == (0, {})
+
+
+def test_unread_responses_count_per_user_and_do_not_block_the_pools_jobs() -> None:
+    bodies = HeldBodies()
+
+    def hold(owner: str, address: str, size: int) -> None:
+        body = HeldBody(bodies)
+        body.address = address
+        body.charge_to(owner)
+        body.grow(size)
+
+    hold("eve", "192.0.2.1", HELD_BYTES_MAX // 2)
+    with pytest.raises(RequestRefused, match="256 MiB per user"):
+        hold("eve", "192.0.2.2", 1)
+    hold("bob", "192.0.2.1", HELD_BYTES_MAX // 2)
+    hold(POOL, "192.0.2.3", 1)

@@ -2,9 +2,10 @@
 
 import pytest
 
+from pool_master.core.state.changed import changed
 from pool_master.core.vm.replication import PAUSE_S_MIN
 from shared.protocol.settings import PARALLEL_COPIES
-from shared.xenapi.refs import VmRef, derive, derive_ref
+from shared.xenapi.refs import TaskRef, VmRef, derive, derive_ref
 from shared.xenapi.vm_keys import SITE_WANTED
 from shared.xenapi.work import (
     NOT_FAILED_OVER,
@@ -136,3 +137,15 @@ def test_the_task_of_work_is_ended_in_no_other_way() -> None:
     example.when_called("task.set_status", work.task, "success").then_refused(
         "OPERATION_NOT_ALLOWED", "the pool itself keeps this task"
     )
+
+
+def test_the_restores_of_one_user_do_not_block_those_of_another() -> None:
+    example = ended(scheduled(), TargetWork)
+    made = {"2024-04-20T01-00-00Z": "unproven"}
+    example.when_called("VM_backup.introduce", VM_UUID, "vm", made).then_so()
+    (backups,) = example.pool.vm_backups
+    for _ in range(5):
+        example.when_called("VM_backup.restore", backups).then_so()
+    last = example.pool.tasks[TaskRef(queued(example, TargetWork)[-1].task)]
+    example.pool.put(changed(last, owner=changed(last.owner, name="bob")))
+    assert statuses(example, TargetWork) == [*["running"] * 3, "waiting", "running"]

@@ -1,0 +1,25 @@
+"""Detects a transfer whose peer moves too little data to ever finish.
+
+An idle timeout does not detect that, because a single byte resets it. Instead, a transfer has a time
+budget. Waiting for the peer uses the budget up, and each byte adds to it, up to the grace period. A
+peer that averages BYTES_PER_S_MIN may therefore pause for the grace period, and a slower one runs
+out of time.
+"""
+
+from typing import Final
+
+# 8 kbit/s. At this rate, 1 GiB takes 12 days.
+BYTES_PER_S_MIN: Final = 1_024
+
+
+class ProgressBudget:
+    """The time for which one transfer may still wait for its peer."""
+
+    def __init__(self, grace_period_s: float) -> None:
+        self._grace_period_s = grace_period_s
+        self.remaining_s = grace_period_s
+
+    def record(self, byte_count: int, *, waited_s: float) -> None:
+        """Record that the peer took `waited_s` to move these bytes."""
+        earned_s = byte_count / BYTES_PER_S_MIN
+        self.remaining_s = min(self._grace_period_s, self.remaining_s + earned_s - waited_s)
