@@ -157,7 +157,7 @@ class Agent:
                 tasks.start_soon(self.lease.run)
                 loops: tuple[Callable[[], Awaitable[None]], ...] = (
                     self._reporter.run,
-                    self._report_changes,
+                    partial(self._report_changes, guests),
                     self._report_fencing,
                     self._report_inventories,
                     self._report_progress,
@@ -372,7 +372,7 @@ class Agent:
                 return
             await anyio.sleep(HYPERVISOR_PAUSE_S)
 
-    async def _report_changes(self) -> None:
+    async def _report_changes(self, guests: GuestWatch) -> None:
         """Report changes of domains; after the hypervisor was unavailable, request an inventory."""
         while True:
             try:
@@ -382,7 +382,8 @@ class Agent:
                     if seen.domid < 0:
                         with self.defects.within(f"the UEFI variables of VM {seen.vm_uuid}"):
                             await self._report_efi_variables(seen.vm_uuid, seen.incarnation)
-                    await self._reporter.report(changed)
+                    if not guests.postpones(changed):
+                        await self._reporter.report(changed)
             except HypervisorUnavailable as error:
                 log.warning("hypervisor.events_interrupted", why=str(error))
             await anyio.sleep(HYPERVISOR_PAUSE_S)

@@ -7,13 +7,10 @@ from typing import Final
 
 import defusedxml.ElementTree
 
+from shared.protocol.guest_limits import ADDRESSES_MAX, INTERFACES_MAX, TEXT_LENGTH_MAX
 from shared.protocol.messages import GuestSight
 
 CHANNEL: Final = "org.qemu.guest_agent.0"
-# The answer is under the guest's control: it is cut to these limits.
-TEXT_LENGTH_MAX: Final = 256
-ADDRESSES_MAX: Final = 16
-INTERFACES_MAX: Final = 32
 _SYSTEM: Final = ("id", "name", "pretty-name", "version", "version-id", "kernel-release", "machine")
 
 
@@ -61,7 +58,7 @@ def version_in(answer: str) -> str:
     """Return the agent's version from its answer to guest-info; empty where there is none."""
     try:
         parsed = json.loads(answer)
-    except ValueError:
+    except (ValueError, RecursionError):
         return ""
     info = parsed.get("return") if isinstance(parsed, dict) else None
     version = info.get("version") if isinstance(info, dict) else None

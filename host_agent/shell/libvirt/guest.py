@@ -4,6 +4,7 @@ Rules: as in actions.py. A guest that does not answer costs ANSWER_S_MAX.
 """
 
 import json
+from contextlib import suppress
 from typing import Any, Final
 
 import libvirt
@@ -14,7 +15,9 @@ from shared.protocol.messages import GuestSight
 
 ANSWER_S_MAX: Final = 5
 # virDomainGuestInfoTypes: the system, the host name, the interfaces.
-_ASKED: Final = 2 | 8 | 64
+_ASKED: Final = (2, 8, 64)
+# libvirt's Python binding raises one of these for a string that is not UTF-8, also in an error message.
+_UNDECODABLE: Final = (UnicodeError, SystemError)
 
 
 def ask(domain: Any) -> GuestSight | None:
@@ -22,7 +25,16 @@ def ask(domain: Any) -> GuestSight | None:
     if not is_agent_there(domain.XMLDesc(0)):
         return None
     domain.agentSetResponseTimeout(ANSWER_S_MAX, 0)
-    return read_guest_info(domain.guestInfo(_ASKED, 0), version=_version(domain))
+    return read_guest_info(_guest_info(domain), version=_version(domain))
+
+
+def _guest_info(domain: Any) -> dict[str, object]:
+    """Return the guest agent's responses, without those that contain a string that is not UTF-8."""
+    info: dict[str, object] = {}
+    for kind in _ASKED:
+        with suppress(*_UNDECODABLE):
+            info |= domain.guestInfo(kind, 0)
+    return info
 
 
 def _version(domain: Any) -> str:
@@ -31,7 +43,7 @@ def _version(domain: Any) -> str:
         answer = libvirt_qemu.qemuAgentCommand(
             domain, json.dumps({"execute": "guest-info"}), ANSWER_S_MAX, 0
         )
-    except libvirt.libvirtError:
+    except (libvirt.libvirtError, *_UNDECODABLE):
         return ""
     return version_in(answer)
 

@@ -1,21 +1,35 @@
 """Polls the agents in running guests, the load of their VCPUs and their UEFI variables, and reports changes.
 
-Rules: guests are asked one after another, each with a time limit. The last report is only in memory, so it is repeated
-after a restart.
+Each kind of report has a rate limit per VM (shared/protocol/guest_limits.py). A change above the
+limit is reported by a later poll. A guest agent that responds slowly is queried in a separate lane, so
+that it delays neither other guests nor libvirt's other calls. The last reports are only in memory, so
+they are repeated after a restart of the host agent.
 """
 
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import anyio
 import structlog
+from anyio.abc import TaskGroup
 from msgspec import structs
 
 from host_agent.core.domains.guest_load import LoadSample, is_worth_reporting, load_between
 from host_agent.shell.ports.hypervisor import Hypervisor, HypervisorUnavailable
 from shared.process.defects import Defects
+from shared.protocol.guest_limits import (
+    AGENT_REPORTS,
+    LOAD_REPORTS,
+    REBOOT_REPORTS,
+    VARIABLE_REPORTS,
+    RateLimit,
+    sanitize,
+)
 from shared.protocol.messages import (
+    DomainChange,
+    DomainChanged,
+    DomainObservation,
     DomainState,
     EfiVariablesSeen,
     GuestChanged,
@@ -23,11 +37,54 @@ from shared.protocol.messages import (
     GuestSight,
 )
 
-Key = tuple[str, int]
 # Between two reports of a running guest's UEFI variables: they may have 350 KB, and stay in the log.
 VARIABLES_S_MIN: Final = 600.0
+# The first agent reports of an incarnation are not limited: clients wait for its IP address.
+BOOT_REPORTS: Final = 3
+# Concurrent queries of guest agents. Each uses one of libvirt's eight threads.
+FAST_QUERIES_MAX: Final = 3
+SLOW_QUERIES_MAX: Final = 1
+# After a query that took longer than this, the guest stays in the slow lane for SLOW_PERIOD_S.
+SLOW_QUERY_S: Final = 2.0
+SLOW_PERIOD_S: Final = 600.0
+
+Report = GuestChanged | GuestLoaded | EfiVariablesSeen | DomainChanged
 
 log = structlog.get_logger(__name__)
+
+
+@dataclass(slots=True)
+class _Guest:
+    """The observations and reports of one incarnation."""
+
+    latest: GuestSight | None = None
+    reported: GuestSight | None = None
+    report_count: int = 0
+    load: LoadSample | None = None
+    variables: str = ""
+    variables_due_at: float = 0.0
+    has_unreported_reboot: bool = False
+    is_being_queried: bool = False
+    slow_until: float = 0.0
+
+
+@dataclass(slots=True)
+class _Buckets:
+    """The token buckets of one VM. They outlive its incarnations, which a guest can renew."""
+
+    full_at: dict[str, float] = field(default_factory=dict)
+
+    def take(self, kind: type[Report], limit: RateLimit, *, byte_count: int = 0) -> bool:
+        """Return whether a report of this kind is permitted now, and count it if it is."""
+        now = anyio.current_time()
+        full_at = self.full_at.get(kind.__name__, now)
+        if now < limit.permitted_at(full_at):
+            return False
+        self.full_at[kind.__name__] = limit.charge(full_at, now, byte_count=byte_count)
+        return True
+
+    def are_full(self) -> bool:
+        return all(at <= anyio.current_time() for at in self.full_at.values())
 
 
 class GuestWatch:
@@ -36,7 +93,7 @@ class GuestWatch:
     def __init__(
         self,
         hypervisor: Hypervisor,
-        report: Callable[[GuestChanged | GuestLoaded | EfiVariablesSeen], Awaitable[object]],
+        report: Callable[[Report], Awaitable[object]],
         defects: Defects,
         *,
         period_s: float,
@@ -45,78 +102,126 @@ class GuestWatch:
         self._report = report
         self._defects = defects
         self._period_s = period_s
-        self._reported: dict[Key, GuestSight] = {}
-        self._loads: dict[Key, LoadSample] = {}
-        self._variables: dict[Key, tuple[str, float]] = {}
+        self._guests: dict[tuple[str, int], _Guest] = {}
+        self._buckets: dict[str, _Buckets] = {}
+        self._fast_lane = anyio.CapacityLimiter(FAST_QUERIES_MAX)
+        self._slow_lane = anyio.CapacityLimiter(SLOW_QUERIES_MAX)
 
     async def run(self) -> None:
         """Poll all guests once every `period_s`."""
-        while True:
-            await anyio.sleep(self._period_s)
-            try:
-                await self.ask_all()
-            except HypervisorUnavailable as error:
-                log.warning("guests.observation_postponed", why=str(error))
+        async with anyio.create_task_group() as queries:
+            while True:
+                await anyio.sleep(self._period_s)
+                try:
+                    await self.ask_all(queries)
+                except HypervisorUnavailable as error:
+                    log.warning("guests.observation_postponed", why=str(error))
 
-    async def ask_all(self) -> None:
-        """Poll all running guests once."""
-        reported: dict[Key, GuestSight] = {}
-        loads: dict[Key, LoadSample] = {}
-        variables: dict[Key, tuple[str, float]] = {}
-        for seen in await self._hypervisor.inventory():
-            if seen.domid < 0:
-                continue
-            key = (seen.vm_uuid, seen.incarnation)
+    def postpones(self, changed: DomainChanged) -> bool:
+        """Return whether a change is a reboot above the rate limit. A later poll then reports it."""
+        seen = changed.observation
+        if changed.change is not DomainChange.REBOOTED or seen.domid < 0:
+            return False
+        is_postponed = not self._buckets_of(seen).take(DomainChanged, REBOOT_REPORTS)
+        self._guest(seen).has_unreported_reboot = is_postponed
+        return is_postponed
+
+    def _guest(self, seen: DomainObservation) -> _Guest:
+        return self._guests.setdefault((seen.vm_uuid, seen.incarnation), _Guest())
+
+    def _buckets_of(self, seen: DomainObservation) -> _Buckets:
+        return self._buckets.setdefault(seen.vm_uuid, _Buckets())
+
+    async def ask_all(self, queries: TaskGroup) -> None:
+        """Poll all guests once. The queries of their agents continue in `queries`."""
+        active = [seen for seen in await self._hypervisor.inventory() if seen.domid >= 0]
+        self._guests = {(seen.vm_uuid, seen.incarnation): self._guest(seen) for seen in active}
+        self._buckets = {vm: each for vm, each in self._buckets.items() if not each.are_full()}
+        for seen in active:
+            guest = self._guest(seen)
             with self._defects.within(f"the observation of VM {seen.vm_uuid}"):
-                if (load := await self._measure(key)) is not None:
-                    loads[key] = load
-                if (now := await self._ask(key, seen.state)) is not None:
-                    reported[key] = now
-                if (written := await self._look_at_variables(key)) is not None:
-                    variables[key] = written
-        self._reported, self._loads, self._variables = reported, loads, variables
+                await self._measure(seen, guest)
+                if not guest.is_being_queried:
+                    guest.is_being_queried = True
+                    queries.start_soon(self._poll_agent, seen, guest)
+                await self._poll_variables(seen, guest)
+                await self._report_postponed_reboot(seen, guest)
 
-    async def _look_at_variables(self, key: Key) -> tuple[str, float] | None:
-        """Report the UEFI variables while the guest runs, as its host may not live to report them at its end.
+    async def _report_postponed_reboot(self, seen: DomainObservation, guest: _Guest) -> None:
+        if not guest.has_unreported_reboot:
+            return
+        current = await self._hypervisor.observe(seen.vm_uuid)
+        if current is None or current.incarnation != seen.incarnation:
+            return
+        rebooted = DomainChanged(change=DomainChange.REBOOTED, observation=current)
+        if current.state is DomainState.RUNNING and not self.postpones(rebooted):
+            await self._report(rebooted)
 
-        Return what was reported last, and when.
-        """
-        vm_uuid, incarnation = key
-        last = self._variables.get(key)
-        if last is not None and anyio.current_time() < last[1] + VARIABLES_S_MIN:
-            return last
-        now = await self._hypervisor.efi_variables(vm_uuid)
-        if not now or (last is not None and now == last[0]):
-            return last
-        await self._report(
-            EfiVariablesSeen(vm_uuid=vm_uuid, incarnation=incarnation, variables=now)
-        )
-        return now, anyio.current_time()
+    async def _poll_variables(self, seen: DomainObservation, guest: _Guest) -> None:
+        """Report the UEFI variables while the guest runs, as its host may not live to report them at its end."""
+        if anyio.current_time() < guest.variables_due_at:
+            return
+        variables = await self._hypervisor.efi_variables(seen.vm_uuid)
+        if not variables or variables == guest.variables:
+            return
+        guest.variables_due_at = anyio.current_time() + VARIABLES_S_MIN
+        buckets = self._buckets_of(seen)
+        if buckets.take(EfiVariablesSeen, VARIABLE_REPORTS, byte_count=len(variables)):
+            guest.variables = variables
+            await self._report(
+                EfiVariablesSeen(
+                    vm_uuid=seen.vm_uuid, incarnation=seen.incarnation, variables=variables
+                )
+            )
 
-    async def _ask(self, key: Key, state: DomainState) -> GuestSight | None:
-        before = self._reported.get(key)
-        now = before
-        if state is DomainState.RUNNING:
-            now = await self._hypervisor.ask_guest(*key)
-        if now is None and before is not None:
-            now = structs.replace(before, is_live=False)
-        if now is not None and now != before:
-            vm_uuid, incarnation = key
-            await self._report(GuestChanged(vm_uuid=vm_uuid, incarnation=incarnation, guest=now))
-        return now
+    async def _poll_agent(self, seen: DomainObservation, guest: _Guest) -> None:
+        try:
+            with self._defects.within(f"the observation of VM {seen.vm_uuid}"):
+                if seen.state is DomainState.RUNNING:
+                    await self._query_agent(seen, guest)
+                await self._report_agent(seen, guest)
+        except HypervisorUnavailable as error:
+            log.debug("guest.query_postponed", vm=seen.vm_uuid, why=str(error))
+        finally:
+            guest.is_being_queried = False
 
-    async def _measure(self, key: Key) -> LoadSample | None:
-        times = await self._hypervisor.vcpu_times(*key)
-        if not times:
-            return None
-        now = LoadSample(at_s=anyio.current_time(), times=times)
-        before = self._loads.get(key)
-        if before is None:
-            return now
-        now = replace(now, reported=before.reported)
-        load = load_between(before, now)
-        if not is_worth_reporting(load, before.reported):
-            return now
-        vm_uuid, incarnation = key
-        await self._report(GuestLoaded(vm_uuid=vm_uuid, incarnation=incarnation, vcpus=load))
-        return replace(now, reported=load)
+    async def _query_agent(self, seen: DomainObservation, guest: _Guest) -> None:
+        is_slow = anyio.current_time() < guest.slow_until
+        async with self._slow_lane if is_slow else self._fast_lane:
+            began = anyio.current_time()
+            sight = await self._hypervisor.ask_guest(seen.vm_uuid, seen.incarnation)
+        if anyio.current_time() - began > SLOW_QUERY_S:
+            guest.slow_until = anyio.current_time() + SLOW_PERIOD_S
+        if sight is not None:
+            # The pool ignores other interfaces, such as those of containers, which change often.
+            macs = {mac.lower() for mac in seen.nics}
+            addresses = {mac: found for mac, found in sight.addresses.items() if mac in macs}
+            guest.latest = sanitize(structs.replace(sight, addresses=addresses))
+        elif guest.latest is not None:
+            guest.latest = structs.replace(guest.latest, is_live=False)
+
+    async def _report_agent(self, seen: DomainObservation, guest: _Guest) -> None:
+        if guest.latest is None or guest.latest == guest.reported:
+            return
+        is_permitted = self._buckets_of(seen).take(GuestChanged, AGENT_REPORTS)
+        if is_permitted or guest.report_count < BOOT_REPORTS:
+            guest.reported = guest.latest
+            guest.report_count += 1
+            await self._report(
+                GuestChanged(vm_uuid=seen.vm_uuid, incarnation=seen.incarnation, guest=guest.latest)
+            )
+
+    async def _measure(self, seen: DomainObservation, guest: _Guest) -> None:
+        times = await self._hypervisor.vcpu_times(seen.vm_uuid, seen.incarnation)
+        before = guest.load
+        guest.load = LoadSample(at_s=anyio.current_time(), times=times) if times else None
+        if before is None or guest.load is None:
+            return
+        load = load_between(before, guest.load)
+        is_news = is_worth_reporting(load, before.reported)
+        is_reported = is_news and self._buckets_of(seen).take(GuestLoaded, LOAD_REPORTS)
+        guest.load = replace(guest.load, reported=load if is_reported else before.reported)
+        if is_reported:
+            await self._report(
+                GuestLoaded(vm_uuid=seen.vm_uuid, incarnation=seen.incarnation, vcpus=load)
+            )

@@ -54,6 +54,13 @@ from shared.xenapi.vm_keys import REPLICATES
 INFORMATION: Final = 5
 # How many VMs an alert names.
 NAMED_MAX: Final = 5
+# A guest causes at most so many alerts of one kind per period, and no more are retained. A further
+# one updates the newest, which is not sent again.
+GUEST_ALERTS_MAX: Final = 5
+GUEST_ALERT_PERIOD: Final = timedelta(days=1)
+_REPEATED: Final = " This has happened repeatedly; the audit log has the events."
+# The `about` of an alert whose name is also used for a user's operation.
+GUEST: Final = "guest"
 FAILED_LOGINS: Final = "FAILED_LOGIN_ATTEMPTS"
 GUESSES_TOLD: Final = 10
 # They are about a network or an SR that a host lacks.
@@ -76,6 +83,7 @@ class Told(NamedTuple):
     body: str
     about: str = ""
     is_once: bool = False
+    is_by_guest: bool = False
 
 
 # None if the event causes no alert.
@@ -225,7 +233,7 @@ def _halted(pool: Pool, event: ev.VmHalted) -> Raised:
     if vm is None or vm.power_state is PowerState.HALTED:
         return None
     if event.is_crash:
-        return _of_vm(pool, vm.ref, "VM_CRASHED", 2, f"is halted: {event.reason}")
+        return _of_guest(pool, vm.ref, "VM_CRASHED", 2, f"is halted: {event.reason}")
     # With its host, which is just coming back: nobody has wanted that.
     priority = INFORMATION if pool.is_reachable(vm.resident_on) else 4
     return _of_vm(pool, vm.ref, "VM_SHUTDOWN", priority, f"is halted: {event.reason}")
@@ -236,10 +244,10 @@ def _paused(pool: Pool, event: ev.VmPaused) -> Raised:
         return None
     if event.is_crash:
         text = "is paused: the guest crashed, and its memory is preserved"
-        return _of_vm(pool, event.vm, "VM_CRASHED", 2, text)
+        return _of_guest(pool, event.vm, "VM_CRASHED", 2, text)
     if event.disk_error:
         text = f"is paused until its storage works again: {event.disk_error}"
-        return _of_vm(pool, event.vm, "VM_DISK_ERROR", 2, text)._replace(about=event.disk_error)
+        return _of_guest(pool, event.vm, "VM_DISK_ERROR", 2, text)._replace(about=event.disk_error)
     return _of_vm(pool, event.vm, "VM_PAUSED", INFORMATION, "is paused")
 
 
@@ -247,7 +255,16 @@ def _unpaused(pool: Pool, event: ev.VmUnpaused) -> Raised:
     vm = pool.vms.get(event.vm)
     if vm is None or not RESUMING.isdisjoint(vm.current_operations.values()):
         return None  # The last step of a resume, which has its own alert.
-    return _of_vm(pool, vm.ref, "VM_UNPAUSED", INFORMATION, "runs again")
+    told = _of_vm(pool, vm.ref, "VM_UNPAUSED", INFORMATION, "runs again")
+    # Without an operation, its host has resumed it after a disk error.
+    return told if vm.current_operations else told._replace(about=GUEST, is_by_guest=True)
+
+
+def _rebooted(pool: Pool, event: ev.VmRebooted) -> Raised:
+    if event.vm not in pool.vms:
+        return None
+    told = _of_guest(pool, event.vm, "VM_REBOOTED", INFORMATION, "rebooted by itself")
+    return told._replace(about=GUEST)
 
 
 def _moved(pool: Pool, event: ev.VmMigrated | ev.VmResumed) -> Raised:
@@ -373,6 +390,11 @@ def _of_vm(pool: Pool, ref: VmRef, name: str, priority: int, text: str) -> Told:
     return Told(name, priority, MessageClass.VM, vm.uuid, f"{vm.config.name_label} {text}.")
 
 
+def _of_guest(pool: Pool, ref: VmRef, name: str, priority: int, text: str) -> Told:
+    """Return an alert that the VM's guest can cause repeatedly."""
+    return _of_vm(pool, ref, name, priority, text)._replace(is_by_guest=True)
+
+
 def _of_pool(pool: Pool, name: str, priority: int, text: str) -> Told:
     return Told(name, priority, MessageClass.POOL, pool.record.uuid, text)
 
@@ -481,7 +503,7 @@ ALERTS: Final[dict[type, Callable[[Pool, Any], Raised]]] = {
     ev.VmHalted: _halted,
     ev.VmPaused: _paused,
     ev.VmUnpaused: _unpaused,
-    ev.VmRebooted: _plainly("VM_REBOOTED", "rebooted by itself"),
+    ev.VmRebooted: _rebooted,
     ev.VmSuspended: _plainly("VM_SUSPENDED", "is suspended"),
     ev.VmResumed: _moved,
     ev.VmMigrated: _moved,
@@ -500,9 +522,16 @@ ALERTS: Final[dict[type, Callable[[Pool, Any], Raised]]] = {
 
 def say(pool: Pool, recorded: ev.Recorded, told: Told) -> Touched:
     """Store the alert that an event causes; `told` was made of the state before the event."""
-    name, priority, cls, obj_uuid, body, about, is_once = told
+    name, priority, cls, obj_uuid, body, about, is_once, is_by_guest = told
     if is_once and (known := last_alert(pool, name, obj_uuid, about)):
         return pool.put(changed(known, body=body))
+    now = moment_from_us(recorded.time_us)
+    earlier = [*alerts_of(pool, name, obj_uuid, about)] if is_by_guest else []
+    dropped: Touched = []
+    if len(earlier) >= GUEST_ALERTS_MAX:
+        if now - earlier[0].timestamp < GUEST_ALERT_PERIOD:
+            return pool.put(changed(earlier[-1], body=body + _REPEATED, timestamp=now))
+        dropped = pool.drop("message", earlier[0].ref)
     uuid = _identity(recorded, obj_uuid)
     alert = Alert(
         ref=MessageRef(REF_PREFIX + uuid),
@@ -511,11 +540,11 @@ def say(pool: Pool, recorded: ev.Recorded, told: Told) -> Touched:
         priority=priority,
         cls=cls,
         obj_uuid=obj_uuid,
-        timestamp=moment_from_us(recorded.time_us),
+        timestamp=now,
         body=body,
         about=about,
     )
-    return put_alert(pool, alert)
+    return dropped + put_alert(pool, alert)
 
 
 def _identity(recorded: ev.Recorded, about: str) -> str:

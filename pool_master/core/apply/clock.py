@@ -53,7 +53,7 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
     SiteReplication: ("not_before", "handover_until"),
     SnapshotRun: ("advanced_at",),
     Task: ("created", "finished"),
-    Vm: ("booted_at", "placed_us", "chosen_us"),
+    Vm: ("booted_at", "restart_bucket_full_at", "placed_us", "chosen_us"),
 }
 AGES: Final[dict[type, tuple[str, ...]]] = {
     HostMetrics: ("last_updated",),

@@ -12,6 +12,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
+from shared.protocol.guest_limits import sanitize
 from shared.protocol.messages import (
     EfiVariablesSeen,
     GuestChanged,
@@ -43,7 +44,8 @@ def decide_guest_report(
         return []
     match report:
         case GuestChanged(guest=guest):
-            return _agent_reported(pool, vm, guest)
+            # An older agent reports the strings as the guest has sent them.
+            return _agent_reported(pool, vm, sanitize(guest))
         case GuestLoaded(vcpus=vcpus):
             metrics = pool.vm_metrics.get(vm.metrics)
             is_news = metrics is not None and metrics.load != vcpus

@@ -29,6 +29,7 @@ from pool_master.core.vm.operations import accept, advanced
 from pool_master.core.vm.saga import Answer, Saga, failed_with_host
 from pool_master.core.vm.shutdown import end_domain
 from shared.protocol.codec import moment_to_us
+from shared.protocol.guest_limits import RESTARTS
 from shared.protocol.messages import (
     CommandFailed,
     CommandSucceeded,
@@ -38,11 +39,13 @@ from shared.protocol.messages import (
     HostAction,
 )
 from shared.xenapi.enums import OnCrashBehaviour, PowerState, VdiType, VmOperation
-from shared.xenapi.errors import InternalError, VmNoCrashdumpSr
+from shared.xenapi.errors import InternalError, OperationNotAllowed, VmNoCrashdumpSr
 from shared.xenapi.refs import NULL_VDI, CrashdumpRef, SrRef, VdiRef, derive, derive_ref
 
 # A guest that crashes sooner than this after its boot is not restarted: it would only crash again (XenAPI reference 3.1).
 CRASH_LOOP_S: Final = 120.0
+# Per VM. Further crashes are not dumped, because a guest could otherwise fill the SR.
+DUMPS_MAX: Final = 3
 STEP_DUMP: Final = 0
 # The purpose from which the ids of a dump are derived.
 DUMP: Final = "crash_dump"
@@ -86,7 +89,20 @@ def _again(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
     # The report may be from a host that was declared lost since: it cannot restart anything.
     if not pool.may_run_guests(vm.resident_on) or not _has_its_disks(pool, vm):
         return []
-    return [start_again(vm, vm.resident_on, context)]
+    permitted_us = _restart_permitted_us(vm)
+    if permitted_us <= moment_to_us(context.now):
+        return [start_again(vm, vm.resident_on, context)]
+    reason = "its guest stops so often that its restarts are rate-limited"
+    return [
+        ev.VmRestartDue(
+            vm=vm.ref, reason=reason, host=vm.resident_on, not_before_us=permitted_us, is_owed=True
+        )
+    ]
+
+
+def _restart_permitted_us(vm: Vm) -> int:
+    """Return the earliest time (UTC, microseconds) for a restart that the VM's guest causes."""
+    return round(RESTARTS.permitted_at(vm.restart_bucket_full_at.timestamp()) * 1e6)
 
 
 def _has_its_disks(pool: Pool, vm: Vm) -> bool:
@@ -114,8 +130,9 @@ def _dump(pool: Pool, vm: Vm, reason: str, context: Context, *, is_restart: bool
     arguments = args.Crash(reason=reason, then=then)
     sr = dump_sr(pool, vm)
     before: ev.Event
-    if sr is None:
-        error = VmNoCrashdumpSr(vm.ref)
+    if sr is None or len(pool.linked("VM.crash_dumps", vm.ref)) >= DUMPS_MAX:
+        too_many = f"the VM has {DUMPS_MAX} crash dumps already. Delete one to allow new dumps"
+        error = VmNoCrashdumpSr(vm.ref) if sr is None else OperationNotAllowed(too_many)
         before = sev.CrashdumpFailed(vm=vm.ref, error_info=tuple(error.description))
     else:
         before = _place(vm, sr, context)
@@ -228,4 +245,5 @@ def crash_due(pool: Pool, vm: Vm) -> list[ev.Event]:
     if not pool.record.ha_enabled or not is_protected(vm):
         return []
     again_us = moment_to_us(vm.booted_at + timedelta(seconds=CRASH_LOOP_S))
+    again_us = max(again_us, _restart_permitted_us(vm))
     return [ev.VmRestartDue(vm=vm.ref, reason="it crashed", not_before_us=again_us)]

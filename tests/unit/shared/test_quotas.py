@@ -30,6 +30,7 @@ LIMITERS = {
     "host_agent/shell/lease/peers.py": "only hosts connect",
     "host_agent/shell/measurements/endpoint.py": "every connection has a time limit",
     "host_agent/shell/reports/configured_storage.py": "used by the agent alone",
+    "host_agent/shell/reports/guest_watch.py": "one query per guest; slow guests have their own",
     "host_agent/shell/reports/usage_watch.py": "used by the agent alone",
     "host_agent/shell/streams/server.py": "HOST_STREAMS",
     "host_agent/shell/transfers/nbd_server.py": "NBD_CONNECTIONS",

@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from host_agent.core.domains.guest_agent import (
-    TEXT_LENGTH_MAX,
     is_agent_there,
     read_guest_info,
     version_in,
@@ -16,6 +15,7 @@ from pool_master.core.api.event_from import changes_since, parse_subscription
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.state.network import NetworkConfig, VifConfig
+from shared.protocol.guest_limits import TEXT_LENGTH_MAX
 from shared.protocol.messages import DomainConfig, GuestChanged, GuestSight
 from shared.xenapi.refs import NULL, NetworkRef, VifRef
 from tests.support.facts import HOST, VM, VM_UUID, a_pool, running, vm_created, vm_started

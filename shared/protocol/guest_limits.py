@@ -1,0 +1,85 @@
+"""Limits on what one guest can make the pool record.
+
+A guest controls its agent's responses, its CPU load, its UEFI variables, and when it resets or
+crashes. Each of these causes events, and the log keeps events permanently. Every cause therefore has
+a rate limit per VM. A limit only postpones: the latest value is reported when the limit permits it.
+Changes of the power state are never limited.
+"""
+
+import re
+from dataclasses import dataclass
+from ipaddress import ip_address
+from itertools import islice
+from typing import Final
+
+from shared.process.controls import REPLACEMENT, in_one_line
+from shared.protocol.guest import GuestSight
+
+TEXT_LENGTH_MAX: Final = 256
+ADDRESSES_MAX: Final = 16
+INTERFACES_MAX: Final = 32
+_SYSTEM_KEYS_MAX: Final = 16
+# UTF-8 cannot encode surrogates, and XML forbids the other two.
+_UNENCODABLE: Final = re.compile("[\ud800-\udfff\ufffe\uffff]")
+# UEFI variables can have 350 KB. Each multiple of this size counts as one action.
+_BYTES_PER_ACTION: Final = 32 * 1024
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RateLimit:
+    """A token bucket that permits `burst` actions, and after these one per `interval_s`.
+
+    Its state is one number, `full_at`: the time in seconds at which the bucket is full again.
+    """
+
+    burst: int
+    interval_s: float
+
+    def permitted_at(self, full_at: float) -> float:
+        """Return the earliest time for the next action."""
+        return full_at - (self.burst - 1) * self.interval_s
+
+    def charge(self, full_at: float, now: float, *, byte_count: int = 0) -> float:
+        """Return the new `full_at` after an action that writes so many bytes to the log."""
+        start = min(max(full_at, now), now + self.burst * self.interval_s)
+        return start + self.interval_s * max(1.0, byte_count / _BYTES_PER_ACTION)
+
+
+AGENT_REPORTS: Final = RateLimit(burst=10, interval_s=600.0)
+LOAD_REPORTS: Final = RateLimit(burst=30, interval_s=300.0)
+VARIABLE_REPORTS: Final = RateLimit(burst=16, interval_s=3_600.0)
+# Resets within the domain, which leave the VM running.
+REBOOT_REPORTS: Final = RateLimit(burst=10, interval_s=600.0)
+# Automatic restarts after the guest has crashed or has ended its domain.
+RESTARTS: Final = RateLimit(burst=10, interval_s=600.0)
+
+
+def sanitize(sight: GuestSight) -> GuestSight:
+    """Return a guest agent's report with short, printable strings and valid IP addresses only."""
+    system = islice(sight.system.items(), _SYSTEM_KEYS_MAX)
+    interfaces = islice(sight.addresses.items(), INTERFACES_MAX)
+    return GuestSight(
+        is_live=sight.is_live,
+        agent_version=_printable(sight.agent_version),
+        system={_printable(key): _printable(value) for key, value in system},
+        hostname=_printable(sight.hostname),
+        addresses={_printable(mac): _valid_addresses(found) for mac, found in interfaces},
+    )
+
+
+def _printable(text: str) -> str:
+    return _UNENCODABLE.sub(REPLACEMENT, in_one_line(text[:TEXT_LENGTH_MAX]))
+
+
+def _valid_addresses(texts: tuple[str, ...]) -> tuple[str, ...]:
+    # An IPv6 zone is arbitrary text, and has no meaning outside of the guest.
+    addresses = (text.partition("%")[0] for text in texts[:ADDRESSES_MAX])
+    return tuple(dict.fromkeys(filter(_is_address, addresses)))
+
+
+def _is_address(text: str) -> bool:
+    try:
+        ip_address(text)
+    except ValueError:
+        return False
+    return True

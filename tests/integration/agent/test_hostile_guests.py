@@ -1,0 +1,153 @@
+"""A hostile guest cannot fill the log, delay the reports of other guests, or cause an internal error."""
+
+import base64
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Any, Final, cast, get_args
+
+import anyio
+import pytest
+from msgspec.structs import replace
+
+from host_agent.core.domains.guest_agent import version_in
+from host_agent.shell.reports.guest_watch import GuestWatch
+from shared.process.defects import Defects
+from shared.protocol import messages as msg
+from shared.protocol.codec import encode
+from shared.protocol.guest_limits import AGENT_REPORTS, REBOOT_REPORTS, sanitize
+from simulator.world.virtual_time import virtual
+from tests.support import agents
+from tests.support.facts import seen
+
+DAY_S: Final = 86_400.0
+MAC: Final = "02:00:00:00:00:07"
+# The reports that a guest can cause, with the most bytes per day. The other reports follow from
+# commands, from the host's own state, or from a timer.
+BYTES_PER_DAY_MAX: Final = {
+    msg.GuestChanged: 400_000,
+    msg.GuestLoaded: 50_000,
+    msg.EfiVariablesSeen: 1_600_000,
+}
+NOT_CAUSED_BY_GUESTS: Final = {
+    *(msg.CommandSucceeded, msg.CommandFailed, msg.CommandProgressed, msg.HostInventory),
+    *(msg.GuestsThawed, msg.FreeMemoryChanged, msg.StorageStalled, msg.FolderMeasured),
+    *(msg.SpaceExhausted, msg.MachineStops),
+}
+
+
+@dataclass
+class HostileGuests:
+    """A hypervisor whose guests change every value at every poll, until `settles_at`."""
+
+    response_times_s: dict[str, float]
+    settles_at: float = DAY_S
+    reports: list[tuple[float, Any]] = field(default_factory=list)
+
+    @property
+    def value(self) -> int:
+        return int(min(anyio.current_time(), self.settles_at) // 30)
+
+    async def inventory(self) -> list[msg.DomainObservation]:
+        return [seen(uuid=uuid, nics=(MAC,)) for uuid in self.response_times_s]
+
+    async def ask_guest(self, vm_uuid: str, _incarnation: int) -> msg.GuestSight:
+        await anyio.sleep(self.response_times_s[vm_uuid])
+        text = f"{self.value} ".ljust(256, "x")
+        return msg.GuestSight(
+            hostname=text,
+            system=dict.fromkeys(("id", "pretty-name", "version-id", "kernel-release"), text),
+            addresses={MAC: tuple(f"fd00::{self.value:x}:{n}%{text}"[:256] for n in range(16))},
+        )
+
+    async def vcpu_times(self, _vm_uuid: str, _incarnation: int) -> tuple[float, ...]:
+        return (self.value // 2 * 30.0,)
+
+    async def efi_variables(self, _vm_uuid: str) -> str:
+        return base64.b64encode(self.value.to_bytes(3)).decode() + "A" * 340_000
+
+    async def report(self, body: object) -> None:
+        self.reports.append((anyio.current_time(), body))
+
+    def reported(self, kind: type) -> list[Any]:
+        return [body for _, body in self.reports if isinstance(body, kind)]
+
+
+@asynccontextmanager
+async def watching(guests: HostileGuests) -> AsyncIterator[None]:
+    defects = Defects(fatal=(Exception,))
+    watch = GuestWatch(cast("Any", guests), guests.report, defects, period_s=30.0)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(watch.run)
+        yield
+        tasks.cancel_scope.cancel()
+
+
+def test_every_kind_of_report_is_limited_or_independent_of_guests() -> None:
+    """DomainChanged has its own tests: reboots below, and restarts in test_guest_loops.py."""
+    known = {*BYTES_PER_DAY_MAX, msg.DomainChanged, *NOT_CAUSED_BY_GUESTS}
+    assert set(get_args(msg.ReportBody)) == known
+
+
+@virtual
+async def test_a_guest_that_keeps_changing_reports_little_and_its_last_value_arrives() -> None:
+    guests = HostileGuests({"vm": 0.0}, settles_at=anyio.current_time() + DAY_S)
+    async with watching(guests):
+        await anyio.sleep(DAY_S)
+        for kind, bytes_max in BYTES_PER_DAY_MAX.items():
+            assert 0 < sum(len(encode(x)) for x in guests.reported(kind)) < bytes_max, kind
+        await anyio.sleep(AGENT_REPORTS.interval_s + 60)
+        assert guests.reported(msg.GuestChanged)[-1].guest.hostname.startswith(f"{guests.value} ")
+        assert guests.reported(msg.GuestLoaded)[-1].vcpus == (0.0,)
+        await anyio.sleep(DAY_S / 2)
+        last = guests.reported(msg.EfiVariablesSeen)[-1]
+        assert last.variables == await guests.efi_variables("vm")
+
+
+@virtual
+async def test_guest_agents_that_respond_slowly_do_not_delay_other_guests() -> None:
+    guests = HostileGuests({f"slow{number}": 40.0 for number in range(10)})
+    async with watching(guests):
+        await anyio.sleep(300)
+        guests.response_times_s["new"], began = 0.1, anyio.current_time()
+        await anyio.sleep(300)
+    changes = [(at, x) for at, x in guests.reports if isinstance(x, msg.GuestChanged)]
+    assert min(at for at, body in changes if body.vm_uuid == "new") < began + 31
+
+
+@virtual
+async def test_a_reset_loop_is_rate_limited_but_a_power_off_is_not() -> None:
+    async with agents.one_host() as pool:
+        start = agents.command("start", msg.StartDomain(config=agents.domain()))
+        await pool.leader.send(agents.HOST, start)
+        await pool.leader.outcome("start")
+
+        async def changes() -> list[msg.DomainChange]:
+            return [x.change for x in agents.bodies(await pool.leader.reports(), msg.DomainChanged)]
+
+        for _ in range(30):
+            pool.fabric.guest_reboot(agents.VM)
+            await anyio.sleep(2)
+        assert await changes() == [msg.DomainChange.REBOOTED] * REBOOT_REPORTS.burst
+        await anyio.sleep(REBOOT_REPORTS.interval_s)
+        assert len(await changes()) == REBOOT_REPORTS.burst + 1
+        pool.fabric.guest_power_off(agents.VM)
+        await anyio.sleep(2)
+        assert (await changes())[-1] is msg.DomainChange.POWERED_OFF
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["a\0b", "a\ud800\udcff", "\x1b[2J\n", "\uffff", pytest.param("x" * 10**6, id="huge")],
+)
+def test_any_string_from_a_guest_becomes_short_and_printable(text: str) -> None:
+    sight = msg.GuestSight(agent_version=text, hostname=text, system={text: text})
+    clean = sanitize(replace(sight, addresses={text: (text, f"fe80::1%{text}")}))
+    assert len(encode(clean)) < 2_000
+    texts = (clean.agent_version, clean.hostname, *clean.system, *clean.system.values())
+    assert all(each.isprintable() for each in texts)
+    assert list(clean.addresses.values()) == [("fe80::1",)]
+
+
+def test_a_deeply_nested_response_has_no_version() -> None:
+    assert version_in("[" * 1_000_000) == ""
