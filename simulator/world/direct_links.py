@@ -11,6 +11,7 @@ from host_agent.shell.streams.server import StreamServer
 from host_agent.shell.streams.stream import Receiving, Sending, Stream
 from host_agent.shell.transfers.disks import DiskTransfers
 from host_agent.shell.transfers.transfer import Content
+from shared.protocol.quotas import POOL
 from shared.protocol.transfer import CHUNK_BYTES_MAX, IDLE_S_MAX
 from shared.xenapi.errors import VdiIoError
 from simulator.world.processes import Process
@@ -49,9 +50,9 @@ class MemoryStreamServer(StreamServer):
         self._tickets = count(1)
         links.servers[process.name] = self
 
-    def offer(self, stream: Stream, also_at: str = "") -> str:
+    def offer(self, stream: Stream, also_at: str = "", *, owner: str = POOL) -> str:
         """Return an address that is the same in each run of a seed."""
-        del also_at
+        del also_at, owner
         ticket = str(next(self._tickets))
         self._offered[ticket] = stream
         return f"{self.url}/{ticket}"

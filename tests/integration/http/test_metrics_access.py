@@ -21,7 +21,7 @@ from shared.process import local_requests
 from shared.process.local_requests import may_come_from_web_page
 from tests.support.http import FakeApi
 
-PROGRAMS = (
+PROGRAMS: tuple[dict[str, str], ...] = (
     {},
     {"Host": "localhost:8080"},
     {"Host": "[::1]:8080"},

@@ -63,7 +63,7 @@ async def test_event_waits_of_one_user_block_no_other_call() -> None:
     rita, root = await leader.log_in("rita"), await leader.log_in("root")
     first = await leader.call("event.from", rita, ["task"], "", 0.0)
     assert isinstance(first, Success)
-    wait = (["task"], first.value["token"], 60.0)
+    wait = (["task"], cast("Any", first.value)["token"], 60.0)
     async with asyncio.TaskGroup() as group:
         for _ in range(EVENT_WAITS.per_user_max):
             group.create_task(leader.call("event.from", rita, *wait))
