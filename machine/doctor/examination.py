@@ -28,6 +28,7 @@ from host_agent.shell.ports.storage import TLS_FOLDER
 from machine.config.machine_files import ETC, LOCAL, NATS_STORE, ROOT, Identity
 from machine.config.nats_config import CLIENT_PORT
 from machine.config.plan import DeployError, plan_in
+from machine.doctor.consoles import check_consoles
 from machine.doctor.disks import disks
 from machine.doctor.findings import Finding
 from machine.doctor.frames import leaves
@@ -92,6 +93,7 @@ def examine(folder: Path = FOLDER) -> list[Finding]:
             lambda: _libvirt(host.hypervisor_uri),
             lambda: open_libvirt(host.migrate_uri, _virsh),
             _migration_ports,
+            lambda: check_consoles(host.hypervisor_uri),
             lambda: programs(host.hypervisor_uri),
             lambda: _storage(host, folder / "plan.json"),
             lambda: qemu_reaches(

@@ -16,6 +16,7 @@ import defusedxml.ElementTree
 
 from host_agent.core.arrivals.calls import Call, NotAllowed, with_text
 from host_agent.core.domains.destinations import is_memory_address
+from host_agent.core.domains.graphics import with_graphics_sockets
 from host_agent.core.domains.hardware import DEVICES, RANDOMNESS, ZONE, is_harmless
 from host_agent.core.domains.images_xml import Images, with_images
 from host_agent.core.domains.moved_xml import with_console
@@ -41,7 +42,7 @@ _CONNECTED: Final = {
     "hub": ("usb",),
 }
 # They name a file even where there is no slash in them.
-_FILES: Final = ("file", "path", "dir")
+_FILES: Final = ("file", "path", "dir", "socket")
 _PROGRAM: Final = re.compile(r"/usr/(bin|libexec)/qemu-(system-\w+|kvm)", re.ASCII)
 _FIRMWARE: Final = re.compile(r"/usr/share(/\w[\w.-]*)+", re.ASCII)
 _GROUP: Final = "/machine"
@@ -57,11 +58,14 @@ def with_own_images(data: bytes, call: Call, images: Images) -> bytes:
 
 
 def with_own_console(data: bytes, call: Call, file: str) -> bytes:
-    """Return the call with the file to which this host writes the guest's console, "" for none, instead of any other."""
+    """Return the call with the file to which this host writes the guest's console, "" for none, instead of any other.
+
+    Graphical consoles get a Unix socket whose path libvirt chooses, whatever the other host has sent.
+    """
     for name, text in call.texts:
         if name == _DEFINITION:
             _parsed(text)  # Refuses what libvirt could read differently.
-            data = with_text(data, text, with_console(text, file))
+            data = with_text(data, text, with_graphics_sockets(with_console(text, file)))
     return data
 
 

@@ -16,6 +16,7 @@ from xml.etree.ElementTree import Element, ParseError, SubElement, register_name
 import defusedxml.ElementTree
 from msgspec.structs import replace
 
+from host_agent.core.domains.graphics import listen_on_socket, vnc_address
 from host_agent.core.domains.guest_agent import CHANNEL
 from host_agent.core.domains.hardware import add_hardware
 from host_agent.core.domains.hardware_xml import (
@@ -101,7 +102,7 @@ class DomainEmulation:
     """How this host runs domains. `driver` is libvirt's (qemu, xen), `accelerator` kvm or tcg.
 
     `console_folder` gets the output of the guests' serial consoles, in a file per VM.
-    `agent_folder` is for the guest agents' sockets, where the path of libvirt's own folder is too long for them.
+    `agent_folder` is for the sockets of guest agents and VNC, where the path of libvirt's own folder is too long for them.
     `cgroup` is the version of the kernel's CPU cgroup.
     """
 
@@ -179,6 +180,13 @@ def console_path(vm_uuid: str, emulation: DomainEmulation) -> str:
     return f"{folder}/{domain_name(vm_uuid)}.log" if folder else ""
 
 
+def vnc_path(vm_uuid: str, emulation: DomainEmulation) -> str:
+    """Return the path of the guest's VNC socket; "" where libvirt chooses it."""
+    folder = emulation.agent_folder
+    # Without hyphens, the path is no longer than that of the guest agent's socket.
+    return f"{folder}/{vm_uuid.replace('-', '')}.vnc" if folder else ""
+
+
 def read_metadata(xml: str) -> DomainMetadata | None:
     """Return vmpool's metadata, None where the domain is not vmpool's."""
     try:
@@ -198,10 +206,7 @@ def read_metadata(xml: str) -> DomainMetadata | None:
 def read_consoles(xml: str) -> DomainConsoles:
     """Return the consoles of a running domain."""
     domain = defusedxml.ElementTree.fromstring(xml)
-    rfb = vt100 = ""
-    graphics = domain.find("devices/graphics[@type='vnc']")
-    if graphics is not None and int(graphics.get("port", "-1")) > 0:
-        rfb = f"{graphics.get('listen', '127.0.0.1')}:{graphics.get('port')}"
+    rfb, vt100 = vnc_address(domain), ""
     console = domain.find("devices/console[@type='pty']/source")
     if console is not None:
         vt100 = console.get("path", "")
@@ -376,8 +381,8 @@ def _devices(domain: Element, config: DomainConfig, emulation: DomainEmulation) 
     SubElement(serial, "target", port="0")
     if emulation.driver == "qemu":
         if emulation.has_vnc:
-            vnc = SubElement(devices, "graphics", type="vnc", port="-1", autoport="yes")
-            SubElement(vnc, "listen", type="address", address="127.0.0.1")
+            vnc = SubElement(devices, "graphics", type="vnc")
+            listen_on_socket(vnc, vnc_path(config.vm_uuid, emulation))
             add_video(devices, config)
         agent = SubElement(devices, "channel", type="unix")
         if emulation.agent_folder:

@@ -419,7 +419,11 @@ class LibvirtHypervisor:
                 f"{self._settings.uri} cannot migrate: that takes a libvirtd on either host"
             )
         connection = await self._call(lambda libvirt: libvirt)
-        target = migration_target(destination, is_encrypted=self._settings.migrate_tls)
+        target = migration_target(
+            destination,
+            is_encrypted=self._settings.migrate_tls,
+            has_proxy=self._settings.guards_arrivals,
+        )
         moving = asyncio.get_running_loop().run_in_executor(
             self._migrations, connection.migrate, vm_uuid, incarnation, target
         )

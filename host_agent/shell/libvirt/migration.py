@@ -5,6 +5,7 @@ from xml.sax.saxutils import escape
 
 import libvirt
 
+from host_agent.core.domains.graphics import with_tcp_vnc
 from host_agent.core.domains.moved_xml import has_only_shared_disks, moved, pool_disks, with_console
 from host_agent.core.domains.xml import domain_name
 from host_agent.shell.libvirt.image_chains import chain_of
@@ -64,6 +65,9 @@ def parameters_of(present: str, name: str, vm_uuid: str, target: MigrationTarget
     disks = (*(pool_disks(present) if is_adopted else ()), *target.disks)
     # The other host looks itself on which images the disks are built.
     there = moved(present, disks, target.nics)
+    if target.has_proxy:
+        # An updated destination's proxy changes this back to a socket.
+        there = with_tcp_vnc(there)
     parameters: dict[str, Any] = {
         libvirt.VIR_MIGRATE_PARAM_DEST_XML: there,
         # Else libvirt sends the definition with which the guest was started. The other host refuses that for what the guest

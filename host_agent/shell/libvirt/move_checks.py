@@ -37,7 +37,9 @@ class MoveChecks:
         return MoveAnswer()
 
     async def _described(self, question: DescribeGuest) -> str:
-        target = migration_target(question.there, is_encrypted=False)
+        target = migration_target(
+            question.there, is_encrypted=False, has_proxy=self._console_of is not None
+        )
 
         def describe(domain: Any) -> str:
             return definition_there(domain, question.vm_uuid, target)

@@ -8,8 +8,9 @@ from typing import Any, Final
 
 from host_agent.core.arrivals.calls import NotAllowed
 from host_agent.core.arrivals.definitions import assert_own
+from host_agent.core.domains.graphics import with_graphics_sockets, with_tcp_vnc
 from host_agent.core.domains.moved_xml import renewed
-from host_agent.core.domains.xml import DomainEmulation, console_path, read_metadata
+from host_agent.core.domains.xml import DomainEmulation, console_path, read_metadata, vnc_path
 from host_agent.shell.images.chains import open_image
 from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.settings import LibvirtSettings
@@ -22,6 +23,8 @@ _PAUSED: Final = 4
 # virDomainCoreDumpFormat and virDomainCoreDumpFlags
 _ELF: Final = 0
 _MEMORY_ONLY: Final = 16
+# VIR_DOMAIN_XML_SECURE and VIR_DOMAIN_XML_MIGRATABLE
+_FOR_IMAGE: Final = 1 | 8
 
 
 def place_of(image: Image, settings: LibvirtSettings) -> Path:
@@ -35,7 +38,8 @@ def place_of(image: Image, settings: LibvirtSettings) -> Path:
 def save(domain: Any, path: Path) -> None:
     """Write the domain to a file and stop it."""
     abort_merges(domain)
-    domain.saveFlags(str(path), None, 0)
+    # A host that is not updated yet may resume the guest.
+    domain.saveFlags(str(path), with_tcp_vnc(domain.XMLDesc(_FOR_IMAGE)), 0)
 
 
 def dump(domain: Any, path: Path) -> None:
@@ -57,6 +61,9 @@ def restored_xml(
         UnsafeImage: it names something of this host that is not the guest's.
     """
     xml = renewed(image_xml(connection, path), number, wanted.disks)
+    metadata = read_metadata(xml)
+    assert metadata is not None, "only vmpool's domains are restored"
+    xml = with_graphics_sockets(xml, vnc_path(metadata.vm_uuid, emulation))
     uri = connection.getURI()
     # All hosts with an embedded driver are one machine.
     if wanted.own is not None and uri.startswith("qemu") and not embedded_root(uri):

@@ -4,7 +4,6 @@ Rule: nothing here calls libvirt.
 """
 
 import shutil
-import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -57,14 +56,7 @@ cgroup_controllers = []
 namespaces = []
 # There is no virtlogd in here; without this, starting a guest waits for it for ever.
 stdio_handler = "file"
-# Its own: drivers that look for a free port at the same moment find the same one.
-remote_display_port_min = {first_port}
-remote_display_port_max = {last_port}
 """
-# Below Linux's ephemeral ports.
-_FIRST_VNC_PORT: Final = 10_000
-_VNC_PORTS: Final = 100
-_VNC_RANGES: Final = 220
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,7 +109,7 @@ class HostFacts:
 class MigrationTarget:
     """The destination of a migration, the address for its memory, and the devices that are different there.
 
-    `above`: as in MigrateDomain.
+    `above`: as in MigrateDomain. `has_proxy`: the guest arrives through the agent there (ADR 34).
     """
 
     destination_uri: str
@@ -127,9 +119,12 @@ class MigrationTarget:
     disks: tuple[DiskConfig, ...] = ()
     nics: tuple[NicConfig, ...] = ()
     above: Mapping[str, str] = field(default_factory=dict)
+    has_proxy: bool = False
 
 
-def migration_target(destination: MigrateDomain, *, is_encrypted: bool) -> MigrationTarget:
+def migration_target(
+    destination: MigrateDomain, *, is_encrypted: bool, has_proxy: bool = False
+) -> MigrationTarget:
     """Return a destination for libvirt; a bare address becomes a URI.
 
     Raises:
@@ -149,6 +144,7 @@ def migration_target(destination: MigrateDomain, *, is_encrypted: bool) -> Migra
         disks=destination.disks,
         nics=destination.nics,
         above=destination.above,
+        has_proxy=has_proxy,
     )
 
 
@@ -238,13 +234,11 @@ def optional_hardware(settings: LibvirtSettings) -> tuple[str, ...]:
 def prepare_embedded(root: Path) -> None:
     """Write the configuration of an embedded driver, which would hang without it."""
     (root / AGENTS).mkdir(parents=True, exist_ok=True)
+    (root / AGENTS).chmod(0o700)  # The sockets in it require no password.
     conf = root / "etc" / "qemu.conf"
     if not conf.exists():
         conf.parent.mkdir(parents=True, exist_ok=True)
-        first = _FIRST_VNC_PORT + zlib.crc32(str(root).encode()) % _VNC_RANGES * _VNC_PORTS
-        conf.write_text(
-            _EMBEDDED_QEMU_CONF.format(first_port=first, last_port=first + _VNC_PORTS - 1)
-        )
+        conf.write_text(_EMBEDDED_QEMU_CONF)
 
 
 def described(

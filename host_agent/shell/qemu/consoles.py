@@ -1,10 +1,12 @@
-"""Connects to the consoles of this machine's guests: VNC on a local port, serial lines on pseudo-terminals.
+"""Connects to the consoles of this machine's guests: VNC on Unix sockets, serial lines on pseudo-terminals.
 
-Rule: both are reachable only from this machine, so that the pool decides who may access a guest.
+Only root and QEMU's user can open either, so the pool decides who may access a guest. A guest that
+an older version started has VNC on a loopback port until it migrates, resumes or restarts.
 """
 
 import asyncio
 import os
+import stat
 import tty
 from typing import Final
 
@@ -22,15 +24,27 @@ class LocalConsoles:
     async def open(self, seen: DomainObservation, protocol: ConsoleProtocol) -> ConsoleStream:
         """Connect to a console of a domain that is up."""
         if protocol is ConsoleProtocol.RFB and seen.console_rfb:
-            host, _, port = seen.console_rfb.rpartition(":")
             async with asyncio.timeout(CONNECT_S_MAX):
-                streams = await asyncio.open_connection(
-                    host.strip("[]"), int(port), limit=CHUNK_BYTES_MAX
-                )
-            return TcpConsole(*streams)
+                return TcpConsole(*await _connect(seen.console_rfb))
         if protocol is ConsoleProtocol.VT100 and seen.console_vt100:
             return PtyConsole(seen.console_vt100)
         raise no_console(protocol)
+
+
+async def _connect(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to the path of a Unix socket, or to HOST:PORT."""
+    if not address.startswith("/"):
+        host, _, port = address.rpartition(":")
+        return await asyncio.open_connection(host.strip("[]"), int(port), limit=CHUNK_BYTES_MAX)
+    # QEMU owns the directory. With a symlink, it could connect a console user to libvirt as root.
+    descriptor = os.open(address, os.O_PATH | os.O_NOFOLLOW)
+    try:
+        if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+            raise ConnectionRefusedError(f"{address} is not a socket")
+        path = f"/proc/self/fd/{descriptor}"
+        return await asyncio.open_unix_connection(path, limit=CHUNK_BYTES_MAX)
+    finally:
+        os.close(descriptor)
 
 
 class TcpConsole:

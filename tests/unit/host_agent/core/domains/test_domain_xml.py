@@ -295,7 +295,7 @@ def test_a_qemu_guest_can_be_balloned_watched_and_seen_to_crash() -> None:
     assert log.attrib == {"file": f"/console/vmpool-{VM}.log", "append": "on"}
     listen = domain.find("devices/graphics[@type='vnc']/listen")
     assert listen is not None
-    assert listen.get("address") == "127.0.0.1"
+    assert listen.attrib == {"type": "socket"}
 
 
 def test_a_guest_without_a_screen_or_a_console_folder_has_neither() -> None:

@@ -1,25 +1,14 @@
 """What an embedded QEMU driver is told before it is opened."""
 
-import re
+import stat
 from pathlib import Path
 
-import pytest
-
-from host_agent.shell.libvirt.settings import prepare_embedded
+from host_agent.shell.libvirt.settings import AGENTS, prepare_embedded
 
 
-def test_drivers_on_one_machine_have_ports_of_their_own_for_screens(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Given hosts that start guests at the same moment: each driver takes the first port that it finds free."""
-    monkeypatch.chdir(tmp_path)  # the ports follow from the folder's name
-    taken: list[int] = []
-    for host in ("host1", "host2", "host3"):
-        prepare_embedded(Path(host))
-        told = Path(host, "etc", "qemu.conf").read_text()
-        first, last = map(int, re.findall(r"^remote_display_port_\w+ = (\d+)$", told, re.MULTILINE))
-        taken += range(first, last + 1)
+def test_only_the_agent_can_enter_the_directory_of_the_guests_sockets(tmp_path: Path) -> None:
+    (tmp_path / AGENTS).mkdir(mode=0o755)  # As version 0.1.0 created it.
 
-    assert len(set(taken)) == len(taken) == 300
-    assert min(taken) >= 5900
-    assert max(taken) < 32_768
+    prepare_embedded(tmp_path)
+
+    assert stat.S_IMODE((tmp_path / AGENTS).stat().st_mode) == 0o700

@@ -1,0 +1,81 @@
+"""Listen addresses of a domain's graphical consoles (VNC, and SPICE of adopted guests).
+
+QEMU serves these consoles without a password, because the pool authorizes console access. A TCP
+listener, even on loopback, is open to every local user. Consoles therefore listen on Unix sockets
+in a directory that only root and QEMU's user can enter.
+
+The host that starts a QEMU process always chooses the listener, whatever a migration source or a
+saved image specifies. Version 0.1.0 uses the definition as it is, and can only connect by TCP, so a
+definition that leaves this host specifies loopback TCP (`with_tcp_vnc`).
+"""
+
+from typing import Final
+from xml.etree.ElementTree import Element, SubElement, tostring
+
+import defusedxml.ElementTree
+
+# All other attributes and elements of <graphics> are dropped, because they may open a listener.
+_KEPT_ATTRIBUTES: Final = ("type", "passwd", "passwdValidTo", "keymap", "sharePolicy")
+_KEPT_ELEMENTS: Final = (
+    *("audio", "clipboard", "filetransfer", "mouse"),
+    *("image", "jpeg", "zlib", "playback", "streaming"),
+)
+
+
+def listen_on_socket(graphics: Element, path: str = "") -> None:
+    """Replace the listeners of a <graphics> element with one Unix socket.
+
+    Without a `path`, libvirt creates the socket in its private directory for the domain.
+    """
+    _remove_listeners(graphics)
+    SubElement(graphics, "listen", {"type": "socket", **({"socket": path} if path else {})})
+
+
+def with_graphics_sockets(xml: str, vnc_path: str = "") -> str:
+    """Return the definition with every graphical console on a Unix socket."""
+    domain: Element = defusedxml.ElementTree.fromstring(xml)
+    for graphics in domain.iterfind("devices/graphics"):
+        listen_on_socket(graphics, vnc_path if graphics.get("type") == "vnc" else "")
+    return tostring(domain, encoding="unicode")
+
+
+def with_tcp_vnc(xml: str) -> str:
+    """Return the definition with VNC on loopback TCP instead of a Unix socket."""
+    domain: Element = defusedxml.ElementTree.fromstring(xml)
+    for graphics in domain.iterfind("devices/graphics[@type='vnc']"):
+        if _has_socket(graphics):
+            _remove_listeners(graphics)
+            graphics.attrib |= {"port": "-1", "autoport": "yes"}
+            SubElement(graphics, "listen", type="address", address="127.0.0.1")
+    return tostring(domain, encoding="unicode")
+
+
+def vnc_address(domain: Element) -> str:
+    """Return the socket path or HOST:PORT of a running domain's VNC server; "" if it has none."""
+    graphics = domain.find("devices/graphics[@type='vnc']")
+    if graphics is None:
+        return ""
+    if int(graphics.get("port", "-1")) > 0:
+        return f"{graphics.get('listen', '127.0.0.1')}:{graphics.get('port')}"
+    return graphics.get("socket", "")
+
+
+def has_tcp_console(xml: str) -> bool:
+    """Return whether a running domain serves a graphical or serial console on a TCP port."""
+    domain: Element = defusedxml.ElementTree.fromstring(xml)
+    ports = (
+        int(graphics.get(name, "-1"))
+        for graphics in domain.iterfind("devices/graphics")
+        for name in ("port", "tlsPort", "websocket")
+    )
+    serial_server = domain.find("devices/*[@type='tcp']/source[@mode='bind']")
+    return any(port > 0 for port in ports) or serial_server is not None
+
+
+def _has_socket(graphics: Element) -> bool:
+    return "socket" in graphics.attrib or graphics.find("listen[@type='socket']") is not None
+
+
+def _remove_listeners(graphics: Element) -> None:
+    graphics.attrib = {k: v for k, v in graphics.attrib.items() if k in _KEPT_ATTRIBUTES}
+    graphics[:] = [child for child in graphics if child.tag in _KEPT_ELEMENTS]
