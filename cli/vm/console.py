@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
+from cli.vm.local_viewer import is_own_viewer
 from client.errors import CliError, Failed, failing_as
 from client.output.render import Terminal
 from client.pool_client import PoolClient
@@ -66,6 +67,10 @@ def serve_screen(client: PoolClient, vm: str, name: str, port: int, terminal: Te
         terminal.remark(f"The screen of {name} is at that address for VNC viewers; Ctrl-C ends.")
         while True:
             viewer, _ = listener.accept()
+            if not is_own_viewer(viewer):
+                viewer.close()
+                terminal.remark("Refused a VNC connection: only your own viewers may connect.")
+                continue
             places.acquire()
             shown = (viewer, partial(client.console, location), places.release, terminal)
             threading.Thread(target=_show_screen, args=shown, daemon=True).start()
