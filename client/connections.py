@@ -17,6 +17,7 @@ import orjson
 
 from client.errors import Failed, Refused, Silent, Unreachable
 from client.settings import Target
+from shared.process.revoked import reject_revoked
 from shared.process.trust import OUT_OF_DATE, RENEWABLE, STRICT, why_refused
 from shared.xenapi.paths import AUTHORITY_PATH
 
@@ -169,11 +170,12 @@ def _context(target: Target) -> ssl.SSLContext:
         return ssl._create_unverified_context()  # noqa: S323
     try:
         # With an authority, it is without the machine's own: see `_SecureConnection.connect`.
-        return ssl.create_default_context(
+        context = ssl.create_default_context(
             cafile=target.ca_file or None, cadata=target.authority or None
         )
     except OSError as error:
         raise Failed(f"--ca-file {target.ca_file} cannot be read: {error}") from error
+    return reject_revoked(context, target.ca_file) if target.ca_file else context
 
 
 @contextmanager

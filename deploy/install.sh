@@ -103,13 +103,15 @@ mkdir -p /etc/pki
 chown -R root:vmpool /etc/vmpool/
 chmod -R u=rwX,g=rX,o= /etc/vmpool/
 # What only `vmpool pool run` and the agent need, which are root's.
-chmod -f 600 /etc/vmpool/{plan,plan.new,tokens}.json /etc/vmpool/host.seed || true
-chmod 644 /etc/pki/CA/{cacert,cacrl}.pem /etc/pki/libvirt/clientcert.pem /etc/systemd/system/vmpool-*.service 2>/dev/null || true
+chmod -f 600 /etc/vmpool/{plan,plan.new,tokens}.json /etc/vmpool/{host.seed,machine-key.pem,keys.new.json} || true
+# The master and the nats-server of version 0.1.0 use the agent's key.
+grep -qsF /etc/vmpool/key.pem /etc/vmpool/{master.toml,nats.conf} || chmod -f 600 /etc/vmpool/key.pem || true
+chmod 644 /etc/pki/CA/{cacert,cacrl}.pem /etc/pki/qemu/ca-crl.pem /etc/pki/libvirt/clientcert.pem /etc/systemd/system/vmpool-*.service 2>/dev/null || true
 
 # The default SR's, unless all machines share another folder.
 [[ -z $is_host ]] || mkdir -p /var/lib/vmpool/{storage,iso}
 
-# Guests migrate encrypted: their QEMU reads the key, as a user that distributions call differently.
+# Guests migrate encrypted: their QEMU reads its own key, as a user that distributions call differently.
 for group in libvirt-qemu qemu kvm; do
     getent group "$group" >/dev/null || continue
     for file in /etc/pki/qemu/{ca-cert,server-cert,server-key,client-cert,client-key,dh-params}.pem; do

@@ -32,9 +32,8 @@ from machine.config.machine_files import (
     ARBITER,
     ARBITER_UNIT,
     CA_FILE,
-    CERTIFICATE,
     ETC,
-    KEY,
+    KEY_FILES,
     LOCAL,
     MASTER,
     MASTER_DATA,
@@ -42,9 +41,7 @@ from machine.config.machine_files import (
     ROOT,
     Identity,
     authority_files,
-    certificate_files,
     is_outdated,
-    kept_certificate,
     shared_by_masters,
     with_plan,
     write_private,
@@ -63,11 +60,13 @@ from machine.config.plan import (
     with_renewed_authority,
     without_arbiter,
 )
-from machine.config.renewal import CertificateRenewal
+from machine.config.service_keys import Service, ServiceKeys
 from machine.joining.client import KeptConnections, api_of, ask
 from machine.joining.front import API_PORT, make_front
+from machine.joining.key_renewal import KeyRenewal
+from machine.joining.messages import MemberRequest
 from machine.joining.plan_store import PlanStore
-from machine.joining.server import certified, make_app
+from machine.joining.server import make_app
 from machine.log_store.own_store import look_after_store
 from machine.log_store.replication import replicate
 from machine.system.addresses import OwnAddress
@@ -141,6 +140,8 @@ async def _run() -> None:
     async with asyncio.TaskGroup() as group:
         programs: Programs = SystemdPrograms() if has_systemd() else ChildPrograms(group)
         member, jobs = Member(store, identity, programs), Jobs()
+        with contextlib.suppress(OSError):  # `keep_up` retries, and logs the error.
+            member.keys.files.recover()
         defects, masters_tasks = Defects(), list[asyncio.Task[None]]()
         group.create_task(jobs.of(jobs.write, ROOT / LOCAL)(), name="states of jobs")
         answering = partial(_answer_clients, store, member.machine(plan).uuid)
@@ -215,7 +216,8 @@ async def _answer_clients(store: PlanStore, uuid: str) -> None:
 @contextlib.asynccontextmanager
 async def _listening(app: Starlette, port: int) -> AsyncIterator[None]:
     """Serve `app` with this machine's certificate, which may be renewed meanwhile."""
-    files = CertificateFiles(certificate=ROOT / CERTIFICATE, key=ROOT / KEY)
+    ((certificate, key),) = KEY_FILES[Service.MACHINE]
+    files = CertificateFiles(certificate=ROOT / certificate, key=ROOT / key)
     tls = server_context(files)
     settings = TlsSettings(certificate=str(files.certificate), key=str(files.key))
     listener = TcpListener(host="0.0.0.0", port=port, tls=tls)  # noqa: S104 - others are to reach it
@@ -236,9 +238,9 @@ class Member:
         self._programs = programs
         self._address = OwnAddress()
         self._connections = KeptConnections()
-        self._renewal = CertificateRenewal()
+        self.keys = KeyRenewal(store, ROOT)
         self._reloads_again = True  # An earlier process may have ended before it did so.
-        self._written: tuple[Plan, str] | None = None
+        self._written: tuple[Plan, ServiceKeys] | None = None
         self._write_at = 0.0
         self._seen_at_ns: int | None = None
         self._logged: dict[str, tuple[str, str]] = {}
@@ -286,40 +288,33 @@ class Member:
                 lambda plan: moved(plan, machine.uuid, address, is_certain=True)
             )
         me = structs.replace(self.machine(plan), address=address)
-        plan, certificate = self._renew(plan, me)
+        plan, keys = self._renew(plan, me)
         machine = self.machine(plan)
         # Else only now and then, should somebody have changed a file: it takes longer than all else that is done here.
-        is_known = self._written == (plan, certificate) and time.monotonic() < self._write_at
+        is_known = self._written == (plan, keys) and time.monotonic() < self._write_at
         if not is_known or self._reloads_again:
-            self._update(plan, machine, certificate)
-            self._written = plan, certificate
+            self._reloads_again |= self._written is not None and self._written[1] != keys
+            self._update(plan, machine)
+            self._written = plan, keys
             self._write_at = time.monotonic() + HOST_PERIOD_S
         if plan.is_whole:
             self._add_hosts(plan)
         self._seen_at_ns = seen_at_ns
         return plan
 
-    def _renew(self, plan: Plan, me: Machine) -> tuple[Plan, str]:
-        """Query the masters, and renew certificates that are due; return the plan and our certificate."""
-        now, file = self._renewal.now(), ROOT / CERTIFICATE
-        current = file.read_text() if file.exists() else ""
-
-        def is_due(plan: Plan) -> bool:
-            may_renew = plan.is_whole or self._renewal.may_request
-            return may_renew and not kept_certificate(ROOT, self.machine(plan), now=now)
-
-        plan, renewed = self._ask(plan, me, is_due=is_due(plan))
-        renewed = self._renewal.accepted(renewed, current=current)
+    def _renew(self, plan: Plan, me: Machine) -> tuple[Plan, ServiceKeys]:
+        """Query the masters, and renew certificates that are due; return the plan and our keys."""
+        self.keys.begin()
+        plan = self._ask(plan, me)
+        now = self.keys.clock.now()
         if plan.is_whole and plan.authority.is_due(now):
             plan = self._store.change(partial(with_renewed_authority, now=now))
             log.info("machine.ca_renewed", expires_at=plan.authority.expires_at.isoformat())
-        if not renewed and is_due(plan):
-            if plan.is_whole:
-                plan, renewed = certified(self._store, me.uuid, self._identity.public_tls, now=now)
-            else:
-                plan, renewed = self._ask(plan, me, is_due=True)  # It has just heard its address.
-                renewed = self._renewal.accepted(renewed, current=current)
-        return plan, renewed or file.read_text()
+        if plan.is_whole:
+            plan = self.keys.certify_own(plan, self.machine(plan))
+        elif self.keys.is_due(plan, self.machine(plan)):
+            plan = self._ask(plan, me)  # It has just heard its address.
+        return plan, self.keys.held
 
     def leave(self) -> None:
         """Stop agent and master for good.
@@ -364,11 +359,12 @@ class Member:
         """Return where this machine's own master answers."""
         return replace(api_of(plan), servers=(f"https://{self.machine(plan).address}",))
 
-    def _ask(self, plan: Plan, machine: Machine, *, is_due: bool) -> tuple[Plan, str]:
-        """Ask the other masters; a host is content with the first answer."""
+    def _ask(self, plan: Plan, machine: Machine) -> Plan:
+        """Ask the other masters; a host is content with the first answer that leaves nothing due."""
         others = [each for each in plan.leaders if each.uuid != machine.uuid]
-        renewed = ""
         for master in random.sample(others, len(others)):
+            request = MemberRequest(uuid=machine.uuid, address=machine.address, failed=self._failed)
+            request = self.keys.add_to(request, plan, self.machine(plan))
             try:
                 answer = ask(
                     self._connections,
@@ -376,8 +372,7 @@ class Member:
                     plan,
                     machine,
                     self._identity,
-                    is_due=is_due and not renewed,
-                    failed=self._failed,
+                    request=request,
                 )
             except Revoked:
                 raise
@@ -385,14 +380,14 @@ class Member:
                 self._log_news("machine.not_answered", master.name, str(error))
                 continue
             self._log_news("machine.answered", master.name, "")
-            renewed = renewed or answer.certificate
             plan = self._store.take_over(answer.plan)
-            if not plan.is_whole:
+            self.keys.receive(answer, plan, self.machine(plan))
+            if not plan.is_whole and not self.keys.is_due(plan, self.machine(plan)):
                 break
-        return plan, renewed
+        return plan
 
-    def _update(self, plan: Plan, machine: Machine, certificate: str) -> None:
-        files = certificate_files(certificate, self._identity.tls) | authority_files(plan)
+    def _update(self, plan: Plan, machine: Machine) -> None:
+        files = authority_files(plan)
         if plan.is_whole and not (ROOT / MASTER).exists():
             log.info("machine.becomes_master")
             install_master(plan, machine)
@@ -419,7 +414,7 @@ class Member:
         if plan.arbiter != machine.name and (ROOT / ARBITER).exists():
             self._programs.remove(ARBITER_UNIT)
             (ROOT / ARBITER).unlink()
-        is_nats_new = bool({NATS, CERTIFICATE, CA_FILE} & {*changed})
+        is_nats_new = bool({NATS, CA_FILE} & {*changed})
         if is_nats_new or self._reloads_again:
             self._programs.reload_nats()
         # nats-server 2.15.1 gives a new account what it imports only at the reload after the one that made it.
@@ -428,6 +423,8 @@ class Member:
             # At once, as on all others: they share more than disks, such as what guests' TPMs hold.
             self._programs.restart(unit)
         (ROOT / OUTDATED).unlink(missing_ok=True)
+        self.keys.files.restrict(plan)
+        self.keys.files.mark_configured()
 
     def _log_news(self, event: str, master: str, why: str) -> None:
         """Log what is not as it was the last time, as it is seen every few seconds."""

@@ -1,7 +1,6 @@
 """The certificate authority of one pool: signs a certificate for each machine, and lists those that are revoked.
 
-A machine's certificate is for the API, NATS, lease questions and libvirt, as a server and, in migrations, as a client. Its
-key never leaves the machine.
+Each service of a machine has its own certificate (service_keys.py). Keys never leave the machine.
 
 Each master renews the CA certificate, with the same key, when half of its lifetime has passed, and
 all machines keep the renewal that expires last (ADR 25). The validity of a renewed CA certificate
@@ -42,6 +41,7 @@ MACHINE_DAYS: Final = 365
 RENEWED_BEFORE_DAYS: Final = 120
 # Clients that have stored the old CA certificate have this long to get the new one.
 CA_RENEWAL_PERIOD: Final = timedelta(days=LIFETIME_DAYS // 2)
+_SERVER_AND_CLIENT: Final = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 
 
 class Authority(Struct):
@@ -87,11 +87,17 @@ class Authority(Struct):
         """The SHA-256 of the public key, by which others know the pool whenever its certificate was made."""
         return key_fingerprint(self._read)
 
-    def sign(self, names: Sequence[str], public_key: str, *, now: datetime | None = None) -> str:
+    def sign(
+        self,
+        names: Sequence[str],
+        public_key: str,
+        *,
+        now: datetime | None = None,
+        usages: Sequence[x509.ObjectIdentifier] = _SERVER_AND_CLIENT,
+    ) -> str:
         """Return a certificate for the machine that has the key and is reached by these names and addresses."""
         key = load_pem_public_key(public_key.encode())
         assert isinstance(key, ec.EllipticCurvePublicKey)
-        usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         signed = (
             unsigned(
                 common_name(names[0]),
@@ -132,6 +138,14 @@ class Authority(Struct):
             builder = builder.add_revoked_certificate(revoked.build())
         return builder.sign(self._private, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
 
+    def completed(self, revocations: str, serials: set[int]) -> str:
+        """Return a CRL that also names these serial numbers; the same CRL if it is up to date."""
+        # Who checks certificates of several pools, as while a VM comes from another one, wants a list of each, be it empty.
+        known = revoked_in(revocations)
+        if revocations and serials <= known and revocations_expiry(revocations) >= self.expires_at:
+            return revocations
+        return self.revocations(sorted(serials | known), revocations)
+
     @property
     def _read(self) -> x509.Certificate:
         return x509.load_pem_x509_certificate(self.certificate.encode())
@@ -151,6 +165,12 @@ def public_of(private_key: bytes) -> str:
     """Return the public half of a private key, both in PEM."""
     key = load_pem_private_key(private_key, password=None)
     return key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+
+
+def certified_key(certificate: str) -> str:
+    """Return the public key in a certificate, both in PEM."""
+    key = x509.load_pem_x509_certificate(certificate.encode()).public_key()
+    return key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
 
 
 def new_key() -> bytes:

@@ -3,12 +3,12 @@
 `deploy/install.sh` puts them into place, wherever they were written.
 """
 
+import contextlib
 import json
 import re
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, Self
 
@@ -16,14 +16,16 @@ import msgspec
 from msgspec.structs import replace
 
 import deploy
-from machine.config.certificates import is_due, new_key, public_of
+from machine.config.certificates import new_key, public_of, revoked_in
 from machine.config.nats_config import CLIENT_PORT, CLUSTER_PORT, Seat, TlsFiles, nats_config
 from machine.config.plan import Machine, Plan, view_of, with_shared
+from machine.config.service_keys import KeyPair, Service, ServiceKeys, is_intact
 from pool_master.core.leases.lease import LeaseTimes
 from shared.messaging.nkeys import Nkey
 from shared.process.files import write_whole
+from shared.process.revoked import SERIALS_NAME, format_serials
 from shared.process.settings import as_toml
-from shared.process.tls import GUESTS_CA_FILE, REVOKED_NAME
+from shared.process.tls import GUESTS_CA_FILE, LIBVIRT_REVOKED_NAME, REVOKED_NAME
 
 UNITS: Final = Path(deploy.__file__).parent / "systemd"
 ROOT: Final = Path("/")
@@ -58,6 +60,19 @@ HOST_SEED: Final = ETC / "host.seed"
 MASTER_SEED: Final = ETC / "master.seed"
 CERTIFICATE: Final = ETC / "certificate.pem"
 KEY: Final = ETC / "key.pem"
+DH_PARAMETERS: Final = QEMU / "dh-params.pem"
+# The certificate and the key of each service. QEMU reads them under two names.
+KEY_FILES: Final = {
+    Service.AGENT: ((CERTIFICATE, KEY),),
+    Service.MACHINE: ((ETC / "machine-certificate.pem", ETC / "machine-key.pem"),),
+    Service.LIBVIRT: ((LIBVIRT / "clientcert.pem", LIBVIRT / "private/clientkey.pem"),),
+    Service.QEMU: (
+        (QEMU / "server-cert.pem", QEMU / "server-key.pem"),
+        (QEMU / "client-cert.pem", QEMU / "client-key.pem"),
+    ),
+    Service.API: ((ETC / "api-certificate.pem", ETC / "api-key.pem"),),
+    Service.NATS: ((ETC / "nats-certificate.pem", ETC / "nats-key.pem"),),
+}
 # How long an agent that has never had a lease keeps the guests that it finds.
 FIRST_LEASE_S: Final = 20.0
 # How long a leader continues without renewing its key.
@@ -97,12 +112,12 @@ class Place:
         """Return where a file is that others have at /`usual`."""
         return f"{self.root}/{usual}"
 
-    @property
-    def tls(self) -> dict[str, object]:
-        """What master and agent are told of certificates."""
+    def tls(self, service: Service) -> dict[str, object]:
+        """Return the TLS settings of the master's API or of the agent."""
+        ((certificate, key),) = KEY_FILES[service]
         return {
-            "tls_certificate": self.path(CERTIFICATE),
-            "tls_key": self.path(KEY),
+            "tls_certificate": self.path(certificate),
+            "tls_key": self.path(key),
             "tls_ca_file": self.path(CA_FILE),
         }
 
@@ -112,7 +127,7 @@ OWN_MACHINE: Final = Place()
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What only the machine itself has: the keys of its agent, of its master, and of its certificate (PEM)."""
+    """What only the machine itself has: the keys of its agent, of its master, and of its agent's certificate (PEM)."""
 
     host: Nkey
     master: Nkey
@@ -149,43 +164,39 @@ class Identity:
         return public_of(self.tls)
 
 
-def names_in_certificate(machine: Machine) -> tuple[str, ...]:
-    """Return by which names and addresses a machine is reached."""
-    return (machine.name, machine.address, "localhost", "127.0.0.1")
+def read_keys(root: Path) -> ServiceKeys:
+    """Return the key pairs below `root` of the services whose files are complete and consistent."""
+    found = {}
+    for service, copies in KEY_FILES.items():
+        with contextlib.suppress(FileNotFoundError, UnicodeDecodeError):
+            pair, *others = (
+                KeyPair((root / key).read_text(), (root / certificate).read_text())
+                for certificate, key in copies
+            )
+            if is_intact(pair) and all(other == pair for other in others):
+                found[service] = pair
+    return found
 
 
-def kept_certificate(folder: Path, machine: Machine, *, now: datetime | None = None) -> str:
-    """Return the machine's certificate below `folder`, "" if there is none or it is time for the next one."""
-    file = folder / CERTIFICATE
-    text = file.read_text() if file.exists() else ""
-    if not text or is_due(text, names_in_certificate(machine), now or datetime.now(UTC)):
-        return ""
-    return text
-
-
-def certificate_files(certificate: str, key: bytes) -> dict[Path, bytes]:
-    """Return everything that holds the machine's certificate or its key."""
-    signed = certificate.encode()
-    return {
-        CERTIFICATE: signed,
-        KEY: key,
-        LIBVIRT / "clientcert.pem": signed,
-        LIBVIRT / "private/clientkey.pem": key,
-        # For the memory of guests that migrate.
-        QEMU / "server-cert.pem": signed,
-        QEMU / "client-cert.pem": signed,
-        QEMU / "server-key.pem": key,
-        QEMU / "client-key.pem": key,
-        QEMU / "dh-params.pem": FFDHE2048,
-    }
+def key_files(keys: ServiceKeys) -> dict[Path, bytes]:
+    """Return the files with the keys and certificates of the machine's services."""
+    found: dict[Path, bytes] = {}
+    for service, pair in keys.items():
+        for certificate, key in KEY_FILES[service]:
+            found |= {key: pair.key.encode(), certificate: pair.certificate.encode()}
+    return found
 
 
 def authority_files(plan: Plan) -> dict[Path, bytes]:
     """Return what tells the machine's programs whom they can trust, and whose certificates are revoked."""
     own, revoked = plan.authority.certificate.encode(), plan.revocations.encode()
+    for_libvirt = plan.libvirt_revocations.encode() or revoked  # An older master sends none.
     return {
         **dict.fromkeys((CA_FILE, LIBVIRT_CA_FILE, QEMU / "ca-cert.pem"), own),
-        **dict.fromkeys((REVOKED_FILE, LIBVIRT_REVOKED_FILE, QEMU / "ca-crl.pem"), revoked),
+        **dict.fromkeys((REVOKED_FILE, QEMU / "ca-crl.pem"), revoked),
+        **dict.fromkeys((ETC / LIBVIRT_REVOKED_NAME, LIBVIRT_REVOKED_FILE), for_libvirt),
+        ETC / SERIALS_NAME: format_serials(revoked_in(plan.revocations)),
+        DH_PARAMETERS: FFDHE2048,
     }
 
 
@@ -193,13 +204,12 @@ def machine_files(
     plan: Plan,
     machine: Machine,
     identity: Identity,
-    certificate: str,
+    keys: ServiceKeys,
     *,
     place: Place = OWN_MACHINE,
 ) -> dict[Path, bytes]:
     """Return the files of one machine, by path."""
-    found = certificate_files(certificate, identity.tls) | authority_files(plan)
-    found |= identity.files()
+    found = identity.files() | key_files(keys) | authority_files(plan)
     found[NEW_PLAN] = msgspec.json.format(msgspec.json.encode(view_of(plan, machine)))
     units = ["vmpool-machine.service"]
     if machine.is_host:
@@ -243,7 +253,16 @@ def with_plan(path: Path, text: str, plan: Plan, machine: Machine) -> str:
     """Return agent.toml or master.toml, whichever `path` is, as the plan is now; people's own settings stay."""
     text = with_address(text, machine)
     text = with_masters(text, plan)
-    return with_history(text, plan) if path == MASTER else with_storage(text, plan)
+    return with_api_key(with_history(text, plan)) if path == MASTER else with_storage(text, plan)
+
+
+def with_api_key(text: str) -> str:
+    """Return master.toml with the API's own key, if it names the key that all services once shared."""
+    if tomllib.loads(text).get("tls_key") != OWN_MACHINE.path(KEY):
+        return text
+    ((certificate, key),) = KEY_FILES[Service.API]
+    paths = {"tls_certificate": OWN_MACHINE.path(certificate), "tls_key": OWN_MACHINE.path(key)}
+    return _with_settings(text, paths)
 
 
 def with_masters(text: str, plan: Plan) -> str:
@@ -315,9 +334,11 @@ def nats_text(
         cluster_port=place.cluster_port,
         store=place.path(NATS_STORE),
     )
+    ((certificate, key),) = KEY_FILES[Service.NATS]
     tls = TlsFiles(
-        certificate=place.path(CERTIFICATE),
-        key=place.path(KEY),
+        certificate=place.path(certificate),
+        key=place.path(key),
+        route_keys=plan.route_keys,
         authority=place.path(CA_FILE),
     )
     return nats_config(
@@ -362,7 +383,7 @@ def _master(plan: Plan, machine: Machine, place: Place) -> dict[str, object]:
         "listen": "0.0.0.0:443",
         "address": machine.address,
         "password_file": place.path(ETC / "password"),
-        **place.tls,
+        **place.tls(Service.API),
         **place.master,
     }
 
@@ -393,7 +414,7 @@ def _agent(plan: Plan, machine: Machine, place: Place) -> dict[str, object]:
         **_storage(plan, place),
         "kernel_folder": f"{folder}/kernel",
         "first_lease_s": FIRST_LEASE_S,
-        **place.tls,
+        **place.tls(Service.AGENT),
         **place.agent,
     }
 

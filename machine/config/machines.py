@@ -11,13 +11,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from machine.config.certificates import serial_of
 from machine.config.machine_files import (
     Identity,
     Place,
-    kept_certificate,
     machine_files,
-    names_in_certificate,
+    read_keys,
     write_private,
 )
 from machine.config.plan import (
@@ -28,9 +26,9 @@ from machine.config.plan import (
     moved,
     new_plan,
     plan_in,
-    with_certificate,
     with_renewed_authority,
 )
+from machine.config.service_keys import issue_keys, keys_to_certify
 from pool_master.config import POOL_NAME
 
 PLAN: Final = "plan.json"
@@ -63,15 +61,13 @@ def write_machines(folder: Path, plan: Plan, place_of: Callable[[Machine], Place
     plan = with_renewed_authority(_with_keys(plan, identities), datetime.now(UTC))
     signed = {}
     for machine in plan.members:
-        signed[machine.name] = kept_certificate(folder / machine.name, machine)
-        if not signed[machine.name]:
-            names, key = names_in_certificate(machine), identities[machine.name].public_tls
-            signed[machine.name] = plan.authority.sign(names, key)
-            plan = with_certificate(plan, machine, serial_of(signed[machine.name]))
+        signed[machine.name] = read_keys(folder / machine.name)
+        if private := keys_to_certify(signed[machine.name], plan, machine, datetime.now(UTC)):
+            plan, signed[machine.name] = issue_keys(plan, machine, private)
     write_private(folder / PLAN, msgspec.json.format(msgspec.json.encode(plan)))
     for machine in plan.members:
-        identity, certificate = identities[machine.name], signed[machine.name]
-        files = machine_files(plan, machine, identity, certificate, place=place_of(machine))
+        identity, keys = identities[machine.name], signed[machine.name]
+        files = machine_files(plan, machine, identity, keys, place=place_of(machine))
         for path, content in files.items():
             write_private(folder / machine.name / path, content)
     return plan

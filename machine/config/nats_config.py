@@ -60,7 +60,7 @@ _UNSEEN: Final = """\
   no_advertise: true
 """
 _TLS: Final = """\
-tls {{ cert_file: "{certificate}", key_file: "{key}", ca_file: "{authority}" }}
+tls {{ cert_file: "{certificate}", key_file: "{key}", ca_file: "{authority}"{pinned} }}
 """
 _MASTERS: Final = """
 accounts {{
@@ -116,11 +116,16 @@ _SYSTEM: Final = """\
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsFiles:
-    """Paths of a server's certificate, its key, and the authority that has signed those of all servers."""
+    """Paths of a server's certificate, its key, and the authority that has signed those of all servers.
+
+    nats-server reads no revocation list. If there are `route_keys` (SHA-256 of the public key), it
+    accepts no other key on a route, in either direction.
+    """
 
     certificate: str
     key: str
     authority: str
+    route_keys: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,7 +163,7 @@ def nats_config(
     passwords or what nats-server finds them by ("$NAME": the environment's). Users are "master", "listener", each host, and
     "server", by whose one password the servers let each other in.
     """
-    encryption = _TLS.format(**asdict(tls)) if tls else ""
+    encryption = _TLS.format(**asdict(tls), pinned="") if tls else ""
     advertised = _ADVERTISED.format(address=seat.address, client_port=seat.client_port)
     text = _HEAD.format(
         name=f"{seat.name}{ARBITER_SUFFIX}" if seat.is_arbiter else seat.name,
@@ -183,9 +188,14 @@ def nats_config(
             password=password,
             routes=", ".join(f'"nats://{SERVER}:{password}@{route}"' for route in routes),
             unseen=_UNSEEN if seat.is_arbiter else "",
-            tls=f"  {encryption}" if encryption else "",
+            tls=f"  {_route_tls(tls)}" if tls else "",
         )
     return text + accounts(Topics(pool), hosts, logins)
+
+
+def _route_tls(tls: TlsFiles) -> str:
+    keys = ", ".join(f'"{key}"' for key in tls.route_keys)
+    return _TLS.format(**asdict(tls), pinned=f", pinned_certs: [{keys}]" if keys else "")
 
 
 def has_moved(before: str, after: str, left: Iterable[str]) -> bool:

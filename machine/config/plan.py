@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from machine.config.certificates import Authority, fuller, revocations_expiry, revoked_in
+from machine.config.certificates import Authority, fuller, revoked_in
 from machine.config.nats_config import LISTENER, MASTER, SERVER
 from shared.messaging.nkeys import is_public
 from shared.protocol.names import is_share
@@ -57,6 +57,10 @@ class Machine(Struct, kw_only=True):
     `serials` are the numbers of its certificates, `earlier_addresses` the last that it had, in order, and `moves` how many.
     `moved_at_s` is when its agent last named another.
     `is_namesake`: a master had its name before, so `leading` would name this one by its uuid.
+
+    `has_service_keys`: each of its services uses its own key (ADR 72). `replaced_serials` are those
+    `serials` whose key QEMU's user could read, and `qemu_serials` those of QEMU's own certificates.
+    `nats_keys` are the fingerprints of the keys of its nats-server.
     """
 
     name: str
@@ -73,6 +77,10 @@ class Machine(Struct, kw_only=True):
     is_added: bool = False
     is_host: bool = True
     is_namesake: bool = False
+    has_service_keys: bool = False
+    replaced_serials: list[int] = []
+    qemu_serials: list[int] = []
+    nats_keys: list[str] = []
 
     def __post_init__(self) -> None:
         """Check what becomes a path, an address and a line of nats.conf.
@@ -116,6 +124,7 @@ class Plan(Struct, kw_only=True):
 
     Machines that join become masters until there are as many as `masters`. Until then `arbiter` is the name of the one that
     runs a second nats-server, which only votes. `revocations` is the list of certificates that are void.
+    `libvirt_revocations` also names QEMU's certificates, which libvirt would otherwise accept.
     `shared_folder` is a directory that all machines see; without one, each has storage of its own. `share` is the NFS share,
     as SERVER:/PATH, that each of them mounts there, if it is no matter of their administrators. `earlier_storage` is what
     was shared before, with "" for nothing.
@@ -135,6 +144,7 @@ class Plan(Struct, kw_only=True):
     password: str = ""
     nats_passwords: dict[str, str] = {}
     revocations: str = ""
+    libvirt_revocations: str = ""
     installation: Installation = Installation()
 
     @property
@@ -172,6 +182,17 @@ class Plan(Struct, kw_only=True):
     def has_begun(self) -> bool:
         """Whether the pool has a log, as it has had a host."""
         return any(machine.is_added for machine in self.machines)
+
+    @property
+    def has_service_keys(self) -> bool:
+        """Whether every member has replaced the key that its services shared in version 0.1.0."""
+        return all(machine.has_service_keys for machine in self.members)
+
+    @property
+    def route_keys(self) -> list[str]:
+        """The only keys that nats-servers accept on routes; empty while not all of them are known."""
+        is_known = self.has_service_keys and all(each.nats_keys for each in self.leaders)
+        return [key for each in self.leaders for key in each.nats_keys] if is_known else []
 
     def leads(self, machine: Machine) -> bool:
         """Return whether the machine has a nats-server and a master."""
@@ -383,8 +404,12 @@ def revoke(plan: Plan, machine: Machine) -> Plan:
 
 def with_certificate(plan: Plan, machine: Machine, serial: int) -> Plan:
     """Return the plan with the number of a new certificate, so that it can be revoked."""
-    signed = replace(machine, serials=[*machine.serials, serial])
-    machines = [signed if each.uuid == machine.uuid else each for each in plan.machines]
+    return with_machine(plan, replace(machine, serials=[*machine.serials, serial]))
+
+
+def with_machine(plan: Plan, machine: Machine) -> Plan:
+    """Return the plan with a changed machine."""
+    machines = [machine if each.uuid == machine.uuid else each for each in plan.machines]
     return replace(plan, machines=machines)
 
 
@@ -418,12 +443,14 @@ def with_problem(plan: Plan, failed: Installation) -> Plan:
 def with_revocations(plan: Plan) -> Plan:
     """Return the plan with a list of revoked certificates that is complete."""
     void = {serial for each in plan.machines if each.is_revoked for serial in each.serials}
-    # Who checks certificates of several pools, as while a VM comes from another one, wants a list of each, be it empty.
-    is_complete = plan.revocations and void <= revoked_in(plan.revocations)
-    if is_complete and revocations_expiry(plan.revocations) >= plan.authority.expires_at:
-        return plan
-    void |= revoked_in(plan.revocations)
-    return replace(plan, revocations=plan.authority.revocations(sorted(void), plan.revocations))
+    if plan.has_service_keys:
+        void |= {serial for each in plan.machines for serial in each.replaced_serials}
+    revocations = plan.authority.completed(plan.revocations, void)
+    of_qemu = {serial for each in plan.machines for serial in each.qemu_serials}
+    for_libvirt = plan.authority.completed(
+        plan.libvirt_revocations, revoked_in(revocations) | of_qemu
+    )
+    return replace(plan, revocations=revocations, libvirt_revocations=for_libvirt)
 
 
 def with_renewed_authority(plan: Plan, now: datetime) -> Plan:
@@ -451,6 +478,7 @@ def merge(mine: Plan, other: Plan) -> Plan:
         leading=list(dict.fromkeys([*mine.leading, *other.leading])),
         arbiter=mine.arbiter and other.arbiter,
         revocations=fuller(mine.revocations, other.revocations),
+        libvirt_revocations=fuller(mine.libvirt_revocations, other.libvirt_revocations),
         installation=max(mine.installation, other.installation, key=msgspec.structs.astuple),
     )
     return with_revocations(plan)
@@ -471,6 +499,10 @@ def _merge_machine(mine: Machine, other: Machine) -> Machine:
         moves=latest.moves,
         moved_at_s=latest.moved_at_s,
         serials=sorted({*mine.serials, *other.serials}),
+        has_service_keys=mine.has_service_keys or other.has_service_keys,
+        replaced_serials=sorted({*mine.replaced_serials, *other.replaced_serials}),
+        qemu_serials=sorted({*mine.qemu_serials, *other.qemu_serials}),
+        nats_keys=sorted({*mine.nats_keys, *other.nats_keys}),
         is_revoked=mine.is_revoked or other.is_revoked,
         is_added=mine.is_added or other.is_added,
     )
@@ -494,6 +526,7 @@ def public_view(plan: Plan, machine: Machine) -> Plan:
         earlier_storage=plan.earlier_storage,
         machines=[*(_public(each) for each in plan.leaders if each != machine), machine],
         revocations=plan.revocations,
+        libvirt_revocations=plan.libvirt_revocations,
         installation=plan.installation,
     )
 

@@ -58,6 +58,11 @@ class CertificateRenewal:
         """Whether the delay after an invalid certificate has passed."""
         return self._uptime() >= self._retry_at
 
+    @property
+    def deferred(self) -> str:
+        """The received certificate that is not valid yet by the local clock; "" if there is none."""
+        return self._deferred
+
     def accepted(self, received: str, *, current: str) -> str:
         """Return the certificate that should replace the current one, or "" to keep that.
 

@@ -32,6 +32,7 @@ from machine.doctor.consoles import check_consoles
 from machine.doctor.disks import disks
 from machine.doctor.findings import Finding
 from machine.doctor.frames import leaves
+from machine.doctor.keys import check_keys
 from machine.doctor.own_master import (
     MACHINE_UNIT,
     MASTER_UNIT,
@@ -82,6 +83,7 @@ def examine(folder: Path = FOLDER) -> list[Finding]:
             lambda: _reached(config.nats_urls),
             lambda: _nats(config),
             lambda: copies(folder / "plan.json"),
+            lambda: check_keys(folder / "plan.json"),
             lambda: jobs(ROOT / LOCAL, MACHINE_UNIT),
         ]
     if agent:

@@ -12,7 +12,7 @@ import msgspec
 from client.settings import Target
 from machine.config.certificates import Authority
 from machine.config.machine_files import CA_FILE, ROOT, Identity
-from machine.config.plan import DeployError, Installation, Machine, Plan, Revoked, readable
+from machine.config.plan import DeployError, Machine, Plan, Revoked, readable
 from machine.joining.messages import (
     JOIN_PATH,
     MEMBER_PATH,
@@ -26,6 +26,7 @@ from machine.joining.messages import (
     Token,
 )
 from pool_master.shell.http.machines import PORT, SIGNATURE
+from shared.process.revoked import reject_revoked
 from shared.process.trust import why_refused
 from shared.xenapi.paths import AUTHORITY_PATH
 
@@ -35,7 +36,13 @@ OK: Final = 200
 
 
 def join(
-    token: Token, name: str, address: str, identity: Identity, *, is_host: bool
+    token: Token,
+    name: str,
+    address: str,
+    identity: Identity,
+    *,
+    is_host: bool,
+    service_keys: dict[str, str],
 ) -> MemberAnswer:
     """Ask the token's master to let this machine in.
 
@@ -51,6 +58,7 @@ def join(
         host_key=identity.host.public,
         master_key=identity.master.public,
         tls_key=identity.public_tls,
+        service_keys=service_keys,
         is_host=is_host,
     )
     body = msgspec.json.encode(request)
@@ -113,6 +121,7 @@ class KeptConnections:
         """Return the connection to a master whose certificate is of this authority; it may have to be opened."""
         if (address, authority) not in self._kept:
             context = ssl.create_default_context(cadata=authority)
+            reject_revoked(context, ROOT / CA_FILE)
             self._kept[address, authority] = connection_to(address, context)
         return self._kept[address, authority]
 
@@ -129,20 +138,15 @@ def ask(
     me: Machine,
     identity: Identity,
     *,
-    is_due: bool,
-    failed: Installation | None = None,
+    request: MemberRequest | None = None,
 ) -> MemberAnswer:
-    """Ask the master at an address for the plan, and for a new certificate if the current one is due.
-
-    It is told this machine's address, and what could not be installed.
+    """Ask the master at an address for the plan, and for whatever else `request` names.
 
     Raises:
         DeployError: it refuses this machine.
         OSError: it does not answer.
     """
-    tls_key = identity.public_tls if is_due else ""
-    request = MemberRequest(uuid=me.uuid, address=me.address, tls_key=tls_key, failed=failed)
-    body = msgspec.json.encode(request)
+    body = msgspec.json.encode(request or MemberRequest(uuid=me.uuid, address=me.address))
     key = identity.master if plan.leads(me) else identity.host
     headers = {SIGNATURE: key.sign(body).decode()}
     connection = connections.to(address, _usable_authority(address, plan.authority))
@@ -177,7 +181,7 @@ def _refuses(master: Machine, plan: Plan, me: Machine, identity: Identity) -> bo
     connections = KeptConnections()
     with contextlib.closing(connections):
         try:
-            ask(connections, master.address, plan, me, identity, is_due=False)
+            ask(connections, master.address, plan, me, identity)
         except Revoked:
             return True
     return False

@@ -20,6 +20,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
+from machine.config.machine_files import CA_FILE, ROOT
 from machine.joining.plan_store import PlanStore
 from pool_master.shell.http.addresses import netloc_of, without_port
 from pool_master.shell.http.calls import Call, Failure, Health, Success
@@ -29,6 +30,7 @@ from pool_master.shell.http.peers import Peer
 from pool_master.shell.http.responses import moved, refusal
 from pool_master.shell.server.app import make_app
 from pool_master.shell.server.protocol import HttpLimits
+from shared.process.revoked import reject_revoked
 from shared.process.trust import trusting
 from shared.xenapi.errors import HostIsSlave, HostStillBooting, SessionInvalid, XenApiError
 from shared.xenapi.paths import ASKED_AT_HOSTS, AUTHORITY_PATH, handler_path
@@ -96,7 +98,9 @@ class _Pool:
             if time.monotonic() > self._known_until:
                 plan = await asyncio.to_thread(self.store.read)
                 masters = [machine.address for machine in plan.leaders]
-                self.trusted = trusting(text=plan.authority.certificate)
+                self.trusted = reject_revoked(
+                    trusting(text=plan.authority.certificate), ROOT / CA_FILE
+                )
                 self._leader = await asyncio.to_thread(leader_among, masters, self.trusted)
                 self._known_until = time.monotonic() + KNOWN_S
         if not self._leader:

@@ -4,8 +4,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from machine.config.certificates import serial_of
-from machine.config.machine_files import ROOT, Identity, names_in_certificate, write_private
+from machine.config.machine_files import ROOT, Identity, write_private
 from machine.config.plan import (
     DeployError,
     Machine,
@@ -13,8 +12,17 @@ from machine.config.plan import (
     admit,
     need_of,
     revoke,
-    with_certificate,
     with_other_storage,
+)
+from machine.config.service_keys import (
+    KeyPair,
+    Service,
+    issue_keys,
+    new_keys,
+    paired,
+    public_keys,
+    services_of,
+    shared_key,
 )
 from machine.joining.client import KeptConnections, ask, join, storage_of
 from machine.joining.messages import Token
@@ -36,10 +44,9 @@ def begin(plan: Plan, machine: Machine, identity: Identity) -> None:
     plan = admit(plan, machine)
     if plan.lacks_masters:
         plan = replace(plan, arbiter=machine.name)
-    certificate = plan.authority.sign(names_in_certificate(machine), identity.public_tls)
-    plan = with_certificate(plan, machine, serial_of(certificate))
+    plan, keys = issue_keys(plan, machine, new_keys(identity.tls))
     set_aside()
-    install(plan, machine, identity, certificate)
+    install(plan, machine, identity, keys)
 
 
 def enter(token: Token, name: str, address: str, *, is_host: bool) -> Plan:
@@ -58,12 +65,18 @@ def enter(token: Token, name: str, address: str, *, is_host: bool) -> Plan:
     identity = Identity.kept(ROOT)
     for path, content in identity.files().items():
         write_private(ROOT / path, content)
-    answer = join(token, name, address, identity, is_host=is_host)
+    private = new_keys(identity.tls)
+    answer = join(
+        token, name, address, identity, is_host=is_host, service_keys=public_keys(private)
+    )
     machine = answer.plan.owner(identity.host.public)
     if machine is None:
         raise DeployError("the master has forgotten this machine at once")
+    keys = paired(private, answer.service_certificates) or shared_key(
+        KeyPair(private[Service.AGENT], answer.certificate), services_of(answer.plan, machine)
+    )
     set_aside()
-    install(answer.plan, machine, identity, answer.certificate)
+    install(answer.plan, machine, identity, keys)
     return answer.plan
 
 
@@ -79,7 +92,7 @@ def find_pool(address: str) -> Plan:
     me = plan.owner(identity.host.public)
     if me is None:
         raise DeployError("this machine's keys are revoked: it is no longer in the pool")
-    return store.take_over(ask(KeptConnections(), address, plan, me, identity, is_due=False).plan)
+    return store.take_over(ask(KeptConnections(), address, plan, me, identity).plan)
 
 
 def missing_storage(token: Token) -> str:

@@ -44,7 +44,10 @@ class Token:
 
 
 class JoinRequest(Struct, kw_only=True):
-    """A new machine: how it is reached, and its public keys."""
+    """A new machine: how it is reached, and its public keys.
+
+    `service_keys` are by service. A master of version 0.1.0 ignores them, and signs `tls_key`.
+    """
 
     secret: str
     name: str
@@ -52,6 +55,7 @@ class JoinRequest(Struct, kw_only=True):
     host_key: str
     master_key: str
     tls_key: str
+    service_keys: dict[str, str] = {}
     is_host: bool = True
 
 
@@ -72,17 +76,22 @@ class MemberRequest(Struct, kw_only=True):
     """A member asks for the current plan, and if it names its key, for a new certificate.
 
     It says what it could not install, if there is something, and its address.
+    `service_keys` and `tls_key` are as in JoinRequest. `replaced_serials` is None until each of its
+    services uses its own key; then it lists certificates of the earlier, shared key.
     """
 
     uuid: str
     address: str = ""
     tls_key: str = ""
     failed: Installation | None = None
+    service_keys: dict[str, str] = {}
+    replaced_serials: list[int] | None = None
 
 
 class MemberAnswer(Struct, kw_only=True):
-    """What the machine may know of the plan, and its certificate if it asked for one."""
+    """What the machine may know of the plan, and the certificates for `service_keys`, or else for `tls_key`."""
 
     uuid: str
     plan: Plan
     certificate: str = ""
+    service_certificates: dict[str, str] = {}

@@ -67,7 +67,13 @@ class PlanStore:
                 if authority == theirs.authority:
                     return theirs
                 revocations = fuller(mine.revocations, theirs.revocations)
-                return replace(theirs, authority=authority, revocations=revocations)
+                for_libvirt = fuller(mine.libvirt_revocations, theirs.libvirt_revocations)
+                return replace(
+                    theirs,
+                    authority=authority,
+                    revocations=revocations,
+                    libvirt_revocations=for_libvirt,
+                )
             return merge(mine, theirs) if theirs.is_whole else mine  # which it tells hosts
 
         return self.change(heard)

@@ -7,7 +7,7 @@ so they need no time.
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -22,7 +22,6 @@ from starlette.responses import FileResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
 from machine.config.certificates import serial_of
-from machine.config.machine_files import names_in_certificate
 from machine.config.plan import (
     DeployError,
     Machine,
@@ -36,6 +35,12 @@ from machine.config.plan import (
     view_of,
     with_certificate,
     with_problem,
+)
+from machine.config.service_keys import (
+    names_in_certificate,
+    sign_keys,
+    with_certificates,
+    with_keys_in_use,
 )
 from machine.joining.membership import new_token
 from machine.joining.messages import (
@@ -58,8 +63,8 @@ from shared.xenapi.paths import AUTHORITY_PATH
 REFUSED: Final = 403
 BODY_BYTES_MAX: Final = 64 * 1024
 BODY_S_MAX: Final = 30.0
-# One or two a year are needed, and one for each change of address.
-CERTIFICATES_MAX: Final = 1_000
+# Each service needs one or two a year, and one for each change of address.
+CERTIFICATES_MAX: Final = 3_000
 
 
 log = structlog.get_logger(__name__)
@@ -142,6 +147,7 @@ def join(store: PlanStore, body: bytes, signature: str) -> MemberAnswer:
         host_key=asked.host_key,
         master_key=asked.master_key,
         is_host=asked.is_host,
+        has_service_keys=bool(asked.service_keys),
     )
     # One that broke off half-way has its keys still, and asks again with the same token or another.
     repeats = asked.master_key if _has_signed(body, signature, asked.master_key) else ""
@@ -149,7 +155,7 @@ def join(store: PlanStore, body: bytes, signature: str) -> MemberAnswer:
     plan = store.redeem(asked.secret, change, by=repeats)
     uuid = next(each.uuid for each in plan.members if each.name == machine.name)
     log.info("machine.joined", name=machine.name, address=machine.address, uuid=uuid)
-    return _answer(store, uuid, asked.tls_key, view_of)
+    return _answer(store, uuid, asked, view_of)
 
 
 def new_token_for(store: PlanStore, body: bytes, signature: str) -> str:
@@ -204,7 +210,11 @@ def answer_member(
         log.info("machine.names_address", name=machine.name, address=asker)
     if (failed := asked.failed) and failed.machine == asked.uuid:
         store.change(lambda plan: with_problem(plan, failed))
-    return _answer(store, asked.uuid, asked.tls_key, view_of if is_master else public_view)
+    if (replaced := asked.replaced_serials) is not None and (
+        replaced or not machine.has_service_keys
+    ):
+        store.change(lambda plan: with_keys_in_use(plan, asked.uuid, replaced))
+    return _answer(store, asked.uuid, asked, view_of if is_master else public_view)
 
 
 def _has_signed(body: bytes, signature: str, key: str) -> bool:
@@ -212,34 +222,56 @@ def _has_signed(body: bytes, signature: str, key: str) -> bool:
 
 
 def _answer(
-    store: PlanStore, uuid: str, tls_key: str, view: Callable[[Plan, Machine], Plan]
+    store: PlanStore,
+    uuid: str,
+    asked: JoinRequest | MemberRequest,
+    view: Callable[[Plan, Machine], Plan],
 ) -> MemberAnswer:
-    plan, certificate = store.read(), ""
-    if tls_key:
-        plan, certificate = certified(store, uuid, tls_key)
-    machine = _member(plan, uuid)
-    return MemberAnswer(uuid=uuid, plan=view(plan, machine), certificate=certificate)
+    certificate, certificates = "", dict[str, str]()
+    if asked.service_keys:
+        plan, certificates = certify_services(store, uuid, asked.service_keys)
+    elif asked.tls_key:
+        plan, certificate = _certify_shared_key(store, uuid, asked.tls_key)
+    else:
+        plan = store.read()
+    return MemberAnswer(
+        uuid=uuid,
+        plan=view(plan, _member(plan, uuid)),
+        certificate=certificate,
+        service_certificates=certificates,
+    )
 
 
-def certified(
-    store: PlanStore, uuid: str, tls_key: str, *, now: datetime | None = None
-) -> tuple[Plan, str]:
-    """Sign a member's certificate; return it, and the plan that has its number.
+def certify_services(
+    store: PlanStore, uuid: str, keys: Mapping[str, str], *, now: datetime | None = None
+) -> tuple[Plan, dict[str, str]]:
+    """Sign the public keys of a member's services; return the changed plan and the certificates.
 
     Raises:
         DeployError: it is no member, or has had too many.
     """
     plan = store.read()
-    if len(_member(plan, uuid).serials) >= CERTIFICATES_MAX:
+    signed = sign_keys(plan, _certifiable(plan, uuid), keys, now=now)
+    return store.change(lambda plan: with_certificates(plan, _member(plan, uuid), signed)), signed
+
+
+def _certify_shared_key(store: PlanStore, uuid: str, tls_key: str) -> tuple[Plan, str]:
+    """Sign the only key of a machine of version 0.1.0."""
+    plan = store.read()
+    certificate = plan.authority.sign(names_in_certificate(_certifiable(plan, uuid)), tls_key)
+    serial = serial_of(certificate)
+    plan = store.change(lambda plan: with_certificate(plan, _member(plan, uuid), serial))
+    return plan, certificate
+
+
+def _certifiable(plan: Plan, uuid: str) -> Machine:
+    machine = _member(plan, uuid)
+    if len(machine.serials) >= CERTIFICATES_MAX:
         # Somebody has its key: all numbers are kept, in every master's plan, for the day on which it is revoked.
         raise DeployError(
             "this machine has had too many certificates: revoke it, and let it join anew"
         )
-    names = names_in_certificate(_member(plan, uuid))
-    certificate = plan.authority.sign(names, tls_key, now=now)
-    serial = serial_of(certificate)
-    plan = store.change(lambda plan: with_certificate(plan, _member(plan, uuid), serial))
-    return plan, certificate
+    return machine
 
 
 def _member(plan: Plan, uuid: str) -> Machine:

@@ -10,6 +10,7 @@ from typing import Final
 import deploy
 from machine.config.machine_files import ROOT, Identity, machine_files, master_files, write_private
 from machine.config.plan import DeployError, Machine, Plan
+from machine.config.service_keys import ServiceKeys
 from shared.process.programs import ran
 
 SCRIPT: Final = Path(deploy.__file__).parent / "install.sh"
@@ -45,13 +46,13 @@ def set_aside(root: Path = ROOT) -> None:
             each.rename(old / each.name)
 
 
-def install(plan: Plan, machine: Machine, identity: Identity, certificate: str) -> None:
+def install(plan: Plan, machine: Machine, identity: Identity, keys: ServiceKeys) -> None:
     """Make this machine a member, and start its programs.
 
     Raises:
         DeployError: something is missing on it.
     """
-    _put_into_place(machine_files(plan, machine, identity, certificate))
+    _put_into_place(machine_files(plan, machine, identity, keys))
 
 
 def install_master(plan: Plan, machine: Machine) -> None:

@@ -14,12 +14,13 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Final
 
-from machine.config.machine_files import ROOT
+from machine.config.machine_files import CA_FILE, ROOT
 from machine.config.plan import DeployError, Installation, Machine, Plan
 from machine.joining.client import OK, connection_to
 from machine.joining.messages import PACKAGE_PATH
 from pool_master.core.hosts.machines import lacking
 from shared.process.package_signature import NotSigned, assert_signed
+from shared.process.revoked import reject_revoked
 from shared.xenapi.product import PRODUCT
 
 CACHE: Final = ROOT / "var/cache/vmpool"
@@ -76,7 +77,9 @@ def _fetch(plan: Plan, digest: str, file: Path) -> None:
         DeployError: none gives exactly that.
     """
     file.parent.mkdir(exist_ok=True)
-    context = ssl.create_default_context(cadata=plan.authority.certificate)
+    context = reject_revoked(
+        ssl.create_default_context(cadata=plan.authority.certificate), ROOT / CA_FILE
+    )
     for master in plan.leaders:
         try:
             if _received(master.address, context, digest, file):

@@ -10,9 +10,12 @@ from typing import Any, Final
 import structlog
 
 from shared.process.certificates import lacking_in
+from shared.process.revoked import reject_revoked
 
 LOOK_S: Final = 10.0
 REVOKED_NAME: Final = "cacrl.pem"
+# Next to it: the list for libvirt, which also names QEMU's certificates.
+LIBVIRT_REVOKED_NAME: Final = "libvirt-crl.pem"
 # Where libvirt finds by whom the hosts are certified with which it exchanges guests: the pool's authority, and other pools'.
 GUESTS_CA_FILE: Final = Path("/etc/pki/CA/cacert.pem")
 
@@ -44,6 +47,7 @@ class TlsSettings:
         """Return the context for connections to servers of the pool; None where no authority is named.
 
         The context reloads the authority's file when that changes, so it survives a renewal.
+        It rejects revoked certificates.
 
         Raises:
             OSError: a file cannot be read, or is no certificate.
@@ -130,6 +134,7 @@ class _ReloadingContext(ssl.SSLContext):
         context._file, context._loaded_mtime_ns = file, _changed(file)
         context.verify_flags = ssl.create_default_context(cafile=file).verify_flags
         context.load_verify_locations(file)
+        reject_revoked(context, file)
         return context
 
     def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:

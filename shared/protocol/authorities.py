@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from shared.protocol.certificate import HostsAuthority
 from shared.xenapi.errors import InvalidValue
 
-# Those of some 500 removed machines. It is in the log of the pool to which a VM goes.
-REVOKED_CHARACTERS_MAX: Final = 1 << 16
+# Some 5,000 certificates; a machine gets up to ten a year. It is in the log of the pool to which a VM goes.
+REVOKED_CHARACTERS_MAX: Final = 1 << 18
 
 
 def checked_authority(authority: HostsAuthority) -> HostsAuthority:

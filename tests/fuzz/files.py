@@ -138,7 +138,7 @@ def _plan() -> tuple[TemporaryDirectory[str], PlanStore, str]:
     folder = TemporaryDirectory()
     first, identity = Machine(name="n1", address="10.0.0.1"), Identity.new()
     plan = admit(new_plan("lab", 1), first)
-    for path, content in machine_files(plan, first, identity, "").items():
+    for path, content in machine_files(plan, first, identity, {}).items():
         file = Path(folder.name) / path
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_bytes(content)

@@ -50,6 +50,12 @@ def with_tcp_vnc(xml: str) -> str:
     return tostring(domain, encoding="unicode")
 
 
+def has_vnc_socket(xml: str) -> bool:
+    """Return whether the definition has VNC on a Unix socket."""
+    domain: Element = defusedxml.ElementTree.fromstring(xml)
+    return any(map(_has_socket, domain.iterfind("devices/graphics[@type='vnc']")))
+
+
 def vnc_address(domain: Element) -> str:
     """Return the socket path or HOST:PORT of a running domain's VNC server; "" if it has none."""
     graphics = domain.find("devices/graphics[@type='vnc']")

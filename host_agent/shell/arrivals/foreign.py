@@ -17,7 +17,7 @@ from typing import Final
 import structlog
 
 from host_agent.shell.ports.storage import TLS_FOLDER
-from shared.process.tls import GUESTS_CA_FILE, REVOKED_NAME, TlsSettings
+from shared.process.tls import GUESTS_CA_FILE, LIBVIRT_REVOKED_NAME, REVOKED_NAME, TlsSettings
 from shared.protocol.authorities import checked_authority
 from shared.protocol.certificate import HostsAuthority
 from shared.protocol.codec import DecodeError, decode, encode
@@ -136,6 +136,8 @@ class ForeignAuthorities:
             texts = dict.fromkeys(AUTHORITIES, own.read_bytes())
             if revoked.exists():  # Else nobody looks for lists of revoked certificates.
                 texts |= dict.fromkeys(REVOKED, revoked.read_bytes())
+            if (for_libvirt := own.with_name(LIBVIRT_REVOKED_NAME)).exists():
+                texts[GUESTS_CA_FILE.with_name(REVOKED_NAME)] = for_libvirt.read_bytes()
             more = _added(self._data)
             for path, text in texts.items():
                 _replace(self._root / path.relative_to(ROOT), text + more[path.relative_to(ROOT)])

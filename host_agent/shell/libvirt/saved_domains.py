@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from host_agent.core.arrivals.calls import NotAllowed
 from host_agent.core.arrivals.definitions import assert_own
-from host_agent.core.domains.graphics import with_graphics_sockets, with_tcp_vnc
+from host_agent.core.domains.graphics import has_vnc_socket, with_graphics_sockets, with_tcp_vnc
 from host_agent.core.domains.moved_xml import renewed
 from host_agent.core.domains.xml import DomainEmulation, console_path, read_metadata, vnc_path
 from host_agent.shell.images.chains import open_image
@@ -38,8 +38,9 @@ def place_of(image: Image, settings: LibvirtSettings) -> Path:
 def save(domain: Any, path: Path) -> None:
     """Write the domain to a file and stop it."""
     abort_merges(domain)
-    # A host that is not updated yet may resume the guest.
-    domain.saveFlags(str(path), with_tcp_vnc(domain.XMLDesc(_FOR_IMAGE)), 0)
+    xml = domain.XMLDesc(_FOR_IMAGE)
+    # A host that is not updated yet may resume the guest. Only QEMU's driver accepts a definition.
+    domain.saveFlags(str(path), with_tcp_vnc(xml) if has_vnc_socket(xml) else None, 0)
 
 
 def dump(domain: Any, path: Path) -> None:

@@ -28,9 +28,10 @@ from client.settings import Target
 from deploy.lab.preflight import lab_unavailable_reason
 from host_agent.config import PEER_PORT
 from host_agent.core.control.lease import PeerQuestion
-from machine.config.machine_files import CA_FILE, CERTIFICATE, ETC, HOST_SEED, KEY, MASTER_SEED
-from machine.config.nats_config import CLIENT_PORT, LISTENER
+from machine.config.machine_files import CA_FILE, ETC, HOST_SEED, KEY_FILES, MASTER_SEED
+from machine.config.nats_config import CLIENT_PORT, CLUSTER_PORT, LISTENER
 from machine.config.plan import Plan
+from machine.config.service_keys import Service
 from machine.joining.client import connection_to
 from machine.joining.messages import MEMBER_PATH, MemberRequest
 from pool_master.shell.http.machines import JOINING_PATH, SIGNATURE
@@ -44,6 +45,7 @@ from shared.protocol.messages import ReportBatch
 from shared.xenapi.enums import ConsoleProtocol, Role
 from shared.xenapi.refs import role_ref
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, is_replicated, joins, live, target_of
+from tests.integration.deploy.test_deploy import greet
 from tests.integration.nats.test_nats_accounts import intruder
 from tests.support.lab.machines import CleanMachine, clean_machines
 from tests.support.pool import until
@@ -128,7 +130,13 @@ def test_each_stolen_key_opens_what_the_table_says(tmp_path: Path) -> None:
 def stolen_keys(pool: Attacked, *, master: CleanMachine, host: CleanMachine) -> dict[str, Key]:
     uuids = {machine.name: machine.uuid for machine in pool.plan.machines}
     of_host = partial(Key, uuids[host.name])
-    certificate, key, authority = (str(host.folder / x) for x in (CERTIFICATE, KEY, CA_FILE))
+
+    def of_service(machine: CleanMachine, service: Service) -> Key:
+        paths = (*KEY_FILES[service][0], CA_FILE)
+        certificate, key, authority = (str(machine.folder / x) for x in paths)
+        tls = TlsSettings(certificate=certificate, key=key, authority=authority)
+        return Key(uuids[machine.name], tls=tls)
+
     with client_of([pool.master]) as client:
         site, backups = (
             client.call("subject.create_token", name, role_ref(role), "29991231T00:00:00Z")
@@ -138,9 +146,10 @@ def stolen_keys(pool: Attacked, *, master: CleanMachine, host: CleanMachine) -> 
         "none": of_host(),
         "listener": of_host(password=pool.plan.nats_passwords[LISTENER]),
         "`host.seed`": of_host(seed=str(host.folder / HOST_SEED)),
-        "`key.pem`": of_host(
-            tls=TlsSettings(certificate=certificate, key=key, authority=authority)
-        ),
+        "`key.pem`": of_service(host, Service.AGENT),
+        "QEMU's key of a master": of_service(master, Service.QEMU),
+        "`api-key.pem`": of_service(master, Service.API),
+        "`nats-key.pem`": of_service(master, Service.NATS),
         "`master.seed` of a host": of_host(seed=str(host.folder / MASTER_SEED)),
         "`master.seed` of a master": Key(uuids[master.name], seed=str(master.folder / MASTER_SEED)),
         "another pool's account": of_host(password=site),
@@ -193,6 +202,26 @@ def reports(pool: Attacked, key: Key, host: str = "") -> bool:
 def asks_for_console(pool: Attacked, key: Key) -> bool:
     asked = OpenConsole(console="x", vm_uuid=REPLICA, incarnation=1, protocol=ConsoleProtocol.VT100)
     return answered(pool, key, pool.topics.console(pool.host), encode(asked)) is not None
+
+
+def opens_route(pool: Attacked, key: Key) -> bool:
+    """Whether a nats-server completes the TLS handshake of a route, and sends its INFO."""
+    with (
+        suppress(OSError),
+        socket.create_connection((pool.master.address, CLUSTER_PORT), ANSWER_S_MAX) as plain,
+        showing(pool, key).wrap_socket(plain, server_hostname=pool.master.address) as connection,
+    ):
+        return connection.recv(4) == b"INFO"
+    return False
+
+
+def poses_as_server(pool: Attacked, key: Key) -> bool:
+    """Whether a client that trusts the pool's CA accepts the key for its machine's address."""
+    server, machine = key.tls.server() if key.tls else None, pool.plan.member(key.owner)
+    assert machine is not None
+    with suppress(ssl.SSLError):
+        return server is not None and greet(server, pool.trusted, machine.address)
+    return False
 
 
 # --- vmpool-machine, and agents
@@ -269,6 +298,8 @@ DOORS: Final[dict[str, Callable[[Attacked, Key], bool]]] = {
     "report for its own host": reports,
     "report for another host": lambda pool, key: reports(pool, key, pool.host),
     "open consoles at another host, past the API": asks_for_console,
+    "reach the password check of a NATS route": opens_route,
+    "pose as a server of its machine": poses_as_server,
     "ask hosts whether they have a lease": asks_for_lease,
     "get the list of machines": lambda pool, key: pool.host in told(pool, key, MEMBER_PATH),
     "get the authority's key": lambda pool, key: "PRIVATE KEY" in told(pool, key, MEMBER_PATH),

@@ -20,6 +20,7 @@ THREE = {"n1": "10.0.0.1", "n2": "10.0.0.2", "n3": "10.0.0.3"}
 
 HOST_FILES = {
     *("agent.toml", "cacert.pem", "cacrl.pem", "certificate.pem", "key.pem", "plan.new.json"),
+    *("libvirt-crl.pem", "machine-certificate.pem", "machine-key.pem", "revoked-serials"),
     *("host.seed", "master.seed"),  # The latter is of no use until the machine is a master.
 }
 
@@ -122,16 +123,17 @@ def test_a_folder_of_another_pool_is_left_alone(tmp_path: Path) -> None:
 
 
 def test_a_machine_s_certificate_is_believed_by_whoever_has_the_pool_s(tmp_path: Path) -> None:
-    """Both sides of a connection show one, as libvirt's do."""
+    """Both sides of a connection show one, as libvirt and the agent do in a migration."""
     write_files(tmp_path, THREE)
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context()
     server.verify_mode = ssl.CERT_REQUIRED
     for context, name in ((server, "n1"), (client, "n2")):
         pki = tmp_path / name / "etc/pki"
         context.load_verify_locations(pki / "CA/cacert.pem")
-        context.load_cert_chain(
-            pki / "libvirt/clientcert.pem", pki / "libvirt/private/clientkey.pem"
-        )
+    etc = tmp_path / "n1/etc/vmpool"
+    server.load_cert_chain(etc / "certificate.pem", etc / "key.pem")
+    pki = tmp_path / "n2/etc/pki/libvirt"
+    client.load_cert_chain(pki / "clientcert.pem", pki / "private/clientkey.pem")
     for name in ("n1", "10.0.0.1"):
         assert greet(server, client, name)
     with pytest.raises(ssl.SSLCertVerificationError):

@@ -26,7 +26,6 @@ from machine.config.machine_files import (
     KEY,
     Identity,
     machine_files,
-    names_in_certificate,
     write_private,
 )
 from machine.config.plan import (
@@ -42,6 +41,7 @@ from machine.config.plan import (
     with_revocations,
 )
 from machine.config.renewal import SETTLE_PERIOD_S, CertificateRenewal
+from machine.config.service_keys import Service
 from machine.doctor.examination import ca_certificate
 from machine.joining import client
 from machine.joining.plan_store import PlanStore
@@ -59,6 +59,7 @@ from shared.protocol.authorities import checked_authority
 from shared.protocol.certificate import HostsAuthority
 from simulator.memory.log import MemoryLog, MemoryRecords
 from tests.integration.http.test_oidc import a_pool
+from tests.support.service_keys import old_keys
 from tests.unit.machine.test_certificates import NAMES, OWN, connect, written
 
 LOOPBACK = "127.0.0.1"
@@ -74,8 +75,9 @@ def plan_of_age(years: float) -> Plan:
 
 def install(root: Path, plan: Plan, machine: Machine, identity: Identity) -> ssl.SSLContext:
     """Write a machine's files below `root`, and return the context for its servers."""
-    certificate = plan.authority.sign(names_in_certificate(machine), identity.public_tls)
-    for path, content in machine_files(plan, machine, identity, certificate).items():
+    for path, content in machine_files(
+        plan, machine, identity, old_keys(plan, machine, identity)
+    ).items():
         write_private(root / path, content)
     context = TlsSettings(certificate=str(root / CERTIFICATE), key=str(root / KEY)).server()
     assert context
@@ -191,7 +193,8 @@ async def test_a_pool_that_was_off_until_its_ca_expired_recovers(
         store = PlanStore(tmp_path / machine.name)
         member = service.Member(store, identity, SystemdPrograms())
         with closing(member._connections):
-            return member._renew(store.read(), machine)
+            plan, keys = member._renew(store.read(), machine)
+        return plan, keys[Service.AGENT].certificate
 
     new, _ = renew(master, masters_keys)
     assert new.authority.expires_at > NOW + 9 * YEAR

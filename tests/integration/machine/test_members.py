@@ -24,6 +24,7 @@ from pool_master.shell.server.server import TcpListener, running_http
 from shared.process.package_signature import assert_signed
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.product import PRODUCT
+from tests.support.service_keys import old_keys
 from tests.support.small_package import new_key, small_package
 
 LOOPBACK = "127.0.0.1"
@@ -39,8 +40,9 @@ def a_master(root: Path) -> tuple[Identity, Machine, Plan, ssl.SSLContext]:
         master_key=identity.master.public,
     )
     plan = admit(new_plan("lab", 1), master)
-    certificate = plan.authority.sign([LOOPBACK], identity.public_tls)
-    for path, content in machine_files(plan, master, identity, certificate).items():
+    for path, content in machine_files(
+        plan, master, identity, old_keys(plan, master, identity)
+    ).items():
         (root / path).parent.mkdir(parents=True, exist_ok=True)
         (root / path).write_bytes(content)
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
@@ -53,7 +55,7 @@ async def test_a_connection_is_used_again_until_the_master_closes_it(
 ) -> None:
     identity, master, plan, tls = a_master(tmp_path)
     connections = KeptConnections()
-    asked = partial(ask, connections, master.address, plan, master, identity, is_due=False)
+    asked = partial(ask, connections, master.address, plan, master, identity)
     kept = connections.to(LOOPBACK, plan.authority.certificate)
 
     listener = TcpListener(host=LOOPBACK, tls=tls)

@@ -39,7 +39,7 @@ from shared.protocol.messages import HostNetwork
 def test_what_vmpool_writes_leaves_nothing_open(tmp_path: Path) -> None:
     machine, identity = Machine(name="n1", address="10.0.0.1"), Identity.new()
     plan = admit(new_plan("lab", 1), machine)
-    for path, content in machine_files(plan, machine, identity, "").items():
+    for path, content in machine_files(plan, machine, identity, {}).items():
         (tmp_path / path.name).write_bytes(content)
     agent = load_agent(tmp_path / "agent.toml", environment={})
     master = load_master(tmp_path / "master.toml", environment={})

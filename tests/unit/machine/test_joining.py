@@ -14,12 +14,9 @@ from machine.config import certificates
 from machine.config import plan as plans
 from machine.config.certificates import RENEWED_BEFORE_DAYS, Authority, is_due
 from machine.config.machine_files import (
-    CERTIFICATE,
     NATS,
     Identity,
-    kept_certificate,
     machine_files,
-    names_in_certificate,
 )
 from machine.config.nats_config import MASTER
 from machine.config.plan import (
@@ -35,6 +32,7 @@ from machine.config.plan import (
     with_installation,
     with_other_storage,
 )
+from machine.config.service_keys import issue_keys, keys_to_certify, names_in_certificate, new_keys
 from machine.joining import plan_store as store_module
 from machine.joining import server
 from machine.joining.messages import JoinRequest, MemberAnswer, MemberRequest, Token
@@ -55,7 +53,7 @@ def store(tmp_path: Path) -> PlanStore:
         name="n1", address="10.0.0.1", host_key=FIRST.host.public, master_key=FIRST.master.public
     )
     plan = admit(new_plan("lab", 1), first)
-    for path, content in machine_files(plan, first, FIRST, "").items():
+    for path, content in machine_files(plan, first, FIRST, {}).items():
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / path).write_bytes(content)
     return PlanStore(tmp_path)
@@ -100,14 +98,13 @@ def test_a_machine_that_has_not_heard_the_answer_can_ask_again(store: PlanStore)
 
 @pytest.mark.parametrize(("days_left", "is_kept"), [(1, True), (-1, False)])
 def test_a_machine_asks_for_its_next_certificate_long_before_the_end(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, days_left: int, is_kept: bool
+    monkeypatch: pytest.MonkeyPatch, days_left: int, is_kept: bool
 ) -> None:
     monkeypatch.setattr(certificates, "MACHINE_DAYS", RENEWED_BEFORE_DAYS + days_left)
     machine = Machine(name="n1", address="10.0.0.1")
-    signed = Authority.make("lab").sign(names_in_certificate(machine), FIRST.public_tls)
-    (tmp_path / CERTIFICATE).parent.mkdir(parents=True)
-    (tmp_path / CERTIFICATE).write_text(signed)
-    assert kept_certificate(tmp_path, machine) == (signed if is_kept else "")
+    plan, keys = issue_keys(admit(new_plan("lab", 1), machine), machine, new_keys(FIRST.tls))
+    same_keys = {service: pair.key for service, pair in keys.items()}
+    assert keys_to_certify(keys, plan, machine, datetime.now(UTC)) == ({} if is_kept else same_keys)
 
 
 def test_a_certificate_that_was_made_while_the_clock_was_ahead_is_exchanged() -> None:
@@ -317,7 +314,7 @@ def test_a_master_gets_back_the_nats_server_s_configuration_if_somebody_has_dele
     monkeypatch.setattr(service, "replace_files", partial(replace_files, root=tmp_path))
     plan, held = store.read(), (tmp_path / NATS).read_bytes()
     (tmp_path / NATS).unlink()
-    Member(store, FIRST, SystemdPrograms())._update(plan, plan.machines[0], "")
+    Member(store, FIRST, SystemdPrograms())._update(plan, plan.machines[0])
     assert (tmp_path / NATS).read_bytes() == held
 
 
@@ -344,9 +341,9 @@ def test_programs_get_the_settings_that_an_earlier_process_has_written_before_it
     monkeypatch.setattr(service, "replace_files", partial(replace_files, root=tmp_path))
     plan, programs = with_other_storage(store.read(), "/srv/pool"), NotedPrograms()
     with pytest.raises(KeyboardInterrupt):
-        Member(store, FIRST, programs)._update(plan, plan.machines[0], "")
+        Member(store, FIRST, programs)._update(plan, plan.machines[0])
 
     programs.is_well, programs.done = True, []
     for _ in range(2):
-        Member(store, FIRST, programs)._update(plan, plan.machines[0], "")
+        Member(store, FIRST, programs)._update(plan, plan.machines[0])
     assert programs.done == ["reload", AGENT_UNIT, "reload"]

@@ -192,7 +192,7 @@ def test_machines_get_each_other_s_addresses_whoever_says_so_first(four: Plan) -
 
 def test_a_program_starts_anew_if_it_would_not_be_reached_or_reach_nobody(four: Plan) -> None:
     first, last = four.machines[0], four.machines[3]
-    before = machine_files(four, last, Identity.new(), "")[AGENT].decode()
+    before = machine_files(four, last, Identity.new(), {})[AGENT].decode()
 
     def is_restarted(plan: Plan) -> bool:
         return is_outdated(before, with_plan(AGENT, before, plan, plan.machines[3]))

@@ -83,7 +83,7 @@ def test_a_host_whose_folder_is_not_that_of_the_others_is_told_by_the_doctor(
 def test_all_machines_hear_of_other_storage_but_for_what_somebody_has_written_himself() -> None:
     machine = Machine(name="n1", address="10.0.0.1")
     plan = admit(new_plan("lab", 1), machine)
-    files = machine_files(plan, machine, Identity.new(), "")
+    files = machine_files(plan, machine, Identity.new(), {})
     changed = with_other_storage(with_other_storage(plan, "/srv/vms"), "nas:/vms")
     for known in (merge(plan, changed), merge(changed, plan)):
         settings = tomllib.loads(with_storage(files[AGENT].decode(), known))

@@ -1,0 +1,161 @@
+"""A pool of version 0.1.0 is updated host by host while a guest runs, with an unprivileged QEMU.
+
+The guest migrates and resumes in both directions, its console moves to a Unix socket, and the key
+that QEMU's user could read is revoked after the last machine is updated.
+"""
+
+import shutil
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from cli.vm.console import SCREEN, consoles_of
+from client.errors import CliError
+from machine.config.certificates import serial_of
+from machine.config.machine_files import CERTIFICATE, ETC, KEY, read_keys
+from machine.config.service_keys import has_service_keys
+from shared.process.revoked import SERIALS_NAME
+from tests.e2e.lab.test_installed_guests import SHARE, migrate
+from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
+from tests.support.lab.booted import BOOTED, BootedMachine
+from tests.support.lab.machines import clean_machines
+from tests.support.nfs import serve_what_is_common
+from tests.support.pool import until
+from tests.test_house_rules import ROOT
+
+pytestmark = BOOTED
+FIRST_RELEASE: Final = "9c3bca81"
+SOURCES: Final = ("cli", "client", "deploy", "host_agent", "machine", "pool_master", "shared")
+AS_QEMU: Final = ("runuser", "--user=libvirt-qemu", "--")
+QEMU_KEYS: Final = ["/etc/pki/qemu/client-key.pem", "/etc/pki/qemu/server-key.pem"]
+NOT_SECRET: Final = {"/var/lib/vmpool/jobs.json", "/var/lib/vmpool/addresses"}
+CONNECT: Final = "import socket, sys; socket.socket(socket.AF_UNIX).connect(sys.argv[1])"
+# Prints what libvirt's client says to a server that presents QEMU's certificate.
+IMPERSONATE: Final = """
+openssl s_server -quiet -accept 16599 -cert /etc/pki/qemu/server-cert.pem \
+    -key /etc/pki/qemu/server-key.pem >/dev/null 2>&1 &
+sleep 1
+timeout 20 virsh --connect "qemu+tls://$0:16599/system" list 2>&1 || true
+kill $!
+"""
+
+
+class UnprivilegedQemu(BootedMachine):
+    """A machine on which QEMU runs as Debian's user `libvirt-qemu`."""
+
+    def prepare(self) -> None:
+        super().prepare()
+        settings = self.folder / "etc/libvirt/qemu.conf"
+        settings.write_text(settings.read_text().replace('\nuser = "root"\ngroup = "root"\n', "\n"))
+
+
+def test_guests_and_consoles_survive_the_update_and_the_exposed_key_does_not(
+    package: Path, tmp_path: Path
+) -> None:
+    with clean_machines(tmp_path, "keys", 2, UnprivilegedQemu) as machines:
+        first, second = machines
+        create_old_pool(first, second, package)
+        exposed = {serial_of((each.folder / CERTIFICATE).read_text()) for each in machines}
+        assert (first.folder / QEMU_KEYS[0][1:]).read_text() == (first.folder / KEY).read_text()
+
+        update(first, package, master=first)
+        assert_console(first, first, is_socket=False)
+        assert "TCP consoles of these guests: web" in " ".join(first.run("doctor").stdout.split())
+        for host in (second, first, second, first):
+            migrate(first, "web")
+            assert_console(first, host, is_socket=host is first)
+        for host in (second, first):
+            first.vmpool("vm", "suspend", "web")
+            first.vmpool("xe", "vm-resume", "vm=web", f"on={host.name}")
+            assert_console(first, host, is_socket=host is first)
+        assert "TCP consoles" not in " ".join(first.run("doctor").stdout.split())
+        assert revoked_on(first) == set()
+
+        update(second, package, master=first)
+        for each in machines:
+            until(lambda m=each: revoked_on(m) == exposed, what="revoked", seconds_max=START_S_MAX)  # type: ignore[misc]
+        for host in (second, first):
+            migrate(first, "web")
+            assert_console(first, host, is_socket=True)
+        for each in machines:
+            assert_qemu_has_only_its_own_key(each)
+
+
+def create_old_pool(first: BootedMachine, second: BootedMachine, package: Path) -> None:
+    """Create a pool of version 0.1.0, in which the VM `web` runs on the first host."""
+    argv = ["git", "-C", str(ROOT), "archive", FIRST_RELEASE, *SOURCES]
+    archive = subprocess.run(argv, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip("needs the Git history of version 0.1.0")
+    for machine in (first, second):
+        machine.boot()
+        machine.install(package)
+        serve_what_is_common(machine)
+        (site,) = machine.folder.glob("opt/vmpool/.venv/lib/*/site-packages")
+        for name in SOURCES:
+            shutil.rmtree(site / name)
+        subprocess.run(["tar", "-x", "-C", str(site)], input=archive.stdout, check=True)
+    (first.shared / "vms").mkdir()
+    first.vmpool("pool", "init", "--masters", "1", "--shared", SHARE)
+    until(lambda: live([first]) == 1, what="the pool works", seconds_max=START_S_MAX)
+    first.vmpool("vm", "create", "web", "--memory", "64MiB")
+    first.vmpool("vm", "start", "web")
+    second.vmpool("pool", "join", first.vmpool("pool", "token").split()[-1])
+    until(lambda: live([first]) == 2, what="both hosts live", seconds_max=START_S_MAX)
+    # Version 0.1.0 installs this file for root only, and then no guest can migrate.
+    second.command("chmod", "644", "/etc/pki/qemu/ca-crl.pem")
+
+
+def update(machine: BootedMachine, package: Path, *, master: BootedMachine) -> None:
+    machine.command("dpkg", "--install", f"/srv/{package.name}")
+    until(
+        lambda: has_service_keys(read_keys(machine.folder)),
+        what="its services have their own keys",
+        seconds_max=START_S_MAX,
+    )
+    until(
+        lambda: (
+            "api-key" in (master.folder / ETC / "master.toml").read_text()
+            and not (master.folder / "var/lib/vmpool/outdated").exists()
+        ),
+        what="the master has restarted",
+    )
+    until(lambda: live([master]) == 2, what="both hosts live", seconds_max=START_S_MAX)
+    until(lambda: has_console(master), what="the agent serves consoles", seconds_max=START_S_MAX)
+
+
+def has_console(master: BootedMachine) -> bool:
+    with suppress(CliError), client_of([master]) as client:
+        (vm,) = client.call("VM.get_by_name_label", "web")
+        with client.console(consoles_of(client, vm)[SCREEN]) as connection:
+            return connection.recv(3) == b"RFB"
+    return False
+
+
+def assert_console(master: BootedMachine, host: BootedMachine, *, is_socket: bool) -> None:
+    assert has_console(master)
+    assert (":590" in host.command("ss", "--listening", "--tcp", "--numeric")) != is_socket
+    sockets = host.command("find", "/var/lib/libvirt/qemu", "-name", "vnc.sock").split()
+    assert len(sockets) == is_socket
+    for path in sockets:
+        argv = host.argv("runuser", "--user=nobody", "--", "python3", "-c", CONNECT, path)
+        assert b"PermissionError" in subprocess.run(argv, capture_output=True, check=False).stderr
+
+
+def revoked_on(machine: BootedMachine) -> set[int]:
+    return {*map(int, (machine.folder / ETC / SERIALS_NAME).read_text().split())}
+
+
+def assert_qemu_has_only_its_own_key(machine: BootedMachine) -> None:
+    find = "find /etc/vmpool /etc/pki /var/lib/vmpool -type f -readable 2>/dev/null || true"
+    readable = machine.command(*AS_QEMU, "sh", "-c", find).split()
+    secret = [x for x in readable if b"PRIVATE KEY" in (machine.folder / x[1:]).read_bytes()]
+    assert sorted(secret) == QEMU_KEYS
+    assert {x for x in readable if not x.startswith("/etc/pki/")} <= NOT_SECRET
+    keys = [pair.key for pair in read_keys(machine.folder).values()]
+    assert len({*keys}) == len(keys)
+    until(lambda: (machine.folder / KEY).stat().st_mode & 0o077 == 0, what="key.pem is root's")
+    assert "revoked" in machine.command("sh", "-c", IMPERSONATE, machine.address)

@@ -1,0 +1,17 @@
+"""Key pairs for the machines of tests."""
+
+from machine.config.machine_files import Identity
+from machine.config.plan import Machine, Plan
+from machine.config.service_keys import (
+    KeyPair,
+    ServiceKeys,
+    names_in_certificate,
+    services_of,
+    shared_key,
+)
+
+
+def old_keys(plan: Plan, machine: Machine, identity: Identity) -> ServiceKeys:
+    """Return one key pair for all services, as a master of version 0.1.0 signs it."""
+    certificate = plan.authority.sign(names_in_certificate(machine), identity.public_tls)
+    return shared_key(KeyPair(identity.tls.decode(), certificate), services_of(plan, machine))
