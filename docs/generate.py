@@ -336,7 +336,7 @@ def _settings_page() -> str:
         "Settings",
         *parts,
         "## What vmpool itself writes there",
-        "Leave these as they are.",
+        "Leave these as they are. Except for `scope`, they need the role `pool-operator` or cannot be set at all.",
         _table(("key", "of", "meaning"), kept),
     )
 

@@ -52,7 +52,7 @@ def has_backups(client: PoolClient) -> bool:
     """Return whether the pool has backed up VMs that it still has, to whatever folder."""
     snapshots = client.call("VM.get_all_records_where", 'field "is_a_snapshot" = "true"')
     begins = SNAPSHOT.format("")
-    return any(record["name_label"].startswith(begins) for record in snapshots.values())
+    return any(record.get("job", "").startswith(begins) for record in snapshots.values())
 
 
 def back_up_each(
@@ -140,7 +140,7 @@ def all_vms(client: PoolClient, tags: list[str]) -> dict[str, Any]:
         ref: vm
         for ref, vm in client.call("VM.get_all_records").items()
         if not (vm["is_a_template"] or vm["is_a_snapshot"] or vm["is_control_domain"])
-        and BACKUP_CHECK not in vm["other_config"]
+        and not vm.get("job", "").startswith(BACKUP_CHECK)
         and (not tags or not set(tags).isdisjoint(vm["tags"]))
     }
     if not found:

@@ -27,7 +27,7 @@ from client.pool_client import NULL, PoolClient
 from client.transfers import upload
 from shared.protocol.disk_images import RAW
 from shared.xenapi.chunks import CHUNKED
-from shared.xenapi.vm_keys import known_by
+from shared.xenapi.vm_keys import is_state_key, known_by
 
 if TYPE_CHECKING:
     from cli.backup.checked_disk import CheckedDisk
@@ -133,11 +133,12 @@ def _records(
     backup: Backup, name: str, marks: dict[str, str], *, network: str, disks: dict[str, str]
 ) -> tuple[Any, ...]:
     """Return the records of the VM, its VBDs, its VIFs and their networks for `VM.import_record`."""
+    saved = backup.record.get("other_config", {})
     record = {
         **backup.record,
         "uuid": backup.vm,
         "name_label": name,
-        "other_config": {**backup.record.get("other_config", {}), **marks},
+        "other_config": {**{k: v for k, v in saved.items() if not is_state_key(k)}, **marks},
     }
     vbds = [{**vbd, "VDI": disks.get(vbd["VDI"], NULL)} for vbd in backup.vbds]
     vifs = [{**vif, "network": network or vif["network"]} for vif in backup.vifs]

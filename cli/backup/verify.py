@@ -25,7 +25,7 @@ from client.output.render import Terminal
 from client.patience import is_away
 from client.pool_client import NULL, PoolClient
 from shared.protocol.settings import BACKUP_EXPECT, READY_PORT
-from shared.xenapi.vm_keys import BACKUP_CHECK
+from shared.xenapi.vm_keys import BACKUP_CHECK, CHECK_SUFFIX, job_id
 
 # What a text console says when Linux has booted.
 EXPECTED: Final = "login:"
@@ -35,6 +35,10 @@ LOOK_S: Final = 1.0
 BOOT_S_MAX: Final = 600.0
 TEXT_BYTES_MAX: Final = 65_536
 SIGN_CHARACTERS_MAX: Final = 80
+IN_USE_OR_GONE: Final = (
+    *("HANDLE_INVALID", "OPERATION_BLOCKED", "OTHER_OPERATION_IN_PROGRESS"),
+    *("VDI_IN_USE", "VM_BAD_POWER_STATE", "NETWORK_CONTAINS_VIF"),
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,7 +71,7 @@ def prove(
             terminal,
             store,
             backup,
-            name=f"{backup.name} (backup check)",
+            name=backup.name + CHECK_SUFFIX,
             network=network,
             other_config={BACKUP_CHECK: store.identity},
             is_check=True,
@@ -122,20 +126,37 @@ def own_network(client: PoolClient, mark: str) -> str:
 
 
 def remove_marked(client: PoolClient, key: str, value: str) -> None:
-    """Remove VMs, disks and networks that have this in other_config: whoever made them has not ended its work."""
+    """Remove the VMs, disks and networks that the pool has recorded as created by this job.
 
-    def marked(class_name: str) -> list[str]:
+    An object that is in use remains for the job's next run, so that no user can make that fail.
+    """
+
+    def created(class_name: str) -> dict[str, Any]:
         records: dict[str, Any] = client.call(f"{class_name}.get_all_records")
-        return [ref for ref, record in records.items() if record["other_config"].get(key) == value]
+        return {ref: x for ref, x in records.items() if x.get("job") == job_id(key, value)}
 
-    for vm in marked("VM"):
-        if client.call("VM.get_power_state", vm) != "Halted":
-            client.call("VM.hard_shutdown", vm)
-        destroy_with_disks(client, [vm])
-    for vdi in marked("VDI"):
-        client.call("VDI.destroy", vdi)
-    for network in marked("network"):
-        client.call("network.destroy", network)
+    for vm, record in created("VM").items():
+        with _unless_refused():
+            if record["blocked_operations"]:
+                client.call("VM.set_blocked_operations", vm, {})
+            if client.call("VM.get_power_state", vm) != "Halted":
+                client.call("VM.hard_shutdown", vm)
+            destroy_with_disks(client, [vm])
+    for class_name, users in (("VDI", "VBDs"), ("network", "VIFs")):
+        for ref, record in created(class_name).items():
+            if not record[users]:
+                with _unless_refused():
+                    client.call(f"{class_name}.destroy", ref)
+
+
+@contextmanager
+def _unless_refused() -> Iterator[None]:
+    """Ignore a refusal that says that an object is in use or gone."""
+    try:
+        yield
+    except Refused as refusal:
+        if refusal.code not in IN_USE_OR_GONE:
+            raise
 
 
 def sign_of_life(

@@ -16,7 +16,7 @@ from client.errors import CliError, Failed, Interrupted, Refused, undone_by
 from client.output.progress import bytes_meter
 from client.output.render import Terminal
 from client.output.sizes import format_size, parse_capacity
-from client.pool_client import NULL, PoolClient
+from client.pool_client import PoolClient
 from client.transfers import OnMoved, Source, download, upload
 from pool_master.core.schema.plain import OWN_VBD, disk_record
 from shared.protocol.disk_images import RAW, ImageError, ImageHeader, image_header
@@ -118,6 +118,8 @@ def attach(
 def destroy_with_disks(client: PoolClient, vms: list[str]) -> None:
     """Destroy halted VMs or snapshots, and their disks. These first: without their VM nobody would find them again.
 
+    Shared disks, ISOs and disks that users have attached to a snapshot or to a job's VM remain.
+
     Raises:
         Refused: not all can be, as what is on a lost host; the others are destroyed.
     """
@@ -132,10 +134,8 @@ def destroy_with_disks(client: PoolClient, vms: list[str]) -> None:
 
 
 def _destroy_with_disks(client: PoolClient, vm: str) -> None:
-    vbds = [client.call("VBD.get_record", vbd) for vbd in client.call("VM.get_VBDs", vm)]
-    for vbd in vbds:
-        if vbd["type"] == "Disk" and vbd["VDI"] != NULL:
-            client.call("VDI.destroy", vbd["VDI"])
+    for vdi in client.call("VM.get_own_disks", vm):
+        client.call("VDI.destroy", vdi)
     client.call("VM.destroy", vm)
 
 

@@ -5,6 +5,7 @@ from typing import Any
 from client.errors import Refused
 from client.pool_client import NULL, PoolClient
 from pool_master.core.schema.plain import OWNER
+from shared.protocol.sr_places import ISO
 
 
 def disks_of(client: PoolClient, vm: str, *, is_written: bool = False) -> list[str]:
@@ -26,7 +27,8 @@ def own_disks(client: PoolClient, vm: dict[str, Any]) -> dict[str, dict[str, Any
         is_own = vbd["mode"] == "RW" or OWNER in vbd["other_config"]
         if vbd["type"] == "Disk" and vbd["VDI"] != NULL and is_own:
             disk = client.call("VDI.get_record", vbd["VDI"])
-            if disk["VBDs"] == [ref]:
+            # Any user can attach an ISO as a disk and mark it.
+            if disk["VBDs"] == [ref] and client.call("SR.get_type", disk["SR"]) != ISO:
                 found[vbd["VDI"]] = disk
     return found
 

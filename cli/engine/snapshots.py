@@ -129,8 +129,8 @@ def snapshots_of(client: PoolClient, vm: str) -> list[Record]:
 
 
 def named(client: PoolClient, vm: str, *labels: str) -> list[str]:
-    """Return a VM's snapshots that have one of these names, the newest first."""
-    return [each["ref"] for each in snapshots_of(client, vm) if each["name_label"] in labels]
+    """Return a VM's working snapshots that the pool has recorded under one of these labels, the newest first."""
+    return [each["ref"] for each in snapshots_of(client, vm) if each["job"] in labels]
 
 
 def disks_by_device(client: PoolClient, vm: str) -> dict[str, Record]:

@@ -23,7 +23,7 @@ from client.output.progress import carry_out
 from client.output.render import Terminal
 from client.pool_client import NULL, PoolClient, logged_in
 from client.reports import ALERT, INFORMATION, report
-from shared.xenapi.vm_keys import KEPT_UNTIL, MOMENT, REPLICA_OF, SITE_WANTED
+from shared.xenapi.vm_keys import KEPT_UNTIL, MOMENT, REPLICA_OF
 
 FAILED_OVER: Final = "VM_FAILED_OVER"
 # A pool that does not answer for so long counts as lost, if a person says so.
@@ -66,8 +66,6 @@ class Failover:
         replica = chosen or last_replica(self.here, vm)
         doing = f"Reverting to {replica['name_label']}"
         carry_out(self.here, self.terminal, "VM.revert", replica["ref"], doing=doing)
-        # The snapshot does not have it.
-        set_keys(self.here, vm, {SITE_WANTED: record["other_config"].get(SITE_WANTED, "")})
         self.here.call("VM.release_replica", vm)
         # From now on the replicas go the other way.
         every_s, keep = int(order.get("every", "0")), order.get("keep", "1").split(",")

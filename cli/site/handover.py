@@ -82,5 +82,5 @@ def _keep_own(replica: SiteReplica, name: str) -> None:
     label = f"{name} until {format_time(time_of(here), seconds=True)}"
     carry_out(here, replica.terminal, "VM.snapshot", vm, label, [], doing=f"Keeping {label}")
     for snapshot in snapshots_of(here, vm):
-        if snapshot["name_label"].endswith(MAKING):
+        if snapshot["job"].endswith(MAKING):
             destroy_with_disks(here, [snapshot["ref"]])

@@ -6,7 +6,7 @@ the next one removes.
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, Final
 
 from cli.backup.verify import (
@@ -16,15 +16,14 @@ from cli.backup.verify import (
     remove_marked,
     sign_of_life,
 )
-from cli.disks.contents import destroy_with_disks, let_hold
+from cli.disks.contents import let_hold
 from cli.engine.snapshots import plain
 from cli.site.copying import last_replica
-from client.errors import CliError
 from client.output.progress import carry_out
 from client.output.render import Terminal
 from client.pool_client import PoolClient
 from client.reports import report
-from shared.xenapi.vm_keys import BACKUP_CHECK, MOMENT, REPLICA_OF, SITE_MARK
+from shared.xenapi.vm_keys import BACKUP_CHECK, MOMENT, TEST_FAILOVER_SUFFIX
 
 TEST_PASSED: Final = "VM_TEST_FAILOVER_PASSED"
 
@@ -46,7 +45,7 @@ def boot_replica(
     pattern, ports = expected_signs(record["other_config"], signs.expected, signs.port)
     replica, begun = last_replica(client, vm, made), time.monotonic()
     moment = replica["other_config"][MOMENT]
-    with _cloned(client, terminal, replica, f"{name} (test failover)", record["uuid"]) as clone:
+    with _cloned(client, terminal, replica, name + TEST_FAILOVER_SUFFIX, record["uuid"]) as clone:
         for vtpm in client.call("VM.get_VTPMs", vm):
             let_hold(client, clone, client.call("VTPM.get_contents", vtpm))
         carry_out(
@@ -66,8 +65,11 @@ def boot_replica(
 def _cloned(
     client: PoolClient, terminal: Terminal, replica: dict[str, Any], name: str, mark: str
 ) -> Iterator[str]:
-    """Yield a VM like a replica, whose interfaces are in a network of its own."""
-    _remove(client, name, mark)
+    """Yield a VM like a replica, whose interfaces are in a network of its own.
+
+    The pool records the clone as this job's when it creates it, because of the suffix of `name`.
+    """
+    remove_marked(client, BACKUP_CHECK, mark)
     try:
         ended = carry_out(
             client,
@@ -79,13 +81,6 @@ def _cloned(
         )
         assert ended is not None, "it was waited for"
         clone = ended.value
-        held = client.call("VM.get_other_config", clone)
-        own = {
-            key: value
-            for key, value in held.items()
-            if key != REPLICA_OF and not key.startswith(SITE_MARK)
-        }
-        client.call("VM.set_other_config", clone, {**own, BACKUP_CHECK: mark})
         client.call("VM.set_is_a_template", clone, False)
         vifs = client.call("VM.get_VIFs", clone)
         network = own_network(client, mark) if vifs else ""
@@ -96,12 +91,4 @@ def _cloned(
         yield clone
     finally:
         client.forget()
-        _remove(client, name, mark)
-
-
-def _remove(client: PoolClient, name: str, mark: str) -> None:
-    remove_marked(client, BACKUP_CHECK, mark)
-    # One that was cloned, and not marked yet.
-    for vm in client.call("VM.get_by_name_label", name):
-        with suppress(CliError):
-            destroy_with_disks(client, [vm])
+        remove_marked(client, BACKUP_CHECK, mark)

@@ -1,7 +1,7 @@
 """What people want of the replicas that a pool has of others' VMs: a failover to one, or a test failover.
 
-Rules: it is in other_config of the replica, so that the next leader's machine goes on with it. Each is done once, under a
-task: what has failed is an alert, and a person says what then.
+Rules: the request is in the replica's `failover_request`, so the next leader's machine continues
+it. Each request is carried out once, under a task. A failure raises an alert and is not retried.
 """
 
 import time
@@ -18,7 +18,13 @@ from client.pool_client import PoolClient
 from client.reports import why
 from shared.protocol.ranges import DELAY_RANGE
 from shared.xenapi.vm_keys import REPLICA_OF, SITE_WANTED
-from shared.xenapi.work import PLANNED_FAILOVER, TEST_FAILOVER, UNPLANNED_FAILOVER, FailoverWork
+from shared.xenapi.work import (
+    FAILOVER_WAIT_S_MAX,
+    PLANNED_FAILOVER,
+    TEST_FAILOVER,
+    UNPLANNED_FAILOVER,
+    FailoverWork,
+)
 
 FAILED: Final = "SITE_WORK_FAILED"
 STEPS: Final = 4
@@ -27,11 +33,17 @@ Record = dict[str, Any]
 
 
 def in_order_of_start(found: list[tuple[str, Record]]) -> Iterator[tuple[str, Record]]:
-    """Yield VMs as after a power failure: lower numbers first, negative ones last, and each number after a while."""
+    """Yield VMs as after a power failure: lower numbers first, negative ones last, and each number after a while.
+
+    All delays together last at most FAILOVER_WAIT_S_MAX.
+    """
     before: Record | None = None
+    wait_left_s = FAILOVER_WAIT_S_MAX
     for ref, record in sorted(found, key=lambda x: (int(x[1]["order"]) < 0, int(x[1]["order"]))):
         if before is not None and before["order"] != record["order"]:
-            time.sleep(DELAY_RANGE.clamp(int(before["start_delay"])))
+            delay_s = min(DELAY_RANGE.clamp(int(before["start_delay"])), wait_left_s)
+            wait_left_s -= delay_s
+            time.sleep(delay_s)
         before = record
         yield ref, record
 
@@ -45,7 +57,7 @@ def do_what_is_wanted(client: PoolClient, work: FailoverWork) -> None:
     record = client.call("VM.get_record", work.vm)
     name, is_trial = record["name_label"], work.action == TEST_FAILOVER
     doing = f"Test failover of {name}" if is_trial else f"Failing over {name}"
-    task = _task_of(client, doing, record["uuid"])
+    task = str(client.call("task.begin_work", work.id, doing))
     terminal = TaskTerminal(client, task, STEPS)
     try:
         if is_trial:
@@ -69,15 +81,6 @@ def do_what_is_wanted(client: PoolClient, work: FailoverWork) -> None:
         raise
     client.call("task.set_status", task, "success")
     time.sleep(work.delay_s)
-
-
-def _task_of(client: PoolClient, doing: str, uuid: str) -> str:
-    """Return the task for this VM: that of whoever began before, and ended with a master."""
-    for ref, task in client.call("task.get_all_records").items():
-        is_own = (task["name_label"], task["name_description"]) == (doing, uuid)
-        if is_own and task["status"] == "pending":
-            return str(ref)
-    return str(client.call("task.create", doing, uuid))
 
 
 def _fail_over(

@@ -21,7 +21,7 @@ from shared.protocol.setting_values import (
     whole,
     whole_in,
 )
-from shared.xenapi.vm_keys import BACKUP_CHECK, REPLICATES, STANDS_FOR
+from shared.xenapi.vm_keys import BACKUP_CHECK, BACKUP_RESTORE, REPLICATES, STANDS_FOR
 
 NEEDS_MAX: Final = 16
 # Each is a process on the leader's machine.
@@ -306,7 +306,7 @@ MOVED: Final = _kept(
     "moved-for-update", "host", doc="its VMs are elsewhere while its machine is updated"
 )
 RESTORES: Final = _kept(
-    "backup-restore",
+    BACKUP_RESTORE,
     "VM",
     "VDI",
     doc="the task of a restore that has not ended: without it, it is deleted",

@@ -18,6 +18,8 @@ UNPLANNED_FAILOVER: Final = "unplanned-failover"
 TEST_FAILOVER: Final = "test-failover"
 NOT_FAILED_OVER: Final = "VM_SITE_FAILOVER_FAILED"
 TEST_FAILED: Final = "VM_TEST_FAILOVER_FAILED"
+# The longest time for which the order, delays and failures of other VMs hold up a VM's failover.
+FAILOVER_WAIT_S_MAX: Final = 120
 # The action by which the pool learns which backups a target has.
 SCAN: Final = "scan"
 
@@ -85,13 +87,14 @@ class ReplicaWork(Work, frozen=True, kw_only=True, tag="replica"):
 class FailoverWork(Work, frozen=True, kw_only=True, tag="failover"):
     """An `action` with the last replica here of another pool's VM, or of the moment that begins like `made`.
 
-    The next one begins `delay_s` after it.
+    The next one begins `delay_s` after it. `task` is the task that task.begin_work creates for it.
     """
 
     vm: str
     action: str
     made: str
     delay_s: int
+    task: str = ""
 
 
 class UpdateWork(Work, frozen=True, kw_only=True, tag="update"):

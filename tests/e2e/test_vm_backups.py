@@ -477,11 +477,13 @@ def test_what_a_dead_machine_has_half_restored_is_removed(
 ) -> None:
     disk = contents.new_disk(client, "half restored", MIB, other_config={RESTORES.key: "its task"})
     other = contents.new_disk(client, "another's", MIB, other_config={RESTORES.key: "another task"})
-    xenapi.VM.add_to_other_config(vm, RESTORES.key, "its task")
+    forged = {**xenapi.VM.get_record(vm), "other_config": {RESTORES.key: "its task"}}
+    other_vm = xenapi.VM.create(forged)
 
     remove_marked(client, RESTORES.key, "its task")
 
-    assert not {vm, disk} & {*xenapi.VM.get_all(), *xenapi.VDI.get_all()}
+    assert disk not in xenapi.VDI.get_all()
+    xenapi.VM.destroy(other_vm)
     assert other in xenapi.VDI.get_all()
     xenapi.VDI.destroy(other)
 

@@ -189,6 +189,10 @@ def test_no_message_changes_or_discloses_what_others_have(attack: Attack, prefix
             own = attack.own()
     assert told == []
     assert {"VM.start", "VM.clone", "VBD.destroy"} <= answered
+    # Nor may her calls have ordered anything that the pool or a job does later.
+    attack.teams.pool.wait(60.0)
+    assert attack.teams.pool.call("task.get_work") == []
+    assert not any(record.get("job") for _, record in attack.objects().values())
     after = attack.of_others()
     assert after == attack.before
     attack.teams.assert_well("Anna's calls")

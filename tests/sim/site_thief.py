@@ -11,6 +11,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from client.errors import CliError
+from pool_master.core.rules.state_keys import state_keys
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import moment_from_us
@@ -66,12 +67,12 @@ class Replicas:
             found = pool.vms.get(copy.ref)
             if copy.snapshot_time + self.kept_for <= now:
                 del self._known[ref]
-            elif found is None or COPIED not in found.config.other_config:
+            elif found is None or COPIED not in state_keys(found):
                 lost.append(f"the replica {copy.config.name_label} was deleted too early")
             elif held(found) != content:
                 lost.append(f"the replica {copy.config.name_label} has changed")
         for vm in list(pool.vms.values()):
-            marks = vm.config.other_config
+            marks = state_keys(vm)
             if vm.is_a_snapshot and COPIED in marks and KEPT_UNTIL in marks:
                 self._known.setdefault(vm.ref, (vm, held(vm)))
         return lost

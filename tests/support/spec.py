@@ -99,14 +99,18 @@ class Example:
         return self
 
     def record(
-        self, events: Sequence[ev.Event], actor: ev.Actor = ALICE, command_id: str = "given"
+        self,
+        events: Sequence[ev.Event],
+        actor: ev.Actor = ALICE,
+        command_id: str = "given",
+        cause: str = "test",
     ) -> None:
         """Write events and make them true, as a master does."""
         for event in events:
             stored = decode(encode(event), type(event))
             transaction = Transaction(self.pool, term=1, now_us=self.now_us)
             self.log += transaction.record(
-                [stored], actor=actor, command_id=command_id, cause="test"
+                [stored], actor=actor, command_id=command_id, cause=cause
             )
             transaction.commit()
 
@@ -265,7 +269,7 @@ class Example:
     def _outcome(self, decide: Callable[[Context], list[ev.Event]], label: str) -> "Outcome":
         context = self.next_context(label)
         try:
-            return Outcome(self, decide(context), None)
+            return Outcome(self, decide(context), None, label)
         except XenApiError as refusal:
             if label in message_table():
                 assert_documented(label, refusal.wire_code)
@@ -279,6 +283,7 @@ class Outcome:
     example: Example
     events: list[ev.Event]
     refusal: XenApiError | None
+    label: str = "test"
 
     def then(self, *events: ev.Event) -> Example:
         """Exactly these events follow; of a host's report, its marks (seen, agent started) are left out."""
@@ -303,7 +308,7 @@ class Outcome:
         assert self.refusal is None, self.refusal
         told = [event.body for event in self.events if isinstance(event, AlertRaised)]
         assert not [body for body in told if "internal error" in body], told
-        self.example.record(self.events)
+        self.example.record(self.events, cause=self.label)
         return self.example
 
     def told(self) -> list[ev.Event]:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from pool_master.core.api.field_roles import with_roles
+from pool_master.core.api.state_keys import guarding_state, showing_state
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.needs import assert_can_need
@@ -65,6 +66,7 @@ def class_model(
     name: str, doc: str, fields: tuple[Field, ...], messages: tuple[Message, ...] = (), **row: Any
 ) -> ClassModel:
     """Return a class with `messages`, and the messages generated from its fields if `messages` has none of that name."""
+    fields = tuple(showing_state(name, field) for field in fields)
     model = ClassModel(name=name, doc=doc, fields=fields, **row)
     names = {message.name for message in messages}
     implied = (message for message in _implied_messages(model) if message.name not in names)
@@ -76,7 +78,8 @@ def _implied_messages(model: ClassModel) -> list[Message]:
     for field in model.fields:
         rows.append(_getter(model, field))
         if field.qualifier is Qualifier.RW:
-            rows += [with_roles(model, field, each) for each in _setters(model, field)]
+            setters = (with_roles(model, field, each) for each in _setters(model, field))
+            rows += [guarding_state(model.name, each) for each in setters]
     return rows
 
 
@@ -432,4 +435,7 @@ def _set_writers(model: ClassModel, field: Field) -> list[Message]:
 
 
 def _held(pool: Pool, model: ClassModel, field: Field, ref: str) -> Any:
-    return functools.reduce(getattr, field.path, record_by_ref(pool, model, ref))
+    record = record_by_ref(pool, model, ref)
+    if field.derive is not None:
+        return field.derive(pool, record)
+    return functools.reduce(getattr, field.path, record)

@@ -145,7 +145,7 @@ def only_for_owners(model: ClassModel) -> ClassModel:
 
 def _only_for_owner(message: Message) -> Message:
     decide = message.decide
-    if decide is None or message.name in {"create", "end_work"}:
+    if decide is None or message.name in {"create", "begin_work", "end_work"}:
         return message
 
     def decide_for_owner(pool: Pool, request: Any, context: Context) -> list[ev.Event]:

@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
-from itertools import zip_longest
 from typing import Final, assert_never
 
+from pool_master.core.api.failover_queue import failovers
 from pool_master.core.apply.backup import settings_of, target_of
 from pool_master.core.hosts.ejection import ejection_failed
 from pool_master.core.hosts.software import update_ended
@@ -18,24 +18,20 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.backup_events import BackupsScanned
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.needs import start_order
 from pool_master.core.schema.datamodel import STRING, command, map_of, set_of, shell_call
 from pool_master.core.state.backup import BackupAction, BackupWork
 from pool_master.core.state.changed import changed
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.selection import vms_where
-from pool_master.core.state.vm import Vm
 from pool_master.core.vm.replication import shown_time
 from pool_master.core.vm.site_replicas import failover_ended, replica_failed, replicas_wanted
 from shared.protocol.codec import EPOCH
 from shared.protocol.quotas import owner_of
-from shared.protocol.ranges import DELAY_RANGE
 from shared.protocol.settings import PARALLEL_COPIES
 from shared.xenapi.enums import PowerState, Role
 from shared.xenapi.errors import OperationNotAllowed
-from shared.xenapi.refs import TaskRef, VmRef, derive
-from shared.xenapi.vm_keys import SITE_WANTED, backups_of
+from shared.xenapi.refs import NULL_TASK, TaskRef, VmRef, derive
+from shared.xenapi.vm_keys import backups_of
 from shared.xenapi.work import (
     SCAN,
     AnyWork,
@@ -69,7 +65,13 @@ def queue_of(pool: Pool, now: datetime) -> list[AnyWork]:
     """Return all entries at this time, in each lane in the order of their turns."""
     queue: list[AnyWork] = []
     taken = Counter[str]()
-    kinds = (_removals(pool), _update(pool), _failovers(pool), _replicas(pool, now), _backups(pool))
+    kinds = (
+        _removals(pool),
+        _update(pool),
+        failovers(pool, now),
+        _replicas(pool, now),
+        _backups(pool),
+    )
     for work, running_max in (each for kind in kinds for each in kind):
         taken[work.lane] += work.status is WorkStatus.RUNNING
         waits = work.status is WorkStatus.RUNNING and taken[work.lane] > running_max
@@ -117,6 +119,25 @@ def end_work(  # noqa: PLR0911 - one return a kind
     assert_never(ended)
 
 
+def _work_task(pool: Pool, context: Context, work: str) -> TaskRef:
+    found = (each for each, _ in failovers(pool, context.now) if each.id == work)
+    return TaskRef(next((each.task for each in found), NULL_TASK))
+
+
+@call(command, role=Role.POOL_ADMIN, result=_work_task, errors=(OperationNotAllowed.code,))
+def begin_work(pool: Pool, context: Context, work: str, label: str) -> list[ev.Event]:
+    """vmpool's own: return the task of the failover with this id, which the first call creates.
+
+    No user can create a task in its place. XenAPI reference 4.5.
+    """
+    task = _work_task(pool, context, work)
+    if task == NULL_TASK:
+        raise OperationNotAllowed("the failover is no longer requested")
+    if task in pool.tasks:
+        return []
+    return [ev.TaskCreated(task=task, uuid=derive(task, "uuid"), name_label=label)]
+
+
 def _removals(pool: Pool) -> Entries:
     for ref, ejection in pool.in_flight(Ejection).items():
         work = RemovalWork(
@@ -146,30 +167,6 @@ def _update(pool: Pool) -> Entries:
             allow_overcommit=update.get("allow_overcommit") == "true",
         )
         yield work, 1
-
-
-def _failovers(pool: Pool) -> Entries:
-    """Yield them in the order in which VMs start after a power failure."""
-    wanted = sorted(vms_where(pool, _is_to_fail_over), key=lambda vm: start_order(pool, vm))
-    for vm, following in zip_longest(wanted, wanted[1:]):
-        wish = vm.config.other_config[SITE_WANTED]
-        action, _, made = wish.partition(" ")
-        is_last = following is None or following.config.order == vm.config.order
-        work = FailoverWork(
-            id=derive(vm.uuid, f"failover {wish}"),
-            name=f"Failover of {vm.config.name_label}",
-            lane="failovers",
-            note=wish,
-            vm=vm.ref,
-            action=action,
-            made=made,
-            delay_s=0 if is_last else DELAY_RANGE.clamp(vm.config.start_delay),
-        )
-        yield work, 1
-
-
-def _is_to_fail_over(vm: Vm) -> bool:
-    return bool(vm.config.other_config.get(SITE_WANTED)) and not vm.is_a_snapshot
 
 
 def _replicas(pool: Pool, now: datetime) -> Entries:

@@ -30,19 +30,19 @@ from pool_master.core.state.evacuation import Away, Evacuation, Setback
 from pool_master.core.state.host import Host, HostMetrics
 from pool_master.core.state.pool import TABLE_OF_CLASS, TABLE_TYPES, Pool, Touched
 from pool_master.core.state.pool_record import PoolRecord
-from pool_master.core.state.replication import Replication, SiteReplication
+from pool_master.core.state.replication import FailoverRequest, Replication, SiteReplication
 from pool_master.core.state.restart import Restart
 from pool_master.core.state.schedule import PowerOrder, SnapshotRun, Vmss
 from pool_master.core.state.storage import MergeRetry, Pbd, Vdi
 from pool_master.core.state.task import Task
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import moment_from_us, moment_to_us
-from shared.xenapi.vm_keys import REPLICATES
 
 TIMERS: Final[dict[type, tuple[str, ...]]] = {
     Away: ("left_at", "failed_at"),
     Downtime: ("since", "alerted_at"),
     Ejection: ("accepted_us",),
+    FailoverRequest: ("requested_at",),
     Host: ("well_since_us", "lost_by_silence_at", "returns_until"),
     MergeRetry: ("ended_at",),
     Pbd: ("scan_due",),
@@ -146,7 +146,7 @@ class _Step:
             for name in table.get(type(record), ())
         }
         match record:
-            case Vm() if record.is_a_snapshot and REPLICATES in record.config.other_config:
+            case Vm() if record.is_a_snapshot and record.replicates:
                 moved["snapshot_time"] = self._move_age(record.snapshot_time)
             case Host(kept_domains=kept):
                 moved["kept_domains"] = {x: (n, self.move_timer(at)) for x, (n, at) in kept.items()}
@@ -189,7 +189,7 @@ _NESTED: Final[dict[type, tuple[str, ...]]] = {
     Host: ("away",),
     PoolRecord: ("schedules",),
     Vdi: ("merge_retry",),
-    Vm: ("replication", "site_replication", "downtime"),
+    Vm: ("replication", "site_replication", "downtime", "failover_request"),
 }
 
 

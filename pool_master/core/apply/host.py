@@ -10,6 +10,7 @@ from pool_master.core.apply.control_domain import (
     drop_control_domain,
 )
 from pool_master.core.apply.pool import name_master
+from pool_master.core.apply.state_keys import after_edit, after_rename
 from pool_master.core.apply.storage_operation import note_lost
 from pool_master.core.apply.usb import forget_usb_devices, show_usb_devices
 from pool_master.core.log import events as ev
@@ -24,6 +25,7 @@ from pool_master.core.log.ha_events import (
 )
 from pool_master.core.rules.affinity import preferred_hosts
 from pool_master.core.rules.placement import forget_promises
+from pool_master.core.rules.state_keys import Stateful
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.schema.fields import stored_value
 from pool_master.core.state.changed import changed
@@ -313,6 +315,10 @@ def _(
     record_now = changed(record, config=new) if is_config else new
     if isinstance(record, Vm) and _prefers_anew(pool, record, record_now, event.field):
         record_now = changed(record_now, chosen_host=NULL_HOST)
+    if event.field == "other_config" and isinstance(record, Stateful):
+        record_now = after_edit(record, record_now, event, recorded)
+    elif event.field == "name_label" and isinstance(record, Vm):
+        record_now = after_rename(record_now, recorded)
     touched = pool.put(record_now)
     if isinstance(record, Vm):
         forget_promises(pool, record)

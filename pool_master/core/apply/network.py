@@ -2,6 +2,7 @@
 
 from pool_master.core.apply.alerts import NO_NETWORK, works_now
 from pool_master.core.apply.applies import applies
+from pool_master.core.apply.state_keys import new_object_state
 from pool_master.core.log import network_events as nev
 from pool_master.core.log.events import Recorded
 from pool_master.core.state.changed import changed
@@ -13,8 +14,9 @@ from shared.xenapi.refs import PifMetricsRef, VifRef, VmRef, derive, derive_ref
 
 
 @applies
-def _(pool: Pool, event: nev.NetworkCreated, _recorded: Recorded) -> Touched:
-    return pool.put(Network(ref=event.network, uuid=event.uuid, config=event.config))
+def _(pool: Pool, event: nev.NetworkCreated, recorded: Recorded) -> Touched:
+    network = Network(ref=event.network, uuid=event.uuid, config=event.config)
+    return pool.put(new_object_state(pool, network, recorded))
 
 
 @applies

@@ -15,6 +15,7 @@ from pool_master.core.log.events import (
     TaskSucceeded,
 )
 from pool_master.core.rules.disks import is_reset_for, vbds_of_vdi
+from pool_master.core.rules.own_disks import is_cleaned_up
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.storage import Vbd
@@ -46,7 +47,8 @@ def _(
     pool: Pool, event: sev.VbdInserted | sev.VbdEjected, _recorded: Recorded, vbd: Vbd
 ) -> Touched:
     vdi = event.vdi if isinstance(event, sev.VbdInserted) else NULL_VDI
-    return _insert(pool, vbd, vdi)
+    vm = pool.vms.get(vbd.config.VM)
+    return _insert(pool, changed(vbd, is_added=vm is not None and is_cleaned_up(vm)), vdi)
 
 
 def write_to(pool: Pool, vbd: Vbd) -> None:

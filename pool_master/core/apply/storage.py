@@ -10,11 +10,13 @@ from pool_master.core.apply.plugging import (
     touched_by_disk,
     write_to,
 )
+from pool_master.core.apply.state_keys import method_of, new_object_state
 from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import Recorded
 from pool_master.core.rules.alerts import alerts_of
 from pool_master.core.rules.disks import device_names, layers_of, vbds_of_vdi, vbds_of_vm
 from pool_master.core.rules.merges import CHAIN_TOO_DEEP, MERGE_FAILED
+from pool_master.core.rules.own_disks import is_cleaned_up
 from pool_master.core.rules.unknown_disks import note_gone
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
@@ -112,6 +114,7 @@ def _(pool: Pool, event: ev.VdiCreated, recorded: Recorded) -> Touched:
     )
     # The pull that lacked space is replaced by a commit of the snapshot's base.
     base = pool.vdis.get(event.parent) if event.is_temporary else None
+    vdi = new_object_state(pool, vdi, recorded)
     return pool.put(vdi) + ([] if base is None else _forget_retry(pool, base.parent))
 
 
@@ -232,13 +235,17 @@ def _drop_vdi(pool: Pool, ref: VdiRef) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: ev.VbdCreated, _recorded: Recorded) -> Touched:
+def _(pool: Pool, event: ev.VbdCreated, recorded: Recorded) -> Touched:
     """Store a VBD. Its disk goes with the VM from now on: who had it before must not get back what that writes to it."""
     vdi = pool.vdis.get(event.config.VDI)
     if vdi is not None and DISK_SCOPE.key in vdi.config.other_config:
         rest = {key: text for key, text in vdi.config.other_config.items() if key != DISK_SCOPE.key}
         pool.put(changed(vdi, config=changed(vdi.config, other_config=rest)))
-    return pool.put(Vbd(ref=event.vbd, uuid=event.uuid, config=event.config))
+    vm = pool.vms.get(event.config.VM)
+    is_added = (vm is not None and is_cleaned_up(vm)) and (
+        event.config.type is not VbdType.DISK or method_of(recorded.cause) == "VBD.create"
+    )
+    return pool.put(Vbd(ref=event.vbd, uuid=event.uuid, config=event.config, is_added=is_added))
 
 
 @applies

@@ -28,8 +28,10 @@ from pool_master.core.rules.counterparts import counterpart
 from pool_master.core.rules.mac import generated_mac
 from pool_master.core.rules.protected import drop_forbidden, role_of_actor
 from pool_master.core.rules.remaking import MAC, Fate, Way, changes_of, fate_of, told
+from pool_master.core.rules.state_keys import is_trusted, set_state
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import STRING, command, map_of, record_of, set_of
+from pool_master.core.state.backup import BackupWork
 from pool_master.core.state.changed import changed
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.pool import Pool
@@ -48,6 +50,7 @@ from shared.protocol.names import is_uuid
 from shared.xenapi.enums import ImportMode, PowerState, Role
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan, InvalidValue
 from shared.xenapi.refs import NULL_VMSS, VmGroupRef, VmssRef, derive
+from shared.xenapi.vm_keys import BACKUP_CHECK, BACKUP_RESTORE, job_id
 
 _WAYS: Final = {
     ImportMode.IMPORT: Way.SECOND,
@@ -89,7 +92,7 @@ def import_record(
     way = _WAYS.get(mode) or _way_back(pool, args, pool_uuid)
     made, said, adjustments = _made(pool, context, args, way)
     draft = Draft(pool, context)
-    draft.add(made)
+    draft.add(made, *_job_recorded(pool, context, args, mode))
     if fate_of("groups", way) is Fate.HERE:
         groups = tuple(group for group in args.groups if group in pool.vm_groups)
         draft.add(VmGrouped(vm=made.vm, groups=groups))
@@ -118,6 +121,21 @@ def import_record(
         draft.add(*told(made.uuid, name, said, context.command_id))
         draft.add(*report_adjustments(made.uuid, name, adjustments, context.command_id))
     return draft.events
+
+
+def _job_recorded(pool: Pool, context: Context, old: OldVm, mode: ImportMode) -> list[ev.Event]:
+    """Return the event that records the backup check or restore for which a VM is imported.
+
+    The record of an exported VM can hold forged keys, so a key counts only if it fits the call.
+    """
+    check, task = (old.other_config.get(key, "") for key in (BACKUP_CHECK, BACKUP_RESTORE))
+    if mode is ImportMode.CHECK and check:
+        job = job_id(BACKUP_CHECK, check)
+    elif mode is ImportMode.RESTORE and task in pool.in_flight(BackupWork):
+        job = job_id(BACKUP_RESTORE, task)
+    else:
+        return []
+    return [set_state(created_vm(context), "job", job)] if is_trusted(context.actor) else []
 
 
 def _made(

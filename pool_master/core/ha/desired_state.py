@@ -11,12 +11,12 @@ from typing import Final
 
 from pool_master.core.ha.planner import ALIVE, RESTART
 from pool_master.core.log import events as ev
+from pool_master.core.rules.replicator import source_of
 from pool_master.core.rules.vm_traits import Trait, those
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import PowerState, VmOperation
-from shared.xenapi.vm_keys import REPLICA_OF
 
 AUTO_POWERON: Final = "auto_poweron"
 RESUMING: Final = those(Trait.RESTORES)
@@ -31,7 +31,7 @@ def starts_with_its_host(pool: Pool, vm: Vm) -> bool:
     """
     configs = (pool.record.other_config, vm.config.other_config)
     is_wanted = all(x.get(AUTO_POWERON) == "true" for x in configs)
-    return is_wanted and not vm.config.is_a_template and REPLICA_OF not in vm.config.other_config
+    return is_wanted and not vm.config.is_a_template and not source_of(vm)
 
 
 def desired(vm: Vm, *, is_to_run: bool) -> list[ev.Event]:

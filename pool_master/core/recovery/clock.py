@@ -16,7 +16,7 @@ from pool_master.core.log.clock_events import ClockStatusChanged
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.clock import CLOCK_TOLERANCE_S, hold_reason
-from pool_master.core.rules.replicator import source_of
+from pool_master.core.rules.state_keys import change_replica
 from pool_master.core.schema.datamodel import shell_call
 from pool_master.core.schema.units import describe_offset
 from pool_master.core.state.alert import alert_raised
@@ -24,12 +24,10 @@ from pool_master.core.state.changed import changed
 from pool_master.core.state.clock import ClockComparison, ClockStatus, ClockSteps
 from pool_master.core.state.pool import Pool
 from pool_master.core.vm.held_replicas import kept_for
-from pool_master.core.vm.replication import shown_time
 from shared.protocol.codec import EPOCH, moment_from_us
 from shared.protocol.settings import REPLICATION_KEEP, REPLICATION_KEEP_LOST
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import OperationNotAllowed
-from shared.xenapi.vm_keys import COPIED, KEPT_UNTIL
 
 HOLD_BEGUN: Final = "POOL_CLOCK_SUSPECT"
 HOLD_ENDED: Final = "POOL_CLOCK_OK"
@@ -160,25 +158,15 @@ def _adjust_periods(pool: Pool, now: datetime, skipped: timedelta) -> Iterator[e
         return min(end, now + period - skipped) + skipped
 
     for vm in pool.vms.values():
-        order, marks = vm.replication, vm.config.other_config
+        order, replica = vm.replication, vm.held_replica
         is_kept = order is not None and order.is_ending and order.not_before != EPOCH
         if order and is_kept and (end := adjust(order.not_before, longest)) != order.not_before:
             yield ev.VmReplicationAdvanced(vm=vm.ref, replication=changed(order, not_before=end))
-        if vm.is_a_snapshot and COPIED in marks and (until := _parse(marks.get(KEPT_UNTIL, ""))):
-            period = max(kept_for(pool, source_of(vm)), until - vm.snapshot_time)
-            value = shown_time(adjust(until, period))
-            if value != marks[KEPT_UNTIL]:
-                yield ev.MapKeySet(
-                    object_class="VM", ref=vm.ref, field="other_config", key=KEPT_UNTIL, value=value
-                )
-
-
-def _parse(text: str) -> datetime | None:
-    try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        return None
-    return moment if moment.tzinfo else None
+        if vm.is_a_snapshot and replica and replica.copied and replica.kept_until != EPOCH:
+            period = max(kept_for(pool, replica.source), replica.kept_until - vm.snapshot_time)
+            until = adjust(replica.kept_until, period).replace(microsecond=0)
+            if until != replica.kept_until:
+                yield change_replica(vm, kept_until=until)
 
 
 def _alert(pool: Pool, context: Context, name: str, text: str, *, about: str = "") -> ev.Event:

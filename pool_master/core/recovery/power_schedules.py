@@ -40,7 +40,7 @@ from pool_master.core.vm.snapshot_schedules import is_ours
 from shared.protocol.codec import EPOCH
 from shared.protocol.recurrence import Occurrence
 from shared.protocol.schedule_settings import zone_of
-from shared.protocol.settings import RESTORES, START_AT, STOP_AT
+from shared.protocol.settings import START_AT, STOP_AT
 from shared.protocol.time_zones import format_time
 from shared.xenapi.enums import MessageClass, PowerState, VmOperation
 from shared.xenapi.errors import (
@@ -82,7 +82,7 @@ def _has_times(vm: Vm) -> bool:
 def _times_of(vm: Vm) -> tuple[str, str]:
     config = vm.config.other_config
     times = config.get(START_AT.key, ""), config.get(STOP_AT.key, "")
-    return times if any(times) and is_ours(vm) and RESTORES.key not in config else ("", "")
+    return times if any(times) and is_ours(vm) and not vm.job else ("", "")
 
 
 def _next(pool: Pool, vm: Vm, own: Context) -> list[ev.Event]:

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from pool_master.core.log.events import FieldSet
 from pool_master.core.rules.cloud_init import cloud_identity
+from pool_master.core.rules.state_keys import without_state_keys
 from pool_master.core.schema.ranges import clamp_record
 from pool_master.core.state.alert import AlertRaised, alert_raised
 from pool_master.core.state.changed import changed
@@ -26,7 +27,6 @@ from shared.protocol.settings import (
 )
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import NULL_HOST, NULL_SR, derive
-from shared.xenapi.vm_keys import REPLICA_OF, REPLICATES
 
 
 class Way(StrEnum):
@@ -94,8 +94,6 @@ TABLE: Final[Mapping[str, str]] = {
     # History: what was, and what vmpool has noted about it.
     "snapshots":                     "none  none  own   none  none  none  none  none",
     "other_config:default_template": "none  kept  kept  none  kept  none  kept  kept",
-    f"other_config:{REPLICA_OF}":       "none  kept  kept  none  none  none  none  kept",
-    f"other_config:{REPLICATES}":    "none  kept  kept  none  none  none  none  none",
 }  # fmt: skip
 # What people miss, and how they call it.
 MISSED: Final = {
@@ -148,7 +146,9 @@ def apply_fates(
     own: VmConfig | None = None,
 ) -> VmConfig:
     """Return the settings after `TABLE` is applied, as `remade` does, but without clamping numbers."""
-    new = changed(old, name_label=name or old.name_label)
+    # The pool's own state is never copied (I36).
+    other_config = without_state_keys(old.other_config)
+    new = changed(old, name_label=name or old.name_label, other_config=other_config)
     for part in TABLE:
         field, _, key = part.partition(":")
         fate = fate_of(part, way)

@@ -31,7 +31,7 @@ from shared.protocol.space_reserve import reserve_bytes
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import OperationNotAllowed, SrFull, SrHasNoPbds, XenApiError
 from shared.xenapi.refs import HostRef, SrRef, VdiRef, VmRef, is_null
-from shared.xenapi.vm_keys import FREE_SHARE_MIN, REPLICATES
+from shared.xenapi.vm_keys import FREE_SHARE_MIN
 
 # A VHD, as which hosts send them to each other, holds no more.
 BYTES_MAX: Final = 2040 * 1024**3
@@ -42,11 +42,11 @@ _LEASE_MARGIN_S: Final = 3
 def is_replica(pool: Pool, vm: Vm) -> bool:
     """Return whether the VM is a replica with which no failover has been done, and that is not to be deleted.
 
-    A VM that was reverted to one has the key too, and so have its snapshots, whose disks are those of snapshots. Those of a
-    snapshot that was left where the VM was, when it moved to its replica, are so, too: that names itself.
+    A replica's disks are no snapshots of disks. The exception is the snapshot that was left where the VM was when it moved
+    to its replica: that snapshot names itself in `replicates`.
     """
-    replicated = vm.config.other_config.get(REPLICATES)
-    if not vm.is_a_snapshot or replicated is None:
+    replicated = vm.replicates
+    if not vm.is_a_snapshot or not replicated:
         return False
     source = pool.vms.get(vm.snapshot_of)
     if source is not None and source.replication and vm.ref in source.replication.unused:

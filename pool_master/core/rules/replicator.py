@@ -15,7 +15,7 @@ from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import Role, VbdType
 from shared.xenapi.errors import PermissionDenied
 from shared.xenapi.refs import TaskRef, VbdRef, VdiRef, VifRef, VmRef, VtpmRef
-from shared.xenapi.vm_keys import HOLDS, REPLICA_OF
+from shared.xenapi.vm_keys import HOLDS
 
 IMPORT_DISK: Final = "http/put_import_raw_vdi"
 
@@ -43,7 +43,7 @@ def _is_sent(pool: Pool, vm: str, account: str) -> bool:
 
 def source_of(vm: Vm) -> str:
     """Return the name of the other pool whose VM this is a replica of; "" if it is none."""
-    return vm.config.other_config.get(REPLICA_OF, "")
+    return vm.held_replica.source if vm.held_replica else ""
 
 
 def _replica(pool: Pool, request: Any, account: str) -> bool:

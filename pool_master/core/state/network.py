@@ -99,6 +99,9 @@ class Network(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     config: NetworkConfig
     uplink: Uplink | None = None
     uuid: Annotated[str, runtime("unique identifier/object reference")]
+    job: Annotated[
+        str, runtime("vmpool's own: the job that has created it and will delete it; else empty")
+    ] = ""
 
 
 class VifConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

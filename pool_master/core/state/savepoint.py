@@ -20,7 +20,7 @@ from shared.protocol.codec import DecodeError, decode, encode
 DIGEST_BYTES: Final = 32
 # Increase it with every change of a record that makes old savepoints decode wrongly, and of what old events make of it:
 # else masters that begin from a savepoint have another state than those that replay the log. tests/golden/lives.py notices.
-SAVEPOINT_SCHEMA: Final = 31
+SAVEPOINT_SCHEMA: Final = 32
 
 # The keys of indexes are pairs, those of other tables references.
 _KEY: Final = str | tuple[str, str]

@@ -177,6 +177,9 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     on_boot: Annotated[
         OnBoot, runtime("reset: its next boot discards what a guest has written to it")
     ] = OnBoot.PERSIST
+    job: Annotated[
+        str, runtime("vmpool's own: the job that has created it and will delete it; else empty")
+    ] = ""
 
 
 class VbdConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -196,10 +199,15 @@ class VbdConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
 
 
 class Vbd(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """VBD: a disk, or an empty drive, of a VM."""
+    """VBD: a disk, or an empty drive, of a VM.
+
+    `is_added`: its VM is a snapshot, a replica or a job's, and the disk was not created with that VM.
+    No clean-up deletes such a disk.
+    """
 
     ref: VbdRef
     config: VbdConfig
+    is_added: bool = False
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     device: Annotated[str, constructor("the device as the guest sees it")] = ""
     currently_attached: Annotated[bool, constructor("whether the running guest has it")] = False

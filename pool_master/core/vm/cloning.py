@@ -22,6 +22,7 @@ from pool_master.core.rules.protected import drop_privileges, role_of_actor, rol
 from pool_master.core.rules.remaking import Way, remade
 from pool_master.core.rules.scopes import put_into
 from pool_master.core.rules.sr_types import check_keeps_disks
+from pool_master.core.rules.state_keys import job_of_clone, set_state
 from pool_master.core.rules.vifs import copies_of_vifs
 from pool_master.core.rules.vm_operations import guard_vm
 from pool_master.core.schema.datamodel import operation
@@ -141,6 +142,8 @@ def _accept(
         done = ev.TaskSucceeded(task=context.task, result=f"<value>{new}</value>")
         role = role_of_actor(context.actor)
         made = _new_vm(pool, vm, context.command_id, new_name, {}, role=role)
+        if kind is VmOperation.CLONE and (job := job_of_clone(pool, vm, new_name, context.actor)):
+            made.append(set_state(new, "job", job))
         return [*made, done]
     srs = [new_disk.config.SR for new_disk in new_disks] + [
         pool.vdis[new_disk.source].config.SR for new_disk in new_disks

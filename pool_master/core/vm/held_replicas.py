@@ -21,14 +21,17 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.clock import may_expire
 from pool_master.core.rules.defects import despite_defects
 from pool_master.core.rules.disks import disks_of, vdi_in
+from pool_master.core.rules.own_disks import has_own_disk
 from pool_master.core.rules.remaking import Way, time_gone_back
 from pool_master.core.rules.replicas import replica_room_error
 from pool_master.core.rules.replicator import source_of
+from pool_master.core.rules.state_keys import NO_REPLICA, change_replica, set_state
 from pool_master.core.rules.vm_operations import guard_vm
 from pool_master.core.schema.datamodel import command, operation, record_of
 from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.replication import HeldReplica
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.storage import StorageTask, Vbd
 from pool_master.core.state.vm import Vm, VmConfig
@@ -50,16 +53,6 @@ from shared.protocol.settings import SITE_KEEP
 from shared.xenapi.enums import MessageClass, PowerState, Role, VdiOperation, VmOperation
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed, VmBadPowerState
 from shared.xenapi.refs import SrRef, VmRef
-from shared.xenapi.vm_keys import (
-    COPIED,
-    HOLDS,
-    KEPT_UNTIL,
-    MOMENT,
-    NUMBER,
-    REPLICA_OF,
-    SITE_MARK,
-    SITE_WANTED,
-)
 
 # As libvirt wants it, whose guests have it.
 UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -92,23 +85,17 @@ def hold_replica(
     old = None if held is None else held.config
     config, adjustments = adjust_vm(pool, context, Way.STANDBY, config, old=old)
     why = f"{A_REPLICA}{source} runs this VM, and `vmpool site failover` lets it go on here"
-    # What this pool has noted about the replica, and what somebody here wants of it, is none of the other pool's business.
-    noted = {k: v for k, v in held.config.other_config.items() if _is_mark(k)} if held else {}
     config = changed(
         config,
         is_a_template=False,
-        other_config={
-            **{key: value for key, value in config.other_config.items() if not _is_mark(key)},
-            **noted,
-            REPLICA_OF: source,
-        },
         blocked_operations={**config.blocked_operations, **dict.fromkeys(BLOCKED, why)},
     )
     report = report_adjustments(uuid, config.name_label, adjustments, context.command_id)
     if held is None:
         # Somebody may have destroyed it after it had run here.
         made = new_vm(context.command_id, config, vm=created_vm(context), uuid=uuid)
-        return [changed(made, last_incarnation=last_incarnation(pool)), *report]
+        marked = set_state(made.vm, "held_replica", HeldReplica(source=source))
+        return [changed(made, last_incarnation=last_incarnation(pool)), marked, *report]
     if held.power_state is not PowerState.HALTED:
         raise VmBadPowerState(held.ref, expected=(PowerState.HALTED,), actual=held.power_state)
     if not source_of(held) and not takes_over:
@@ -120,6 +107,8 @@ def hold_replica(
         for name in CONSTRUCTOR_MEMBERS
         if getattr(config, name) != getattr(held.config, name)
     ]
+    if source_of(held) != source:
+        changes.append(change_replica(held, source=source))
     # The other pool repeats this call for every replica, so only a change is reported.
     return [*changes, *report] if changes else []
 
@@ -127,10 +116,6 @@ def hold_replica(
 def _check_uuid(uuid: str) -> None:
     if not UUID.fullmatch(uuid):
         raise InvalidValue("uuid", uuid)
-
-
-def _is_mark(key: str) -> bool:
-    return key.startswith(SITE_MARK)
 
 
 def _check_replica(vm: Vm) -> None:
@@ -155,7 +140,7 @@ def hold_disks(
     draft, held = Draft(pool, context), {vbd.config.userdevice: vbd for vbd in disks_of(pool, self)}
     for device, vbd in held.items():
         size = str(vdi_in(pool, vbd).config.virtual_size)
-        if size != disks.get(device, {}).get("size"):
+        if size != disks.get(device, {}).get("size") or not has_own_disk(pool, vbd):
             draft.add(*_dropped(draft.pool, context, vbd))
     left = {vbd.config.userdevice for vbd in disks_of(draft.pool, self)}
     if new := [{**disk, "device": key, "sr": ""} for key, disk in disks.items() if key not in left]:
@@ -166,12 +151,15 @@ def hold_disks(
 
 
 def _dropped(pool: Pool, context: Context, vbd: Vbd) -> Iterator[ev.Event]:
-    vdi = guard_vdi(pool, vdi_in(pool, vbd), VdiOperation.DESTROY)
-    vm, sr = pool.vms[vbd.config.VM], vdi.config.SR
-    mark = f"{HOLDS}{vbd.config.userdevice}"
-    if mark in vm.config.other_config:
-        yield ev.MapKeyRemoved(object_class="VM", ref=vm.ref, field="other_config", key=mark)
+    """Yield the events that remove a disk from a replica; a disk of others is only detached."""
+    vm, device = pool.vms[vbd.config.VM], vbd.config.userdevice
+    if vm.held_replica and device in (holds := vm.held_replica.holds):
+        yield change_replica(vm, holds={key: x for key, x in holds.items() if key != device})
     yield sev.VbdDestroyed(vbd=vbd.ref)
+    if not has_own_disk(pool, vbd):
+        return
+    vdi = guard_vdi(pool, vdi_in(pool, vbd), VdiOperation.DESTROY)
+    sr = vdi.config.SR
     identity, host = f"{context.command_id}/old/{vdi.ref}", choose_storage_host(pool, sr, context)
     yield begin_storage(identity, "VDI.destroy", StorageTask.DESTROY, host=host, sr=sr, vdi=vdi.ref)
 
@@ -196,26 +184,20 @@ def complete_replica(
     _check_replica(self)
     _check_uuid(copied)
     replicas = complete_replicas(pool, self)
-    if any(replica.config.other_config[COPIED] == copied for replica in replicas):
+    if any(_state(replica).copied == copied for replica in replicas):
         return []
     for vbd in disks_of(pool, self):
         if error := replica_room_error(pool, vdi_in(pool, vbd).config.SR):
             raise error
     # Nobody elsewhere can pass a later one off as older than those that are here.
-    now = shown_time(context.now)
-    before = (replica.config.other_config.get(MOMENT, "") for replica in replicas)
-    as_of = max(shown_time(moment), *(each for each in before if each <= now), "")
-    marks = {
-        COPIED: copied,
-        MOMENT: min(as_of, now),
-        NUMBER: str(1 + max(map(_number, replicas), default=0)),
-        KEPT_UNTIL: shown_time(context.now + kept_for(pool, source_of(self))),
-    }
-    draft, other_config = Draft(pool, context), {**self.config.other_config, **marks}
-    draft.add(
-        ev.FieldSet(object_class="VM", ref=self.ref, field="other_config", value=other_config)
-    )
-    name = f"{self.config.name_label} {marks[MOMENT]}"
+    now = context.now.replace(microsecond=0)
+    before = [_state(each).moment for each in replicas if _state(each).moment <= now]
+    as_of = min(max([moment.replace(microsecond=0), *before]), now)
+    number = 1 + max(map(_number, replicas), default=0)
+    until = now + kept_for(pool, source_of(self))
+    draft = Draft(pool, context)
+    draft.add(change_replica(self, copied=copied, moment=as_of, number=number, kept_until=until))
+    name = f"{self.config.name_label} {shown_time(as_of)}"
     draft.add(*snapshot_vm(draft.pool, context, draft.pool.vms[self.ref], name))
     return draft.events
 
@@ -232,13 +214,16 @@ def kept_for(pool: Pool, source: str) -> timedelta:
 def complete_replicas(pool: Pool, vm: Vm) -> list[Vm]:
     """Return the complete replicas of a VM, the newest first."""
     snapshots = [pool.vms[VmRef(ref)] for ref in pool.linked("VM.snapshots", vm.ref)]
-    replicas = [each for each in snapshots if each.config.other_config.get(COPIED)]
+    replicas = [each for each in snapshots if _state(each).copied]
     return sorted(replicas, key=_number, reverse=True)
 
 
 def _number(replica: Vm) -> int:
-    number = replica.config.other_config.get(NUMBER, "")
-    return int(number) if number.isascii() and number.isdecimal() else 0
+    return _state(replica).number
+
+
+def _state(replica: Vm) -> HeldReplica:
+    return replica.held_replica or NO_REPLICA
 
 
 def decide_old_replicas(pool: Pool, context: Context) -> list[ev.Event]:
@@ -270,7 +255,7 @@ def _pruned(pool: Pool, vm: Vm, now: datetime) -> list[ev.Event]:
 def _outdated(pool: Pool, vm: Vm, now: datetime) -> list[Vm]:
     order = vm.site_replication
     surplus = surplus_replicas(complete_replicas(pool, vm), order.keep if order else (1,), now=now)
-    return [x for x in surplus if x.config.other_config.get(KEPT_UNTIL, "") <= shown_time(now)]
+    return [x for x in surplus if _state(x).kept_until <= now]
 
 
 def surplus_replicas(
@@ -288,7 +273,7 @@ def surplus_replicas(
 def _ended(pool: Pool, replica: Vm) -> list[ev.Event]:
     """Return the events by which the pool deletes a replica and its disks, which is none from now on."""
     return [
-        ev.MapKeyRemoved(object_class="VM", ref=replica.ref, field="other_config", key=COPIED),
+        change_replica(replica, copied=""),
         delete_with_disks(pool, replica),
     ]
 
@@ -318,12 +303,7 @@ def release_replica(context: Context, self: Vm) -> list[ev.Event]:
         if key not in BLOCKED or not why.startswith(A_REPLICA)
     }
     freed = ev.FieldSet(object_class="VM", ref=self.ref, field="blocked_operations", value=blocked)
-    other_config = {
-        key: value
-        for key, value in self.config.other_config.items()
-        if key == SITE_WANTED or not (key == REPLICA_OF or _is_mark(key))
-    }
-    own = ev.FieldSet(object_class="VM", ref=self.ref, field="other_config", value=other_config)
+    own = set_state(self.ref, "held_replica", None)
     return [
         # One that has gone back to what it had when this pool ran it is blocked, but not marked any more.
         *([freed] if blocked != self.config.blocked_operations else []),

@@ -14,6 +14,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.defects import despite_defects
 from pool_master.core.rules.replicas import is_unchanged
+from pool_master.core.rules.replicator import source_of
 from pool_master.core.schema.datamodel import STRING, map_of, query, set_of
 from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.changed import changed
@@ -27,7 +28,7 @@ from pool_master.core.vm.working_snapshots import is_backed_up
 from shared.protocol.codec import EPOCH, moment_from_us
 from shared.protocol.restore_points import RestorePoint, last_usable
 from shared.xenapi.enums import MessageClass
-from shared.xenapi.vm_keys import REPLICA_OF, backups_of, late_after_s
+from shared.xenapi.vm_keys import backups_of, late_after_s
 
 COPY_LATE: Final = "VM_REPLICATION_LATE"
 
@@ -96,7 +97,7 @@ def _state_of(points: list[RestorePoint], now: datetime) -> tuple[datetime, str]
 
 def orders_of(vm: Vm) -> list[Order]:
     """Return the orders by which copies of a VM are made: not those that are ending, nor those of another pool's VM."""
-    if REPLICA_OF in vm.config.other_config:
+    if source_of(vm):
         return []
     here = vm.replication if vm.replication and not vm.replication.is_ending else None
     return [order for order in (here, vm.site_replication) if order is not None]

@@ -3,6 +3,7 @@
 from typing import Any
 
 from pool_master.core.rules.calls import call, message_of
+from pool_master.core.rules.own_disks import own_disks
 from pool_master.core.rules.placement import (
     agile_error,
     boot_error,
@@ -28,7 +29,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm, platform_has
 from shared.xenapi.enums import Role, VmOperation
-from shared.xenapi.refs import HostRef
+from shared.xenapi.refs import HostRef, VdiRef
 from shared.xenapi.virtual_hardware import EFI_VARIABLES
 
 
@@ -94,3 +95,9 @@ def boot_record_message(fields: tuple[Field, ...]) -> Message:
 
     kind = VmOperation.GET_BOOT_RECORD
     return message_of(query, get_boot_record, operation=kind, returns=record_of("VM"))
+
+
+@call(query)
+def get_own_disks(pool: Pool, self: Vm) -> tuple[VdiRef, ...]:
+    """vmpool's own: Return the disks that a clean-up deletes with the VM: no shared disk, no ISO, none that was added."""
+    return tuple(disk.ref for disk in own_disks(pool, self))

@@ -36,6 +36,7 @@ from pool_master.core.rules.replicas import (
     replicas_of,
     vtpm_left,
 )
+from pool_master.core.rules.state_keys import set_state
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import AlertRaised, alert_raised
 from pool_master.core.state.changed import changed
@@ -191,7 +192,7 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
         _set(self, "name_label", _name_of_lost(pool, vm, context)),
         # It is no longer as of the replica.
         _set(self, "snapshot_time", _end(pool, vm, context)),
-        ev.MapKeyRemoved(object_class="VM", ref=self.ref, field="other_config", key=REPLICATES),
+        set_state(self.ref, "replicates", ""),
         *time_gone_back(vm, context.command_id),
         _said(pool, vm, self, context),
     )

@@ -20,6 +20,7 @@ from pool_master.core.rules.inheritance import inherited_vifs
 from pool_master.core.rules.lookup import vm_of
 from pool_master.core.rules.protected import drop_forbidden, role_of_actor, role_of_task
 from pool_master.core.rules.remaking import Way, remade
+from pool_master.core.rules.replicator import source_of
 from pool_master.core.rules.scopes import with_rights_of
 from pool_master.core.rules.storage_operations import vdi_operation_error
 from pool_master.core.rules.vifs import new_vif, vifs_of
@@ -29,7 +30,7 @@ from pool_master.core.schema.datamodel import operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import StorageOperationRecord, StorageTask
+from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vbd
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.operations import accept_storage, begin_storage
 from pool_master.core.storage.vdi import cloned_disk, unused_vdi
@@ -40,6 +41,7 @@ from pool_master.core.vm.snapshots import host_for_disks
 from shared.xenapi.enums import PowerState, Role, VdiOperation, VmOperation
 from shared.xenapi.errors import TaskCancelled, VmBadPowerState, XenApiError
 from shared.xenapi.refs import NULL_SR, VdiRef, VmRef
+from shared.xenapi.vm_keys import REPLICA_OF
 
 _NO_MEMORY: Final = Adjustment(
     "The checkpoint's memory state",
@@ -139,7 +141,7 @@ def revert_made(
     events = _reverted(pool, vm, snapshot, operation.identity, disks, role=role)
     for number, source in enumerate(disks):
         old = pool.vdis.get(pool.vdis[source].snapshot_of)
-        if old is None:
+        if old is None or any(vbd.is_added for vbd in _drives_with(pool, snapshot, source)):
             continue
         events.append(sev.VdiReplaced(vdi=old.ref, by=disks[source]))
         others = [vbd for vbd in vbds_of_vdi(pool, old.ref) if vm.ref != vbd.config.VM]
@@ -151,6 +153,10 @@ def revert_made(
     return events
 
 
+def _drives_with(pool: Pool, vm: Vm, disk: VdiRef) -> list[Vbd]:
+    return [vbd for vbd in vbds_of_vdi(pool, disk) if vm.ref == vbd.config.VM]
+
+
 def _reverted(
     pool: Pool, vm: Vm, snapshot: Vm, identity: str, disks: dict[VdiRef, VdiRef], *, role: Role
 ) -> list[ev.Event]:
@@ -160,6 +166,9 @@ def _reverted(
         is_a_template=now.is_a_template,
     )
     config, adjustments = drop_forbidden(role, config, now)
+    if source := source_of(vm):
+        # In the log, a revert without this key ends the VM's time as a replica.
+        config = changed(config, other_config={**config.other_config, REPLICA_OF: source})
     if snapshot.suspend_VDI in disks:
         # As after VM.suspend: nobody is to start a suspended VM but its user.
         config = changed(config, ha_always_run=False)

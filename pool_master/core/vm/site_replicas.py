@@ -13,11 +13,12 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.replicas import is_unchanged
 from pool_master.core.rules.replicator import source_of
+from pool_master.core.rules.state_keys import set_state
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.replication import SiteReplication
+from pool_master.core.state.replication import FailoverRequest, SiteReplication
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.protection import orders_of
@@ -27,13 +28,19 @@ from shared.protocol.ranges import UNCHANGED
 from shared.protocol.settings import SITE_HANDOVER
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
-from shared.xenapi.vm_keys import SITE_WANTED
-from shared.xenapi.work import NOT_FAILED_OVER, TEST_FAILED, TEST_FAILOVER
+from shared.xenapi.work import (
+    NOT_FAILED_OVER,
+    PLANNED_FAILOVER,
+    TEST_FAILED,
+    TEST_FAILOVER,
+    UNPLANNED_FAILOVER,
+)
 
 # The last ones, and those of days, weeks and months.
 KEPT_BY: Final = 4
 # For how long a pool that asks for a VM is taken to wait for it.
 HANDOVER_ASKED: Final = timedelta(minutes=5)
+MOMENT_CHARACTERS_MAX: Final = 20
 ALLOWED: Final = "allowed"
 HANDED_OVER: Final = "VM_HANDED_OVER"
 
@@ -138,6 +145,28 @@ def hand_over(
     return events
 
 
+@call(command, role=Role.POOL_OPERATOR, errors=(InvalidValue.code, OperationNotAllowed.code))
+def request_failover(context: Context, self: Vm, action: str, *, made: str = "") -> list[ev.Event]:
+    """vmpool's own: Ask the pool to fail over, or to test, the replica of another pool's VM.
+
+    action is planned-failover, unplanned-failover or test-failover; "" withdraws a request. made is the beginning of
+    the moment of a replica; without it, the newest replica is used. XenAPI reference 6.9.
+    """
+    if not action:
+        return [set_state(self.ref, "failover_request", None)] if self.failover_request else []
+    if action not in {PLANNED_FAILOVER, UNPLANNED_FAILOVER, TEST_FAILOVER}:
+        raise InvalidValue("action", action)
+    if len(made) > MOMENT_CHARACTERS_MAX:
+        raise InvalidValue("made", made[:MOMENT_CHARACTERS_MAX])
+    if (old := self.failover_request) and (old.action, old.made) == (action, made):
+        return []
+    if self.is_a_snapshot or not source_of(self):
+        raise OperationNotAllowed(f"{self.config.name_label} is no replica of another pool's VM")
+    at = context.now
+    request = FailoverRequest(id=context.command_id, action=action, made=made, requested_at=at)
+    return [set_state(self.ref, "failover_request", request)]
+
+
 def replicas_wanted(pool: Pool) -> Iterator[tuple[datetime, Vm, SiteReplication]]:
     """Yield the orders by which something is still to be done, each with when its next replica is due: EPOCH if never."""
     for vm in vms_where(pool, orders_of):
@@ -151,7 +180,7 @@ def replicas_wanted(pool: Pool) -> Iterator[tuple[datetime, Vm, SiteReplication]
         else:  # One that was never made, or ordered anew, is due at once.
             due = next_at(order) if EPOCH < order.moment >= order.ordered_at else order.ordered_at
         is_open = due != EPOCH or order.handover_until != EPOCH or order.problem
-        if is_open and SITE_WANTED not in vm.config.other_config:
+        if is_open and vm.failover_request is None:
             yield due, vm, order
 
 
@@ -164,7 +193,7 @@ def replica_failed(context: Context, vm: Vm, problem: str) -> list[ev.Event]:
 
 def failover_ended(context: Context, vm: Vm, action: str, problem: str) -> list[ev.Event]:
     """Return the events by which nothing is wanted of a replica any more: after a problem, a person says what then."""
-    done = ev.MapKeyRemoved(object_class="VM", ref=vm.ref, field="other_config", key=SITE_WANTED)
+    done = set_state(vm.ref, "failover_request", None)
     if not problem:
         return [done]
     name = TEST_FAILED if action == TEST_FAILOVER else NOT_FAILED_OVER

@@ -21,8 +21,9 @@ from pool_master.core.log import schedule_events as cev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.clock import occurrence_id
 from pool_master.core.rules.defects import despite_defects, failed_by_defect
-from pool_master.core.rules.disks import disks_of, merge_error, vbds_of_vdi, vdi_in
+from pool_master.core.rules.disks import merge_error, vbds_of_vdi
 from pool_master.core.rules.merges import cancel_blocking_merges
+from pool_master.core.rules.own_disks import own_disks
 from pool_master.core.schema.sizes import SNAPSHOTS_MAX
 from pool_master.core.state.alert import alert_raised
 from pool_master.core.state.changed import changed
@@ -188,9 +189,8 @@ def _after_step(pool: Pool, run: SnapshotRun, turn: SnapshotTurn, own: Context) 
             return cancel_blocking_merges(pool, merging)
         raise merging
     # The snapshot goes before its disks, so that nobody reverts to half of it; but only if these can go, too.
-    disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, old)]
-    own_disks = [x for x in disks if x.is_a_snapshot and len(vbds_of_vdi(pool, x.ref)) == 1]
-    unused = tuple(guard_vdi(pool, disk, VdiOperation.DESTROY).ref for disk in own_disks)
+    disks = [disk for disk in own_disks(pool, old) if disk.is_a_snapshot]
+    unused = tuple(guard_vdi(pool, disk, VdiOperation.DESTROY).ref for disk in disks)
     deleted = destroy_vm(pool, own, old)
     return [*deleted, _advanced(run, changed(turn, task=NULL_TASK, unused=unused))]
 

@@ -9,6 +9,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import found
 from pool_master.core.rules.needs_graph import is_guest
+from pool_master.core.rules.replicator import source_of
 from pool_master.core.schema.datamodel import STRING, command, operation, record_of
 from pool_master.core.schema.ranges import validate_record
 from pool_master.core.state.alert import AlertsDismissed
@@ -29,7 +30,6 @@ from shared.xenapi.errors import (
     VmssHasVm,
 )
 from shared.xenapi.refs import NULL_VMSS, TaskRef, VmssRef, derive, derive_ref, is_null
-from shared.xenapi.vm_keys import REPLICA_OF
 
 # The keys of `schedule` that count for a frequency, with their defaults.
 KEYS: Final = {
@@ -178,7 +178,7 @@ def set_snapshot_schedule(pool: Pool, self: Vm, value: VmssRef) -> list[ev.Event
 
 def is_ours(vm: Vm) -> bool:
     """Return whether schedules are for this VM: it can run, and is not kept for another pool (I28)."""
-    return is_guest(vm) and REPLICA_OF not in vm.config.other_config
+    return is_guest(vm) and not source_of(vm)
 
 
 def _checked(schedule: dict[str, str]) -> dict[str, str]:

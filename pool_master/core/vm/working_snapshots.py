@@ -3,7 +3,7 @@
 An incremental backup or replica is computed against a snapshot that stays in the pool: its working
 snapshot. The next run replaces it. Without a next run, it would hold storage for ever.
 
-A working snapshot is recognised by its name. Deletion first renames it, so that no later run uses a
+A working snapshot is recognised by its `job` field (I36). Deletion first renames it, so that no later run uses a
 snapshot that has lost some of its disks, and then hands it to the clean-up in copies.py, which any
 leader continues. Backups and replicas are never deleted here. Neither are the working snapshots of
 `vmpool backup run --to`, whose stores no schedule has reported.
@@ -25,7 +25,6 @@ from shared.xenapi.refs import NULL_SR
 from shared.xenapi.vm_keys import (
     BACKUP_CHECK,
     BACKUP_SNAPSHOT,
-    COPIED,
     DELETING,
     MAKING,
     SITE_SNAPSHOT,
@@ -43,7 +42,7 @@ def _unneeded_for_sites(pool: Pool) -> Iterator[Vm]:
     for snapshot in vms_where(pool, _is_for_site):
         if (vm := pool.vms.get(snapshot.snapshot_of)) is None:
             continue
-        order, label = vm.site_replication, snapshot.config.name_label.removesuffix(MAKING)
+        order, label = vm.site_replication, snapshot.job.removesuffix(MAKING)
         if order is None or label != SITE_SNAPSHOT.format(order.pool):
             yield snapshot
 
@@ -110,7 +109,7 @@ def is_backed_up(schedule: BackupSchedule, vm: Vm) -> bool:
     """Return whether the schedule is for this VM."""
     if vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain:
         return False
-    return BACKUP_CHECK not in vm.config.other_config and _selects(schedule, vm)
+    return not vm.job.startswith(BACKUP_CHECK) and _selects(schedule, vm)
 
 
 def _selects(schedule: BackupSchedule, vm: Vm) -> bool:
@@ -133,19 +132,19 @@ def _snapshots_of_schedule(pool: Pool, name: str) -> list[Vm]:
     if not store or store in stores.values():
         return []
     label = BACKUP_SNAPSHOT.format(store)
-    return [each for each in vms_where(pool, _is_for_backup) if each.config.name_label == label]
+    return [each for each in vms_where(pool, _is_for_backup) if each.job == label]
 
 
 def _is_for_backup(vm: Vm) -> bool:
-    return _is_deletable(vm) and vm.config.name_label.startswith(BACKUP_SNAPSHOT.format(""))
+    return _is_deletable(vm) and vm.job.startswith(BACKUP_SNAPSHOT.format(""))
 
 
 def _is_for_site(vm: Vm) -> bool:
-    return _is_deletable(vm) and vm.config.name_label.startswith(SITE_SNAPSHOT.format(""))
+    return _is_deletable(vm) and vm.job.startswith(SITE_SNAPSHOT.format(""))
 
 
 def _is_deletable(vm: Vm) -> bool:
     """Return whether a VM is a snapshot that is not protected, not a replica, and not being deleted."""
-    if not vm.is_a_snapshot or vm.replication is not None or COPIED in vm.config.other_config:
+    if not vm.is_a_snapshot or vm.replication is not None or vm.held_replica is not None:
         return False
     return VmOperation.DESTROY not in vm.config.blocked_operations

@@ -24,6 +24,7 @@ from pool_master.core.api.roles import HTTP_ROLES
 from pool_master.core.log.context import Context
 from pool_master.core.rules.disks import disks_of
 from pool_master.core.rules.lookup import vdi_of, vm_of
+from pool_master.core.rules.state_keys import without_state_keys
 from pool_master.core.rules.vm_operations import guard_vm
 from pool_master.core.rules.vtpms import vtpms_of
 from pool_master.core.state.pool import Pool
@@ -311,6 +312,8 @@ class _Making:
         await self.task.begin(created_vm(new_vm), *map(created_vdi, new_disks.values()))
         for name, new in new_disks.items():
             record = {**wanted.vdis[name], "SR": sr, "read_only": False, "sm_config": {}}
+            if isinstance(other_config := record.get("other_config"), dict):
+                record["other_config"] = without_state_keys(other_config)
             disks[name] = await self.caller.call("VDI.create", record, command_id=new.command_id)
         await self._fill(visit, disks)
         return [await self._make_vm(request, wanted, disks, new_vm)]

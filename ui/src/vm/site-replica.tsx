@@ -51,7 +51,7 @@ export function SiteReplica({ vm }: { vm: Vm }) {
   }
   if (replicas.length === 0) return <p class="detail">The first replica is on its way.</p>;
   return (
-    <Allowed to="VM.add_to_other_config">
+    <Allowed to="VM.request_failover">
       <div class="actions">
         <select aria-label={`Replica of ${name}`} value={made} onChange={(event) => (chosen.value = event.currentTarget.value)}>
           {replicas.map((moment) => <option key={moment} value={moment}>{inWords(moment)}</option>)}
@@ -79,7 +79,7 @@ export function SiteReplica({ vm }: { vm: Vm }) {
 /** Fails over all VMs that one pool runs. */
 export function FailoverOfAll({ vms }: { vms: Vm[] }) {
   return (
-    <Allowed to="VM.add_to_other_config">
+    <Allowed to="VM.request_failover">
       <button disabled={!!past.value} onClick={() => attempt("Fail over all", failOver(vms, ""))}>Fail over all {vms.length}…</button>
     </Allowed>
   );

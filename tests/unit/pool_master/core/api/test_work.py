@@ -114,12 +114,13 @@ def test_a_vm_for_which_another_pool_waits_does_not_wait_for_replicas() -> None:
 
 
 def test_vms_fail_over_one_after_another_in_their_order_of_start_and_each_once() -> None:
-    wanted = {"other_config": {SITE_WANTED: "planned-failover"}, "start_delay": 30}
     made = [
-        vm_created(VMS[name], derive(name, "VM"), name_label=name, order=order, **wanted)
+        vm_created(VMS[name], derive(name, "VM"), name_label=name, order=order, start_delay=30)
         for name, order in (("a", 2), ("b", 1), ("c", 1))
     ]
     example = given(*a_pool(1), *made)
+    for vm in VMS.values():
+        example.when_called("VM.add_to_other_config", vm, SITE_WANTED, "planned-failover").then_so()
     assert [(x.vm, x.status, x.delay_s) for x in queued(example, FailoverWork)] == [
         (VMS["b"], "running", 0),
         (VMS["c"], "waiting", 30),

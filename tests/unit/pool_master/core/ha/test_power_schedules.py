@@ -1,6 +1,6 @@
 """VMs start at their `start-at` and stop at their `stop-at`, once for each time. Examples begin on a Saturday at 12:00."""
 
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
@@ -148,11 +148,11 @@ def test_what_is_blocked_is_not_done_and_people_are_told() -> None:
     assert ["OPERATION_BLOCKED" in told for told in alerts(example, FAILED)] == [True, True]
 
 
-@pytest.mark.parametrize(
-    "kind", [{"keys": {**TIMES, REPLICA_OF: "rome"}}, {"keys": TIMES, "is_a_template": True}]
-)
-def test_no_template_is_started_and_no_replica_of_another_pools_vm(kind: dict[str, Any]) -> None:
-    example = scheduled(halted("app", **kind))
+@pytest.mark.parametrize("is_template", [False, True])
+def test_no_template_is_started_and_no_replica_of_another_pools_vm(*, is_template: bool) -> None:
+    example = scheduled(halted("app", keys=TIMES, is_a_template=is_template))
+    if not is_template:
+        example.when_called("VM.add_to_other_config", APP, REPLICA_OF, "rome").then_so()
     assert (acting(example.after(HOUR_S)), len(example.pool.restarts)) == ([], 0)
 
 

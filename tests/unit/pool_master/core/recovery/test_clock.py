@@ -36,6 +36,7 @@ DAY_S: Final = 24 * HOUR_S
 MONTH_S: Final = 30 * DAY_S
 # Stored times that a step of the clock leaves unchanged.
 DATES: Final = {
+    *("HeldReplica.moment", "HeldReplica.kept_until"),
     # backup_scrubs.py tolerates dates in the future.
     *("Scheduled.scrub_begun", "VmBackup.scrubbed", "VmBackup.scrub_due"),
     "Alert.timestamp",

@@ -28,7 +28,7 @@ from shared.xenapi.refs import (
     derive,
     derive_ref,
 )
-from shared.xenapi.vm_keys import REPLICA_OF, REPLICATES
+from shared.xenapi.vm_keys import REPLICA_OF
 from tests.support.facts import HOST, VM, VM_UUID, a_pool, host_uuid, vm_created
 from tests.support.spec import Example, given
 from tests.support.storage import SR, an_sr, record
@@ -56,8 +56,6 @@ VALUES: Final[dict[str, Any]] = {
     "other_config:stop-at": "19:00",
     "blocked_operations": {"clean_reboot": "not now"},
     "other_config:default_template": "true",
-    f"other_config:{REPLICA_OF}": "rome",
-    f"other_config:{REPLICATES}": "uuid",
     # Settings, which have no row.
     "VCPUs_max": 7,
     "other_config:mine": "kept",

@@ -8,6 +8,7 @@ import pytest
 from pool_master.core.log import backup_events as bev
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.state_keys import set_state
 from pool_master.core.state.backup import BackupAction, BackupWork
 from pool_master.core.vm.backup_schedules import late_backups, made_again
 from pool_master.core.vm.backups import decide_scheduled
@@ -154,7 +155,7 @@ def test_a_schedule_is_for_vms_by_tag_by_uuid_or_for_all(
 
 
 def test_a_copy_that_proves_a_backup_is_not_backed_up() -> None:
-    example = scheduled(TARGET, other_config={"backup-check": "store"})
+    example = scheduled(TARGET).and_given(set_state(VM, "job", "backup-check store"))
     assert example.answer("VM_backup.get_scheduled_VMs") == ()
 
 

@@ -147,8 +147,9 @@ def test_the_working_snapshots_for_a_former_site_are_deleted(site: str) -> None:
     example = call(a_disk(hosts=1), "VM.replicate_to_pool", VM, "attic", 900, [24, 7])
     label = SITE_SNAPSHOT.format("attic")
     take_snapshots(example, label, label + MAKING)
-    call(example, "VM.add_to_other_config", VM, COPIED, VM_UUID)
     take_snapshots(example, label)
+    last = example.pool.linked("VM.snapshots", VM)[-1]
+    call(example, "VM.add_to_other_config", last, COPIED, VM_UUID)
     assert len(remaining(example)) == 3
     call(example, "VM.replicate_to_pool", VM, site)
     assert remaining(example) == [label], "the snapshot that is a replica"

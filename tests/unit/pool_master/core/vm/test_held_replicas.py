@@ -8,6 +8,7 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.subject_events import SubjectCreated
+from pool_master.core.rules.state_keys import state_keys
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.subject import SubjectConfig
@@ -64,7 +65,7 @@ def completed(example: Example, number: int, **asked: Any) -> Example:
 def kept(example: Example) -> list[str]:
     """The originals of the complete replicas, the newest first."""
     found = complete_replicas(example.pool, example.pool.vms[replica_of(example)])
-    return [each.config.other_config[COPIED] for each in found]
+    return [state_keys(each)[COPIED] for each in found]
 
 
 def pruned(example: Example) -> Example:
@@ -126,7 +127,7 @@ def test_the_same_is_complete_once_and_no_later_one_is_passed_off_as_older() -> 
     for number, moment in ((2, now - timedelta(days=9)), (3, now + timedelta(days=9))):
         example = completed(example, number, moment=moment)
     found = complete_replicas(example.pool, example.pool.vms[replica_of(example)])
-    moments = [each.config.other_config[MOMENT] for each in found]
+    moments = [state_keys(each)[MOMENT] for each in found]
     assert moments == [f"{now:%Y-%m-%dT%H:%M:%SZ}"] * 3
 
 

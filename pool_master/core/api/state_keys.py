@@ -1,0 +1,66 @@
+"""Guards the keys of `other_config` that show the pool's own state (I36).
+
+`add_to_other_config` and `remove_from_other_config` change that state only for a pool-operator,
+and for a second site's account as far as rules/replicator.py allows. `set_other_config` never
+changes it, so a client that replaces the whole map cannot lose or repeat an order.
+"""
+
+from dataclasses import replace
+from typing import Any, Final
+
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.rules.roles import assert_role
+from pool_master.core.rules.state_keys import (
+    is_trusted,
+    shown_other_config,
+    state_keys,
+    without_state_keys,
+)
+from pool_master.core.schema.datamodel import Field, Message
+from pool_master.core.state.pool import Pool
+from shared.xenapi.enums import Role
+from shared.xenapi.errors import InvalidValue
+from shared.xenapi.vm_keys import JOB_KEYS, is_state_key
+
+CLASSES_WITH_STATE: Final = ("VM", "VDI", "network")
+_WRITERS: Final = ("set_other_config", "add_to_other_config", "remove_from_other_config")
+
+
+def showing_state(class_name: str, field: Field) -> Field:
+    """Return a field of a class; `other_config` also shows the pool's own state."""
+    has_state = class_name in CLASSES_WITH_STATE and field.name == "other_config"
+    return replace(field, derive=shown_other_config) if has_state else field
+
+
+def guarding_state(class_name: str, message: Message) -> Message:
+    """Return a message of a class; a writer of `other_config` checks the pool's own keys."""
+    decide = message.decide
+    if class_name not in CLASSES_WITH_STATE or message.name not in _WRITERS or decide is None:
+        return message
+
+    def assert_trusted(context: Context, key: str) -> None:
+        if not is_trusted(context.actor):
+            permission = f"{class_name}.{message.name}/key:{key}"
+            assert_role(Role(context.actor.role), Role.POOL_OPERATOR, permission)
+
+    def decide_guarded(pool: Pool, request: Any, context: Context) -> list[ev.Event]:
+        record = pool.tables[class_name].get(request.self)
+        if record is None:
+            return decide(pool, request, context)
+        state = state_keys(record)
+        if message.name == "set_other_config":
+            for key, value in request.value.items():
+                if is_state_key(key) and value != state.get(key):
+                    assert_trusted(context, key)
+            value = {**without_state_keys(request.value), **state}
+            return decide(pool, replace(request, value=value), context)
+        if not is_state_key(request.key):
+            return decide(pool, request, context)
+        assert_trusted(context, request.key)
+        if message.name == "add_to_other_config" and request.key in JOB_KEYS:
+            why = "only the pool sets it, when a job creates an object; use another key"
+            raise InvalidValue(f"other_config:{request.key}", f"{request.value} ({why})")
+        return decide(pool, request, context)
+
+    return replace(message, decide=decide_guarded)

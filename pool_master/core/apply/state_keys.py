@@ -1,0 +1,214 @@
+"""Moves the pool's own state from keys of `other_config` and from names into typed fields (I36).
+
+Logs of version 0.1.0 hold this state as keys that any vm-admin could write, and trusted clients
+still send it in that form. A value counts only if its event came from the pool itself, from a
+role that cannot have a scope, or from the message that maintains the value. The log records the
+actor and the message of every event, so each master computes the same state.
+
+An untrusted key stays in the stored map, where it has no effect. A trusted client that later
+wrote the whole map back has therefore not changed that key, and does not make it count.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Final, TypeVar
+
+from pool_master.core.log import events as ev
+from pool_master.core.rules.state_keys import (
+    NO_REPLICA,
+    Stateful,
+    is_trusted,
+    job_of_clone,
+    state_keys,
+    with_replica_keys,
+)
+from pool_master.core.state import arguments as args
+from pool_master.core.state.changed import changed
+from pool_master.core.state.network import Network
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.replication import FailoverRequest
+from pool_master.core.state.storage import StorageOperationRecord, Vdi
+from pool_master.core.state.subject import Actor
+from pool_master.core.state.vm import Vm
+from shared.protocol.codec import moment_from_us
+from shared.xenapi.vm_keys import (
+    BACKUP_CHECK,
+    BACKUP_SNAPSHOT,
+    CHECK_SUFFIX,
+    COPIED,
+    JOB_KEYS,
+    KEPT_UNTIL,
+    MOMENT,
+    NUMBER,
+    REPLICA_OF,
+    REPLICATES,
+    SITE_WANTED,
+    WORKING_SNAPSHOT,
+    is_state_key,
+    job_id,
+)
+
+Record = TypeVar("Record", bound=Stateful)
+Created = TypeVar("Created", Vdi, Network)
+
+# The keys whose values these messages compute, whatever the caller's role is.
+_MAINTAINED: Final = {
+    "VM.hold_replica": (REPLICA_OF,),
+    "VM.complete_replica": (COPIED, MOMENT, NUMBER, KEPT_UNTIL),
+}
+# The messages whose whole map removes the keys that it lacks.
+_REPLACING: Final = ("set_other_config", "release_replica")
+# Any other removal counts whatever its author was, because it only makes the pool do less.
+_RETENTION_KEYS: Final = (MOMENT, NUMBER, KEPT_UNTIL)
+
+
+def method_of(label: str) -> str:
+    """Return the message that an event's cause or a task's name stands for."""
+    return label.removeprefix("Async.")
+
+
+def after_edit(
+    old: Record,
+    new: Record,
+    event: ev.FieldSet | ev.MapKeySet | ev.MapKeyRemoved,
+    recorded: ev.Recorded,
+) -> Record:
+    """Return an object whose `other_config` an event has changed, with the state that this sets."""
+    shown, trusted = state_keys(old), is_trusted(recorded.actor)
+    method, stored = method_of(recorded.cause), new.config.other_config
+    if isinstance(event, ev.FieldSet):
+        known = old.config.other_config
+        given = {k: v for k, v in stored.items() if v not in {known.get(k), shown.get(k)}}
+        removed = [k for k in shown if k not in stored] if method.endswith(_REPLACING) else []
+    elif isinstance(event, ev.MapKeySet):
+        given, removed = {event.key: event.value}, []
+    else:
+        given, removed = {}, [event.key] if event.key in shown else []
+    # An object belongs to a job only from its creation.
+    keys = {k: v for k, v in given.items() if trusted and is_state_key(k) and k not in JOB_KEYS}
+    keys |= {key: stored[key] for key in _MAINTAINED.get(method, ()) if key in stored}
+    is_released = trusted or REPLICA_OF in removed
+    keys |= {key: "" for key in removed if is_released or key not in _RETENTION_KEYS}
+    return _with_keys(new, keys, recorded) if keys or shown else new
+
+
+def after_rename(vm: Vm, recorded: ev.Recorded) -> Vm:
+    """Return a renamed VM. A working snapshot that a user renames is no longer the job's."""
+    if not (vm.job and vm.is_a_snapshot):
+        return vm
+    name = vm.config.name_label
+    is_kept = name == vm.job or (is_trusted(recorded.actor) and WORKING_SNAPSHOT.fullmatch(name))
+    return changed(vm, job=name if is_kept else "")
+
+
+def after_revert(vm: Vm, snapshot: Vm | None) -> Vm:
+    """Return a reverted VM: its disks hold what the snapshot's do, but it never becomes a replica."""
+    disks = snapshot.held_replica if snapshot else None
+    if disks is None and vm.held_replica is None:
+        return vm
+    source = (vm.held_replica or NO_REPLICA).source if REPLICA_OF in vm.config.other_config else ""
+    replica = changed(disks or NO_REPLICA, source=source)
+    return _without_shown(changed(vm, held_replica=None if replica == NO_REPLICA else replica))
+
+
+def new_vm_state(pool: Pool, vm: Vm, recorded: ev.Recorded) -> Vm:
+    """Return a new VM with the state that the call which created it gives it."""
+    stored, name = vm.config.other_config, vm.config.name_label
+    operation = _operation_creating(pool, vm.ref)
+    method, actor = _caller(pool, operation, recorded)
+    if method == "VM.hold_replica" and REPLICA_OF in stored:
+        return _with_keys(vm, {REPLICA_OF: stored[REPLICA_OF]}, recorded)
+    if method == "VM.import_record" and is_trusted(actor):
+        # Only 0.1.0 logged such keys. A backup's own record can hold a forged one.
+        keys = [key for key in JOB_KEYS if key != BACKUP_CHECK or name.endswith(CHECK_SUFFIX)]
+        return _with_job(vm, keys)
+    if method == "VM.clone" and operation and (source := pool.vms.get(operation.vm)):
+        return changed(vm, job=job_of_clone(pool, source, name, actor))
+    return vm
+
+
+def new_snapshot_state(pool: Pool, snapshot: Vm, recorded: ev.Recorded) -> Vm:
+    """Return a new snapshot with the state that the call which created it gives it."""
+    origin, name = pool.vms[snapshot.snapshot_of], snapshot.config.name_label
+    operation = _operation_creating(pool, snapshot.ref)
+    method, actor = _caller(pool, operation, recorded)
+    if method == "VM.complete_replica":
+        return _without_shown(changed(snapshot, held_replica=origin.held_replica))
+    if method == "VM.snapshot" and _is_working_snapshot(pool, name, actor):
+        return changed(snapshot, job=name)
+    copied = snapshot.config.other_config.get(REPLICATES, "")
+    is_inherited = operation or copied == origin.config.other_config.get(REPLICATES)
+    if copied and not is_inherited and (is_trusted(actor) or method == "VM.add_replica"):
+        return _without_shown(changed(snapshot, replicates=copied))
+    return snapshot
+
+
+def new_object_state(pool: Pool, record: Created, recorded: ev.Recorded) -> Created:
+    """Return a new disk or network with the job that a trusted caller of `create` has named."""
+    if not any(key in record.config.other_config for key in JOB_KEYS):
+        return record
+    method, actor = _caller(pool, _operation_creating(pool, record.ref), recorded)
+    is_named = method in {"VDI.create", "network.create"} and is_trusted(actor)
+    return _with_job(record, JOB_KEYS) if is_named else record
+
+
+def _operation_creating(pool: Pool, ref: str) -> StorageOperationRecord | None:
+    for operation in pool.operations.values():
+        if not isinstance(operation, StorageOperationRecord):
+            continue
+        if isinstance(operation.arguments, args.Clone) and operation.arguments.new_vm == ref:
+            return operation
+        if any(disk.vdi == ref for disk in operation.new_disks):
+            return operation
+    return None
+
+
+def _caller(
+    pool: Pool, operation: StorageOperationRecord | None, recorded: ev.Recorded
+) -> tuple[str, Actor]:
+    """Return the message and the actor that asked for an object; a host only reports it."""
+    task = pool.tasks.get(operation.task) if operation else None
+    if task is None:
+        return method_of(recorded.cause), recorded.actor
+    return method_of(task.name_label), task.owner
+
+
+def _is_working_snapshot(pool: Pool, name: str, actor: Actor) -> bool:
+    """Return whether a snapshot is a job's. Lower roles can run backups only to their own stores."""
+    if not WORKING_SNAPSHOT.fullmatch(name):
+        return False
+    if is_trusted(actor):
+        return True
+    schedules = (each for record in pool.pools.values() for each in record.schedules.values())
+    is_scheduled = any(
+        name.startswith(BACKUP_SNAPSHOT.format(x.store)) for x in schedules if x.store
+    )
+    return name.startswith(BACKUP_SNAPSHOT.format("")) and not is_scheduled
+
+
+def _with_job(record: Record, keys: Iterable[str]) -> Record:
+    stored = record.config.other_config
+    job = next((job_id(key, stored[key]) for key in keys if stored.get(key)), "")
+    return _without_shown(changed(record, job=job)) if job else record
+
+
+def _with_keys(record: Record, keys: Mapping[str, str], recorded: ev.Recorded) -> Record:
+    """Return the record after these keys are set; "" removes one."""
+    fields: dict[str, object] = {} if keys.keys().isdisjoint(JOB_KEYS) else {"job": ""}
+    if isinstance(record, Vm):
+        fields["held_replica"] = with_replica_keys(record.held_replica, keys)
+        fields["replicates"] = keys.get(REPLICATES, record.replicates)
+        if SITE_WANTED in keys:
+            action, _, made = keys[SITE_WANTED].partition(" ")
+            at, identity = moment_from_us(recorded.time_us), f"{record.uuid}/{recorded.sequence}"
+            request = FailoverRequest(id=identity, action=action, made=made, requested_at=at)
+            fields["failover_request"] = request if action else None
+    return _without_shown(changed(record, **fields))
+
+
+def _without_shown(record: Record) -> Record:
+    """Return the record without stored keys that its typed fields hold now."""
+    stored, shown = record.config.other_config, state_keys(record)
+    rest = {key: value for key, value in stored.items() if shown.get(key) != value}
+    if len(rest) == len(stored):
+        return record
+    return changed(record, config=changed(record.config, other_config=rest))

@@ -1,0 +1,139 @@
+"""Shows the pool's own state as keys of `other_config`, and reads such keys (I36, ADR 69).
+
+Version 0.1.0 stored this state in `other_config`, which every vm-admin can write. It is now in
+typed fields: `job`, `held_replica`, `failover_request` and `replicates`. Clients, and second sites
+that run 0.1.0, still see the old keys, because `other_config` is computed from those fields.
+
+A stored key with one of these names has no effect and is never shown.
+"""
+
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Final
+
+from msgspec import to_builtins
+
+from pool_master.core.log.events import FieldSet
+from pool_master.core.state.changed import changed
+from pool_master.core.state.network import Network
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.replication import HeldReplica
+from pool_master.core.state.storage import Vdi
+from pool_master.core.state.subject import Actor, ActorKind
+from pool_master.core.state.vm import Vm
+from shared.protocol.codec import EPOCH
+from shared.xenapi.enums import SCOPED_ROLES
+from shared.xenapi.vm_keys import (
+    BACKUP_CHECK,
+    COPIED,
+    HOLDS,
+    JOB_KEYS,
+    KEPT_UNTIL,
+    MOMENT,
+    NUMBER,
+    REPLICA_OF,
+    REPLICATES,
+    SITE_WANTED,
+    TEST_FAILOVER_SUFFIX,
+    is_state_key,
+    job_id,
+)
+
+# The records that have such state.
+Stateful = Vm | Vdi | Network
+NO_REPLICA: Final = HeldReplica()
+_NUMBER_DIGITS_MAX: Final = 15
+_YEAR_MAX: Final = 9000
+
+
+def is_trusted(actor: Actor) -> bool:
+    """Return whether an actor may write the pool's own state; no role that can have a scope may."""
+    return actor.kind is not ActorKind.USER or actor.role not in SCOPED_ROLES
+
+
+def shown_other_config(_pool: object, record: Stateful) -> Mapping[str, str]:
+    """Return `other_config` as clients see it: the users' keys, and the pool's own state."""
+    stored, state = record.config.other_config, state_keys(record)
+    if not state and not any(map(is_state_key, stored)):
+        return stored
+    return {**without_state_keys(stored), **state}
+
+
+def without_state_keys(other_config: Mapping[str, str]) -> dict[str, str]:
+    """Return the keys that belong to users."""
+    return {key: value for key, value in other_config.items() if not is_state_key(key)}
+
+
+def state_keys(record: Stateful) -> dict[str, str]:
+    """Return the pool's own state of an object as keys of `other_config`."""
+    keys = {}
+    if record.job:
+        kind, _, identity = record.job.partition(" ")
+        keys = {kind: identity} if kind in JOB_KEYS else {}
+    if not isinstance(record, Vm):
+        return keys
+    if record.replicates:
+        keys[REPLICATES] = record.replicates
+    if request := record.failover_request:
+        keys[SITE_WANTED] = f"{request.action} {request.made}".rstrip()
+    return keys | _replica_keys(record.held_replica) if record.held_replica else keys
+
+
+def _replica_keys(replica: HeldReplica) -> dict[str, str]:
+    keys = {
+        REPLICA_OF: replica.source,
+        COPIED: replica.copied,
+        MOMENT: _format_time(replica.moment),
+        NUMBER: str(replica.number or ""),
+        KEPT_UNTIL: _format_time(replica.kept_until),
+        **{HOLDS + device: content for device, content in replica.holds.items()},
+    }
+    return {key: value for key, value in keys.items() if value}
+
+
+def with_replica_keys(old: HeldReplica | None, keys: Mapping[str, str]) -> HeldReplica | None:
+    """Return a replica's state after these keys are set; "" or an unreadable value clears one."""
+    new = {**_replica_keys(old or NO_REPLICA), **keys}
+    number = new.get(NUMBER, "")
+    is_number = number.isascii() and number.isdecimal() and len(number) <= _NUMBER_DIGITS_MAX
+    replica = HeldReplica(
+        source=new.get(REPLICA_OF, ""),
+        copied=new.get(COPIED, ""),
+        moment=_parse_time(new.get(MOMENT, "")),
+        number=int(number) if is_number else 0,
+        kept_until=_parse_time(new.get(KEPT_UNTIL, "")),
+        holds={k.removeprefix(HOLDS): v for k, v in new.items() if v and k.startswith(HOLDS)},
+    )
+    return None if replica == NO_REPLICA else replica
+
+
+def job_of_clone(pool: Pool, source: Vm, name: str, actor: Actor) -> str:
+    """Return the test failover for which a complete replica is cloned, or "" for any other clone."""
+    origin = pool.vms.get(source.snapshot_of) if source.held_replica else None
+    if origin is None or not (is_trusted(actor) and name.endswith(TEST_FAILOVER_SUFFIX)):
+        return ""
+    return job_id(BACKUP_CHECK, origin.uuid)
+
+
+def set_state(vm: str, field: str, value: object) -> FieldSet:
+    """Return the event that sets one of a VM's typed fields."""
+    return FieldSet(object_class="VM", ref=vm, field=field, value=to_builtins(value))
+
+
+def change_replica(vm: Vm, **changes: object) -> FieldSet:
+    """Return the event that changes members of a VM's `held_replica`."""
+    return set_state(vm.ref, "held_replica", changed(vm.held_replica or NO_REPLICA, **changes))
+
+
+def _format_time(moment: datetime) -> str:
+    return "" if moment == EPOCH else f"{moment:%Y-%m-%dT%H:%M:%SZ}"
+
+
+def _parse_time(text: str) -> datetime:
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        return EPOCH
+    if not EPOCH.year <= moment.year < _YEAR_MAX:
+        return EPOCH
+    return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)

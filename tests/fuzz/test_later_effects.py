@@ -1,0 +1,217 @@
+"""Nothing that a scoped user writes makes the pool or a job harm other users later (I32, I36).
+
+The jobs are the real code of `vmpool work`, which calls a simulated pool as root.
+"""
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import orjson
+import pytest
+
+from cli.backup.verify import Signs, remove_marked
+from cli.engine import run
+from cli.site import test_failover as failover_test
+from cli.site import wanted
+from client.errors import Refused
+from client.output import progress
+from client.output.render import Terminal
+from client.pool_client import PoolClient
+from client.work import queue_of
+from pool_master.shell.http.calls import Success
+from shared.xenapi import vm_keys as keys
+from shared.xenapi.work import TEST_FAILOVER, UNPLANNED_FAILOVER, FailoverWork
+from simulator.clients import client as simulated
+from simulator.clients.client import NEW_VM
+from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
+from tests.fuzz.test_rights_for_some_vms import Attack
+from tests.sim.sites_client import target_of
+from tests.support.other_config_keys import keys_read
+from tests.support.scopes import Teams, two_teams
+
+UUID: Final = "11111111-2222-3333-4444-555555555555"
+SITE_LABEL: Final = keys.SITE_SNAPSHOT.format("attic")
+ORDERS: Final = {
+    keys.SITE_WANTED: TEST_FAILOVER,
+    keys.REPLICA_OF: "attic",
+    keys.COPIED: UUID,
+    keys.MOMENT: "2026-01-01T00:00:00Z",
+    keys.BACKUP_CHECK: UUID,
+    keys.BACKUP_RESTORE: UUID,
+    keys.REPLICATES: UUID,
+    f"{keys.HOLDS}0": UUID,
+}
+
+
+class Runner(PoolClient):
+    """The job runner's client. It also replaces the module `time`."""
+
+    def __init__(self, teams: Teams) -> None:
+        super().__init__(target_of("pool"))
+        self._pool = teams.pool
+
+    def call(self, method: str, *parameters: Any) -> Any:
+        try:
+            return self._pool.call(method, *orjson.loads(orjson.dumps(parameters)))
+        except simulated.Refused as refused:
+            raise Refused(refused.description) from refused
+
+    def forget(self) -> None:
+        """Do nothing: there is no connection."""
+
+    def monotonic(self) -> float:
+        return 0.0
+
+    def sleep(self, seconds: float) -> None:
+        self._pool.wait(seconds)
+
+
+class SharingAttack(Attack):
+    """An administrator also lets Anna's VMs share a disk of another user's VM, read-only."""
+
+    def __init__(self, teams: Teams) -> None:
+        call = teams.pool.call
+        shared = call("VDI.create", {**NEW_DISK, "SR": teams.pool.sr, "read_only": True})
+        self.borrowed = (shared,)
+        for vm in (teams.db, teams.web):
+            call("VBD.create", _drive(vm, shared, 1))
+        super().__init__(teams)
+        self.runner = Runner(teams)
+
+    def attach_borrowed(self, vm: str) -> None:
+        for number, vdi in enumerate(self.borrowed, 5):
+            self.teams.pool.call("VBD.create", _drive(vm, vdi, number))
+
+    def assert_others_unharmed(self) -> None:
+        self.teams.pool.wait(30.0)
+        assert {*self.borrowed} <= {*self.teams.pool.records("VDI")}
+        assert self.of_others() == self.before
+        self.teams.assert_well("Anna's orders")
+
+
+def _drive(vm: str, vdi: str, number: int) -> dict[str, Any]:
+    return {**NEW_DRIVE, "VM": vm, "VDI": vdi, "mode": "RO", "userdevice": str(number)}
+
+
+@pytest.fixture
+def attack(monkeypatch: pytest.MonkeyPatch) -> Iterator[SharingAttack]:
+    with two_teams() as teams:
+        made = SharingAttack(teams)
+        for module in (progress, wanted):
+            monkeypatch.setattr(module, "time", made.runner)
+        yield made
+
+
+def test_no_key_or_name_gives_the_pool_an_order(attack: SharingAttack) -> None:
+    anna, pool = attack.anna, attack.teams.pool
+    own = attack.own()
+    made = anna.call("VM.create", {**NEW_VM, "other_config": ORDERS})
+    disk = anna.call("VDI.create", {**NEW_DISK, "SR": pool.sr, "other_config": ORDERS})
+    for key, value in {**dict.fromkeys(keys_read(), UUID), **ORDERS}.items():
+        for name, ref in own.items():
+            for answer in (
+                anna.ask(f"{name}.add_to_other_config", ref, key, value),
+                anna.ask(f"{name}.set_other_config", ref, {key: value}),
+            ):
+                is_guarded = keys.is_state_key(key) and name in {"VM", "VDI"}
+                assert not (is_guarded and isinstance(answer, Success)), (name, key)
+    snapshots = [anna.call("VM.snapshot", vm, SITE_LABEL) for vm in (own["VM"], made)]
+    snapshots.append(anna.call("VM.snapshot", own["VM"], "mine"))
+    anna.call("VM.set_name_label", snapshots[-1], SITE_LABEL + keys.MAKING)
+    # An administrator who clones or edits her objects does not confirm her keys.
+    clone = pool.call("VM.clone", made, "web" + keys.TEST_FAILOVER_SUFFIX)
+    pool.call("VM.set_other_config", made, pool.call("VM.get_other_config", made))
+    for vm in (made, *snapshots):
+        attack.attach_borrowed(vm)
+
+    assert queue_of(attack.runner) == []
+    for key in keys.JOB_KEYS:
+        remove_marked(attack.runner, key, UUID)
+    assert run.unfinished(attack.runner, own["VM"], SITE_LABEL) == []
+
+    attack.assert_others_unharmed()
+    records = pool.records("VM") | pool.records("VDI")
+    assert {made, disk, clone, *snapshots} <= records.keys()
+    assert not any(
+        x["job"] or any(map(keys.is_state_key, x["other_config"])) for x in records.values()
+    )
+
+
+@pytest.mark.parametrize("by", ["pool", "job"])
+def test_a_working_snapshot_is_deleted_without_the_disks_that_a_user_has_attached(
+    attack: SharingAttack, by: str
+) -> None:
+    pool, vm = attack.teams.pool, attack.own()["VM"]
+    pool.call("VM.replicate_to_pool", vm, "attic", 0, [1])
+    before = {*pool.records("VDI")}
+    snapshot = pool.call("VM.snapshot", vm, SITE_LABEL)
+    own_disk, spare = (
+        attack.teams.disk_of(snapshot),
+        attack.anna.call("VDI.create", {**NEW_DISK, "SR": pool.sr}),
+    )
+    attack.attach_borrowed(snapshot)
+    attack.anna.call("VBD.create", _drive(snapshot, spare, 9))
+
+    if by == "pool":
+        pool.call("VM.replicate_to_pool", vm, "", 0, [1])
+    else:
+        run._prune(attack.runner, vm, SITE_LABEL, but=[])
+
+    attack.assert_others_unharmed()
+    assert snapshot not in pool.records("VM")
+    assert own_disk not in pool.records("VDI")
+    assert {*before, spare} <= {*pool.records("VDI")}
+
+
+def a_replica(teams: Teams) -> str:
+    """Return the replica of one of Anna's VMs in another pool; it has a complete replica."""
+    call = teams.pool.call
+    call("VM.hold_replica", UUID, {**NEW_VM, "name_label": "shop", "tags": ["web"]}, "attic", False)
+    vm = str(call("VM.get_by_uuid", UUID))
+    call("VM.hold_disks", vm, {"0": {"size": NEW_DISK["virtual_size"]}})
+    call("VM.complete_replica", vm, UUID, "20260101T00:00:00Z")
+    return vm
+
+
+def test_a_test_failover_deletes_only_its_own_clone(
+    attack: SharingAttack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    anna, pool, vm = attack.anna, attack.teams.pool, a_replica(attack.teams)
+    namesake = anna.call("VM.create", {**NEW_VM, "name_label": "shop" + keys.TEST_FAILOVER_SUFFIX})
+    attack.attach_borrowed(namesake)
+    before = {*pool.records("VM")}, {x for x, vdi in pool.records("VDI").items() if vdi["managed"]}
+
+    def interfere(_client: PoolClient, clone: str, *_: object) -> str:
+        anna.call("VM.hard_shutdown", clone)
+        attack.attach_borrowed(clone)
+        anna.call("VM.set_blocked_operations", clone, {"destroy": "mine"})
+        return "it has booted"
+
+    monkeypatch.setattr(failover_test, "sign_of_life", interfere)
+    failover_test.boot_replica(attack.runner, Terminal(is_json=True), vm, Signs())
+
+    attack.assert_others_unharmed()
+    disks = {x for x, vdi in pool.records("VDI").items() if vdi["managed"]}
+    assert ({*pool.records("VM")}, disks) == before
+
+
+def test_a_replica_loses_no_disk_of_others_and_no_user_takes_over_its_failover(
+    attack: SharingAttack,
+) -> None:
+    anna, pool, vm = attack.anna, attack.teams.pool, a_replica(attack.teams)
+    attack.attach_borrowed(vm)
+    pool.call("VM.hold_disks", vm, {"0": {"size": NEW_DISK["virtual_size"]}})
+    assert anna.refusal("VM.request_failover", vm, UNPLANNED_FAILOVER, "")[0].endswith("DENIED")
+    forged = anna.call("task.create", "Failing over shop", UUID)
+    pool.call("VM.request_failover", vm, UNPLANNED_FAILOVER, "")
+    # A client that replaces the whole map removes neither the replica nor the request.
+    anna.call("VM.set_other_config", vm, {"mine": "kept"})
+    assert anna.refusal("VM.remove_from_other_config", vm, keys.SITE_WANTED)[0].endswith("DENIED")
+
+    (work,) = queue_of(attack.runner)
+    assert isinstance(work, FailoverWork)
+    wanted.do_what_is_wanted(attack.runner, work)
+
+    assert pool.record("VM", vm)["power_state"] == "Running"
+    assert [pool.record("task", x)["status"] for x in (forged, work.task)] == ["pending", "success"]
+    attack.assert_others_unharmed()

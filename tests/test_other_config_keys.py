@@ -1,0 +1,63 @@
+"""Every key of `other_config` that the product reads is classified by who may write it (I36).
+
+Before you read a new key, decide which group it belongs to. State that the pool or a job writes
+and later acts on belongs into a typed field instead (ADR 69).
+"""
+
+from typing import Final
+
+from pool_master.core.api.classes import message_table
+from pool_master.core.rules.protected import KEY_ROLES
+from shared.protocol.settings import SETTINGS
+from shared.xenapi.enums import SCOPED_ROLES
+from shared.xenapi.vm_keys import is_state_key
+from tests.support.other_config_keys import keys_in, keys_read
+
+# Any user who has the object can write these keys. Each value says why that is harmless.
+USER_KEYS: Final = {
+    "auto_poweron": "starts only this VM, which its user may do",
+    "start-at": "starts only this VM, which its user may do",
+    "stop-at": "stops only this VM, which its user may do",
+    "ready-port": "is awaited only by VMs that a pool-operator has made need this one",
+    "ready-wait-s": "is awaited only by VMs that a pool-operator has made need this one",
+    "backup-expect": "decides only this VM's boot check, and is matched in linear time",
+    "maintenance-window": "on a VM, silences only the alerts about that VM",
+    "mac_seed": "generates MAC addresses, which the user may also choose",
+    "disks": "is read by VM.provision, with the caller's rights",
+    "postinstall": "names a program that root has installed for this purpose",
+    "owner": "never selects an ISO or a disk that another VM has",
+    "destroy_at_end": "has the effect of task.destroy, which the task's owner may call",
+}
+# A change of these keys can move an object into a scope; rules/scopes.py checks that (I32).
+SCOPE_KEYS: Final = ("folder", "scope")
+# These keys are read only on classes that no role with a scope can write.
+OPERATOR_KEYS: Final = {
+    "subject-is-group": ("subject",),
+    "assume_network_is_shared": ("network",),
+    **{x.key: x.classes for x in SETTINGS if {"VM", "VDI", "VBD", "VIF"}.isdisjoint(x.classes)},
+}
+
+
+def test_every_key_that_is_read_is_classified() -> None:
+    read = keys_read()
+    classified = {*USER_KEYS, *SCOPE_KEYS, *OPERATOR_KEYS, *KEY_ROLES}
+    assert {k: at for k, at in read.items() if k not in classified and not is_state_key(k)} == {}
+    assert classified - read.keys() == set(), "remove keys that are no longer read"
+
+
+def test_no_role_with_a_scope_can_write_the_classes_of_operator_keys() -> None:
+    for key, classes in OPERATOR_KEYS.items():
+        for name in classes:
+            _, message = message_table()[f"{name}.add_to_other_config"]
+            assert message.role not in SCOPED_ROLES, f"{name}: {key}"
+            assert key not in message.key_roles
+
+
+def test_the_search_finds_each_way_to_read_a_key() -> None:
+    source = """
+def read(vm, record, client):
+    config = vm.config.other_config
+    held = client.call("VM.get_other_config", vm)
+    return config.get("a"), "b" in held, record["other_config"][C], vm.other_config[f"{C}-{vm}"]
+"""
+    assert sorted(keys_in(source, {"C": "c"})) == ["a", "b", "c", "c"]

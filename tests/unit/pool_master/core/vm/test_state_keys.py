@@ -1,0 +1,149 @@
+"""A log of 0.1.0 yields the pool's own state from trusted values only, and copies never carry it (I36)."""
+
+from typing import Any, Final
+
+import pytest
+
+from pool_master.core.log import events as ev
+from pool_master.core.rules.state_keys import state_keys
+from pool_master.core.state.replication import HeldReplica
+from shared.xenapi import vm_keys as keys
+from shared.xenapi.refs import SrRef, VdiRef, VmRef
+from shared.xenapi.work import FailoverWork
+from tests.support.facts import OTHER_VM, VM, a_pool, vm_created
+from tests.support.spec import Example, given
+from tests.support.storage import (
+    OTHER_VBD,
+    SECOND,
+    VDI,
+    a_disk,
+    an_sr,
+    record,
+    vbd_created,
+    vdi_created,
+)
+from tests.support.work import queued
+
+UUID: Final = "11111111-2222-3333-4444-555555555555"
+REPLICA: Final = {keys.REPLICA_OF: "home"}
+WANTED: Final = {keys.SITE_WANTED: "test-failover 2026"}
+COMPLETE: Final = {
+    keys.COPIED: UUID,
+    keys.MOMENT: "2026-01-01T00:00:00Z",
+    keys.NUMBER: "7",
+    keys.KEPT_UNTIL: "2026-01-02T00:00:00Z",
+}
+
+
+def logged(example: Example, role: str, cause: str, *events: ev.Event) -> Example:
+    example.record(events, ev.Actor(ev.ActorKind.USER, "user", role=role), cause=cause)
+    return example
+
+
+def whole_map(value: dict[str, str]) -> ev.FieldSet:
+    return ev.FieldSet(object_class="VM", ref=VM, field="other_config", value=value)
+
+
+def one_key(key: str, value: str) -> ev.MapKeySet:
+    return ev.MapKeySet(object_class="VM", ref=VM, field="other_config", key=key, value=value)
+
+
+def old_replica() -> Example:
+    made = vm_created(other_config=REPLICA)
+    return logged(given(*a_pool(1)), "replicator", "VM.hold_replica", made)
+
+
+def old_snapshot(name: str, **config: Any) -> ev.VmCreated:
+    made = vm_created(VmRef("snapshot"), UUID, name_label=name, **config)
+    return ev.VmCreated(
+        vm=made.vm, uuid=UUID, config=made.config, metrics="m", metrics_uuid="m", snapshot_of=VM
+    )
+
+
+def test_replicas_of_an_old_log_keep_their_state() -> None:
+    example, holds = old_replica(), {f"{keys.HOLDS}0": UUID}
+    logged(example, "replicator", "VM.add_to_other_config", one_key(f"{keys.HOLDS}0", UUID))
+    state = REPLICA | holds | COMPLETE
+    snapshot = old_snapshot("db", other_config=state)
+    logged(example, "replicator", "VM.complete_replica", whole_map(state), snapshot)
+    for vm in (example.vm(), example.vm(snapshot.vm)):
+        assert (state_keys(vm), vm.config.other_config) == (state, {})
+        assert record(example, "VM", vm.ref)["other_config"] == state
+    logged(example, "vm-admin", "VM.release_replica", whole_map({}))
+    assert example.vm().held_replica is None
+
+
+@pytest.mark.parametrize(("role", "count"), [("pool-operator", 1), ("vm-power-admin", 0)])
+def test_an_old_request_counts_only_if_an_operator_made_it(role: str, count: int) -> None:
+    example = logged(
+        old_replica(), role, "VM.add_to_other_config", one_key(*WANTED.copy().popitem())
+    )
+    # An administrator and the other pool later wrote the whole map back.
+    logged(example, "pool-admin", "VM.set_other_config", whole_map(REPLICA | WANTED | {"a": "b"}))
+    logged(example, "replicator", "VM.hold_replica", whole_map(REPLICA | WANTED))
+    assert [(x.action, x.made) for x in queued(example, FailoverWork)] == count * [
+        ("test-failover", "2026")
+    ]
+    assert example.vm().held_replica == HeldReplica(source="home")
+
+
+def test_a_vm_that_a_user_stopped_being_a_replica_is_not_overwritten_as_one() -> None:
+    example = logged(old_replica(), "vm-admin", "VM.set_other_config", whole_map({}))
+    assert example.vm().held_replica is None
+
+
+@pytest.mark.parametrize(
+    ("role", "cause", "name", "job"),
+    [
+        ("pool-admin", "VM.import_record", "db (backup check)", "backup-check store"),
+        ("pool-admin", "VM.import_record", "db restored", ""),
+        ("vm-admin", "VM.import_record", "db (backup check)", ""),
+        ("pool-admin", "VM.create", "db (backup check)", ""),
+    ],
+)
+def test_an_old_boot_check_is_recognised_by_its_author(
+    role: str, cause: str, name: str, job: str
+) -> None:
+    made = vm_created(name_label=name, other_config={keys.BACKUP_CHECK: "store"})
+    assert logged(given(*a_pool(1)), role, cause, made).vm().job == job
+
+
+def test_a_working_snapshot_that_a_user_has_renamed_is_not_the_jobs_any_more() -> None:
+    label = keys.SITE_SNAPSHOT.format("attic")
+    example = logged(
+        given(*a_pool(1), vm_created()), "pool-admin", "VM.snapshot", old_snapshot(label)
+    )
+    assert example.vm(VmRef("snapshot")).job == label
+    for name in ("keep this", label):
+        renamed = ev.FieldSet(object_class="VM", ref="snapshot", field="name_label", value=name)
+        logged(example, "vm-admin", "VM.set_name_label", renamed)
+        assert example.vm(VmRef("snapshot")).job == ""
+
+
+@pytest.mark.parametrize("method", ["VM.clone", "VM.snapshot", "import", "restore", "preserve"])
+def test_no_copy_of_a_vm_has_the_pools_state(method: str) -> None:
+    state = REPLICA | COMPLETE | WANTED | {keys.REPLICATES: UUID}
+    example = logged(old_replica(), "pool-admin", "VM.set_other_config", whole_map(state))
+    assert state_keys(example.vm()) == state
+    if method.startswith("VM."):
+        example.when_called(method, VM, "copy").then_so()
+    else:
+        forged = state | dict.fromkeys(keys.JOB_KEYS, UUID)
+        exported = {**record(example, "VM", VM), "other_config": forged}
+        example.when_called("VM.import_record", exported, [], [], {}, "", method).then_so()
+    (copy,) = (vm for vm in example.guests.values() if vm.ref != VM)
+    assert state_keys(copy) == {}
+    assert not any(map(keys.is_state_key, copy.config.other_config))
+
+
+def test_an_iso_or_a_shared_disk_is_never_a_vms_own() -> None:
+    library, iso = SrRef("library"), VdiRef("iso")
+    example = a_disk(
+        *an_sr(1, sr=library, type="iso"),
+        vdi_created(iso, sr=library),
+        vbd_created(SECOND, vdi=iso, userdevice="1"),
+    )
+    assert example.answer("VM.get_own_disks", VM) == (VDI,)
+    assert (
+        example.and_given(vbd_created(OTHER_VBD, vm=OTHER_VM)).answer("VM.get_own_disks", VM) == ()
+    )
