@@ -80,6 +80,7 @@ from shared.process.logs import log_as_json
 from shared.process.precedence import pass_no_precedence_on
 from shared.process.settings import ConfigError
 from shared.process.tls import GUESTS_CA_FILE, TlsSettings
+from shared.protocol.frame_filter import FRAME_FILTER
 from shared.protocol.ha_timeout import TIMEOUT_S_MIN
 from shared.protocol.machine import Machine
 from shared.protocol.messages import LeaseRequest
@@ -205,15 +206,25 @@ async def assembled(config: AgentConfig) -> AsyncIterator[tuple[Agent, list[Loop
             else NO_FOREIGN,
         )
         peers.others = lambda: agent.lease.guard.others
+        filtering = await _filtering(backends, agent)
         measuring = await stack.enter_async_context(_answering(config, bus, backends, agent))
         yield (
             agent,
             [
                 *(measuring.run, partial(agent.shares.run, agent.report_anew)),
-                *backends.chores,
+                *(*backends.chores, *filtering),
                 *_arriving(config, agent),
             ],
         )
+
+
+async def _filtering(backends: Backends, agent: Agent) -> list[Loop]:
+    """Load the frame filter before any guest can start, and return the loops that maintain it."""
+    if backends.frame_filter is None:
+        return []
+    await backends.frame_filter.prepare()
+    agent.capabilities.append(FRAME_FILTER)
+    return [backends.frame_filter.enforce, backends.frame_filter.survey]
 
 
 async def _own_machine(config: AgentConfig, bus: NatsBus) -> Machine:
@@ -271,6 +282,7 @@ async def _answering(
                 *(certificate.answer, commands.answer, commands.collect, probe_storage),
                 *(orders.restart, orders.forward_log),
                 *([backends.move_checks] if backends.move_checks else ()),
+                *([backends.frame_filter.answer] if backends.frame_filter else ()),
             ),
         ):
             yield measuring

@@ -16,7 +16,7 @@ from typing import Final
 from host_agent.core.domains.destinations import is_destination
 from shared.process.settings import ConfigError, load_settings, setting
 from shared.protocol.messages import REPORTS_PER_MESSAGE_MAX
-from shared.protocol.names import is_share
+from shared.protocol.names import is_guest_address, is_share
 
 ENVIRONMENT_PREFIX: Final = "VMPOOL_AGENT_"
 POOL_NAME: Final = re.compile(r"[A-Za-z0-9-]{1,64}")
@@ -133,6 +133,11 @@ class AgentConfig:
         10_809,
         "TCP port, on peer_listen, at which backup programs read snapshots by NBD, open only meanwhile; 0: any free one",
     )
+    protected_addresses: tuple[str, ...] = setting(
+        (),
+        "additional IP addresses that guests on this host must not claim, such as a load balancer's. Write"
+        " ADDRESS%BRIDGE for an address in a subnet in which no host has one",
+    )
     metrics_port: int = setting(0, "port of the Prometheus endpoint on 127.0.0.1; 0: none")
     heartbeat_s: float = setting(0.5, "how often the lease is renewed (seconds)")
     first_lease_s: float = setting(6.0, "lease time until the first grant of a leader (seconds)")
@@ -202,6 +207,9 @@ def _check(config: AgentConfig) -> None:
 
 def _check_values(config: AgentConfig) -> None:
     """Check what holds for all keys of a kind."""
+    for entry in config.protected_addresses:
+        if not is_guest_address(entry.partition("%")[0]):
+            raise ConfigError(f"protected_addresses: {entry!r} is not an IP address")
     for each in fields(config):
         value = getattr(config, each.name)
         if each.name in ABSOLUTE and value and not value.startswith("/"):

@@ -122,6 +122,7 @@ class Agent:
         self._hypervisor, self._peers, self._topics = hypervisor, peers, Topics(config.pool)
         self._reported_vms, self._libraries = ReportedVms(), libraries or IsoLibraries()
         self.shares = shares or Shares()
+        self.capabilities = ["post-install"] if config.postinstall_folder else []
         self._storage_settings = StorageSettings(config, self._libraries)
         self._domains_changed, self._inventory_requested = Notifier(), Notifier()
         self._is_inventory_due, self._is_first_inventory = True, True
@@ -470,7 +471,7 @@ class Agent:
                 address=self._config.address,
                 peer_address=self._peers.address,
                 is_first=self._is_first_inventory,
-                capabilities=("post-install",) if self._config.postinstall_folder else (),
+                capabilities=tuple(self.capabilities),
                 storages=await self._storage_settings.look(),
                 libraries=await self._storage_settings.libraries(),
             )

@@ -1,7 +1,8 @@
 """Creates the hypervisor, storage and consoles that the configuration names."""
 
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
@@ -9,10 +10,13 @@ from urllib.parse import parse_qsl, urlsplit
 
 from host_agent.config import AgentConfig
 from host_agent.core.domains.xml import NAME_PREFIX, domain_name
+from host_agent.core.networks.filter_state import Tap
 from host_agent.shell.arrivals.proxy import DRIVER
 from host_agent.shell.lease.watchdog_pipe import Targets
 from host_agent.shell.machine import boot_time_s
+from host_agent.shell.networks.bridges import can_make_bridges
 from host_agent.shell.networks.forwarding import keep_frames_passing
+from host_agent.shell.networks.frame_filter import FrameFilter, ReadTaps
 from host_agent.shell.networks.interfaces import MachineNetworks
 from host_agent.shell.ports.consoles import Consoles
 from host_agent.shell.ports.hypervisor import Hypervisor
@@ -62,6 +66,8 @@ class Backends:
     power: Power = Power()
     # What the hypervisor does all the time.
     chores: tuple[Callable[[], Coroutine[Any, Any, None]], ...] = ()
+    # None where the agent does not manage the machine's networks.
+    frame_filter: FrameFilter | None = None
 
 
 def choose_backends(config: AgentConfig) -> Backends:
@@ -73,7 +79,8 @@ def choose_backends(config: AgentConfig) -> Backends:
     uri = config.hypervisor_uri
     parts = urlsplit(uri)
     if parts.scheme == "simulated":
-        return _simulated(parts.path, dict(parse_qsl(parts.query)), config.address)
+        backends = _simulated(parts.path, dict(parse_qsl(parts.query)), config.address)
+        return replace(backends, frame_filter=_frame_filter(config, _no_taps))
     if find_spec("libvirt") is None:
         raise ConfigError(f"hypervisor_uri: {parts.scheme} needs {LIBVIRT_PYTHON}")
     # Imported only here, so that the simulation runs without libvirt.
@@ -81,6 +88,7 @@ def choose_backends(config: AgentConfig) -> Backends:
     from host_agent.shell.libvirt.measurements import LibvirtMeter  # noqa: PLC0415
     from host_agent.shell.libvirt.move_checks import MoveChecks  # noqa: PLC0415
     from host_agent.shell.libvirt.settings import LibvirtSettings  # noqa: PLC0415
+    from host_agent.shell.libvirt.taps import list_taps  # noqa: PLC0415
     from host_agent.shell.storage.router import StorageRouter  # noqa: PLC0415
 
     if config.console_folder:
@@ -112,11 +120,27 @@ def choose_backends(config: AgentConfig) -> Backends:
         vtpms=hypervisor.vtpms.copies,
         # Others share this machine's network with what people run beside them.
         chores=(hypervisor.vtpms.run, *[keep_frames_passing] * (uri == DRIVER)),
+        frame_filter=_frame_filter(config, partial(hypervisor.on_libvirt, list_taps)),
         power=machine_power(config.power_command),
         move_checks=MoveChecks(
             hypervisor, console_of(config) if guards_arrivals(config) else None
         ).answer,
     )
+
+
+def filters_frames(config: AgentConfig) -> bool:
+    """Return whether the agent manages the machine's networks, and therefore runs the frame filter."""
+    options = dict(parse_qsl(urlsplit(config.hypervisor_uri).query))
+    has_networks = config.hypervisor_uri == DRIVER or options.get("networks") == "real"
+    return has_networks and can_make_bridges()
+
+
+def _frame_filter(config: AgentConfig, read_taps: ReadTaps) -> FrameFilter | None:
+    return FrameFilter(config, read_taps) if filters_frames(config) else None
+
+
+async def _no_taps() -> dict[str, Tap]:
+    return {}
 
 
 def vtpm_folder(config: AgentConfig) -> str:

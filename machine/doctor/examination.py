@@ -31,6 +31,7 @@ from machine.config.plan import DeployError, plan_in
 from machine.doctor.consoles import check_consoles
 from machine.doctor.disks import disks
 from machine.doctor.findings import Finding
+from machine.doctor.frame_filter import check_frame_filter
 from machine.doctor.frames import leaves
 from machine.doctor.keys import check_keys
 from machine.doctor.own_master import (
@@ -96,6 +97,7 @@ def examine(folder: Path = FOLDER) -> list[Finding]:
             lambda: open_libvirt(host.migrate_uri, _virsh),
             _migration_ports,
             lambda: check_consoles(host.hypervisor_uri),
+            lambda: check_frame_filter(host),
             lambda: programs(host.hypervisor_uri),
             lambda: _storage(host, folder / "plan.json"),
             lambda: qemu_reaches(

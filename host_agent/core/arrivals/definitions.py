@@ -19,7 +19,7 @@ from host_agent.core.domains.destinations import is_memory_address
 from host_agent.core.domains.graphics import with_graphics_sockets
 from host_agent.core.domains.hardware import DEVICES, RANDOMNESS, ZONE, is_harmless
 from host_agent.core.domains.images_xml import Images, with_images
-from host_agent.core.domains.moved_xml import with_console
+from host_agent.core.domains.moved_xml import with_console, without_tap_names
 from host_agent.core.domains.xml import domain_name, read_metadata
 from shared.protocol.migration import Arrival
 from shared.protocol.sr_places import RBD_PREFIX
@@ -65,7 +65,8 @@ def with_own_console(data: bytes, call: Call, file: str) -> bytes:
     for name, text in call.texts:
         if name == _DEFINITION:
             _parsed(text)  # Refuses what libvirt could read differently.
-            data = with_text(data, text, with_graphics_sockets(with_console(text, file)))
+            own = without_tap_names(with_graphics_sockets(with_console(text, file)))
+            data = with_text(data, text, own)
     return data
 
 

@@ -54,6 +54,7 @@ def moved(xml: str, disks: tuple[DiskConfig, ...], nics: tuple[NicConfig, ...] =
     """
     domain: Element = defusedxml.ElementTree.fromstring(xml)
     _remove_chains(domain)
+    _remove_tap_names(domain)
     metadata = read_metadata(xml)
     if (disks or nics) and metadata is not None:
         config = metadata.config
@@ -81,6 +82,13 @@ def with_console(xml: str, file: str) -> str:
     return tostring(domain, encoding="unicode")
 
 
+def without_tap_names(xml: str) -> str:
+    """Return a definition in which libvirt chooses the names of the tap devices."""
+    domain: Element = defusedxml.ElementTree.fromstring(xml)
+    _remove_tap_names(domain)
+    return tostring(domain, encoding="unicode")
+
+
 def pool_disks(xml: str) -> tuple[DiskConfig, ...]:
     """Return the domain's disks as the pool names them: an adopted domain still has their former names, which are links."""
     metadata = read_metadata(xml)
@@ -101,6 +109,13 @@ def _remove_chains(domain: Element) -> None:
     for disk in domain.iterfind("devices/disk"):
         for backing in disk.findall("backingStore"):
             disk.remove(backing)
+
+
+def _remove_tap_names(domain: Element) -> None:
+    """Let libvirt name the tap devices, because the frame filter recognizes new ones by name."""
+    for interface in domain.iterfind("devices/interface"):
+        for target in interface.findall("target") if interface.get("type") != "ethernet" else ():
+            interface.remove(target)
 
 
 def _change_metadata(domain: Element, config: DomainConfig) -> None:

@@ -130,6 +130,16 @@ def changed_nic(xml: str, nic: NicConfig) -> str:
     return ""
 
 
+def read_taps(xml: str) -> dict[str, str]:
+    """Return the names of a running domain's tap devices, by the guest's MAC address."""
+    taps = {}
+    for interface in defusedxml.ElementTree.fromstring(xml).iterfind("devices/interface"):
+        mac, target = interface.find("mac"), interface.find("target")
+        if mac is not None and target is not None and interface.get("type") != "direct":
+            taps[mac.get("address", "").lower()] = target.get("dev", "")
+    return taps
+
+
 def _leads_to(interface: Element) -> tuple[str, ...]:
     source = interface.find("source")
     kind = interface.get("type", "")

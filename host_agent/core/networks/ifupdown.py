@@ -48,6 +48,8 @@ def connected(connection: Connection, interfaces: str) -> Change:
         f"    pre-up {' '.join(command)}{' || true' if command[: len(ADD)] == ADD else ''}"
         for command in by_hand.begin
     ]
+    # After a boot, the bridge exists before the agent can isolate it from its guests.
+    lines.append(f"    up echo 0 > /proc/sys/net/ipv6/conf/{bridge}/accept_ra || true")
     lines += [f"    post-down {' '.join(command)} || true" for command in by_hand.undo]
     text = "\n".join((f"auto {bridge}", f"iface {bridge} inet manual", *lines, ""))
     return Change(

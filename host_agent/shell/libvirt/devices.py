@@ -12,7 +12,7 @@ import libvirt
 import libvirt_qemu
 
 from host_agent.core.domains.errors import IMAGE_MISSING
-from host_agent.core.domains.nic_locks import changed_nic
+from host_agent.core.domains.nic_locks import changed_nic, read_taps
 from host_agent.core.domains.usb_xml import has_device, usb_alias
 from host_agent.core.domains.xml import (
     DomainEmulation,
@@ -26,6 +26,7 @@ from host_agent.shell.libvirt.image_chains import note_disk, use_mirror, use_ove
 from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.settings import assert_there, with_own_images
 from host_agent.shell.networks.bridges import make_bridges
+from host_agent.shell.networks.enforcement import announce_move
 from host_agent.shell.ports.hypervisor import UseMirror, UseOverlays
 from shared.protocol.messages import (
     AttachDisk,
@@ -84,6 +85,7 @@ def _attach_nic(domain: Any, xml: str, nic: NicConfig, emulation: DomainEmulatio
         domain.attachDeviceFlags(nic_xml(nic), _LIVE)
     elif wanted := changed_nic(xml, nic):
         make_bridges((nic,))
+        announce_move(read_taps(xml).get(nic.mac, ""), nic.bridge)
         domain.updateDeviceFlags(wanted, _LIVE)
 
 

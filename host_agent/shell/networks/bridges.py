@@ -1,6 +1,6 @@
 """Lists the host's bridges, and creates the internal ones, which only connect VMs with each other.
 
-Rules: only this file reads /sys/class/net and calls `ip`. Internal bridges are marked by their interface group from the
+Rules: Internal bridges are marked by their interface group from the
 moment of their creation, and are not reported as networks of the host. They stay until the next boot.
 """
 
@@ -16,6 +16,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from host_agent.core.networks.links import INTERNAL_GROUP
+from host_agent.shell.networks.enforcement import answer_only_own_arp, ignore_routers
 from shared.process.programs import failure_of
 from shared.protocol.messages import HostNetwork, NicConfig
 from shared.protocol.names import InterfaceName, checked, is_interface_name
@@ -24,7 +26,7 @@ from shared.xenapi.errors import OperationNotAllowed
 INTERFACES: Final = Path("/sys/class/net")
 VLANS: Final = Path("/proc/net/vlan")
 ETHERNET: Final = "1"
-GROUP: Final = "7463"
+GROUP: Final = str(INTERNAL_GROUP)
 _COMMAND_S_MAX: Final = 10.0
 # Linux's numbers for what is asked of an interface (netdevice(7)).
 _SIOCGIFADDR: Final = 0x8915
@@ -114,6 +116,8 @@ def make_bridges(nics: Iterable[NicConfig]) -> None:
             # Another VM's start may have created it at the same time.
             if why and not (INTERFACES / nic.bridge).exists():
                 raise OperationNotAllowed(f"the bridge {nic.bridge} cannot be made: {why}")
+        ignore_routers(bridge)
+        answer_only_own_arp(bridge)
 
 
 def joined(

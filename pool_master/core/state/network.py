@@ -134,6 +134,13 @@ class VifConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
         tuple[int, ...],
         constructor("the VLANs whose frames pass, 0 for those without a tag; empty: all"),
     ] = ()
+    frame_filter_exempt: Annotated[
+        bool,
+        rw(
+            "vmpool's own: the guest may use the addresses of hosts, masters and storage servers",
+            role=Role.POOL_OPERATOR,
+        ),
+    ] = False
 
 
 class Vif(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

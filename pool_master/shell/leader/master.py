@@ -42,6 +42,7 @@ from pool_master.shell.leader.certificate import note_certificate, report_expiry
 from pool_master.shell.leader.clock_monitor import ClockMonitor
 from pool_master.shell.leader.copies import CopiesBetweenHosts
 from pool_master.shell.leader.floods import report_floods
+from pool_master.shell.leader.frame_filter import FrameFilterSync
 from pool_master.shell.leader.kept_secrets import PoolSecrets
 from pool_master.shell.leader.log_check import report_foreign_records
 from pool_master.shell.leader.notifier import Notifier
@@ -410,6 +411,7 @@ class Master:
             jobs.of(report_masters, writer, self._leadership_transfer().masters, {}),
             jobs.of(forget_removed, writer, parts.master_registry, {}),
             jobs.of(shorten_log, writer, parts.bus, parts.topics, parts.master_registry),
+            jobs.of(FrameFilterSync(writer, hosts, parts.master_registry).poll),
             *map(jobs.of, parts.leaders_jobs),
             OutgoingVms(
                 writer, changes, hosts, parts.authority, masters=parts.master_registry.addresses

@@ -22,6 +22,10 @@ from deploy.lab.preflight import lab_unavailable_reason
 from machine.config.machine_files import SYSTEMD
 from machine.log_store.keeper import DAMAGED, MENDED
 from tests.support.http import downloaded
+from tests.support.lab.hostile_guests import (
+    assert_guest_only_bridges_are_closed,
+    assert_guests_cannot_impersonate,
+)
 from tests.support.lab.machines import CleanMachine, clean_machines
 from tests.support.nfs import serve_by_folder
 from tests.support.pool import meanwhile, until
@@ -68,6 +72,8 @@ def test_a_machine_joins_by_a_token_and_is_removed_by_a_word(
         until(lambda: hosts_with_storage(first) == 2, what="both use it", seconds_max=START_S_MAX)
         (network,) = json.loads(first.vmpool("network", "list", "--json"))
         assert (network["bridge"], len(network["PIFs"])) == ("br0", 2)
+        assert_guests_cannot_impersonate(first, host=second)
+        assert_guest_only_bridges_are_closed(second)
         first.vmpool("vm", "create", "web", "--disk", "16MiB")
         assert "this machine is in a pool" in " ".join(first.run("up").stderr.split())
         (share.parent / "more").mkdir()
@@ -75,7 +81,9 @@ def test_a_machine_joins_by_a_token_and_is_removed_by_a_word(
         until(lambda: hosts_with_storage(first) == 2, what="both use more", seconds_max=START_S_MAX)
         (disk,) = json.loads(first.vmpool("vdi", "list", "--json"))
         first.vmpool("vdi", "migrate", disk["uuid"], "--to", "nas:/more")
-        first.vmpool("sr", "forget", "Shared storage")
+        # The agents restart with the new storage, and a host is offline meanwhile.
+        forget = ("sr", "forget", "Shared storage")
+        until(lambda: first.run(*forget).returncode == 0, what="the old SR is forgotten")
         assert_clients_are_led_from(second, first)
         (second.folder / "etc/vmpool/master.toml").touch()
         until(lambda: not listens(second, 443), what="the port is free for its own master")

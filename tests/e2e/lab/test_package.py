@@ -29,6 +29,7 @@ pytestmark = INSTALLED
 OF_THIS_LAB = (
     *("libvirt:", "while a guest arrives", "nothing sets the clock", "no KVM"),
     *("VMs here reach no network", "qemu-img is not", "swtpm_setup is not"),
+    "the frame filter cannot be loaded",
 )
 
 

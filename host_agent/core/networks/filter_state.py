@@ -1,0 +1,89 @@
+"""The persistent state of a host's frame filter, and the decisions that follow from it.
+
+A storage server or a master can be a guest of the pool, and its frames must pass. Before a server's
+address is protected for the first time, the host therefore asks for it on every port of its bridge.
+A guest is taken for the server only if no other port answers. Neither the guest agent nor the MAC
+address of a VIF is consulted, and an address that is protected is never checked again.
+"""
+
+from collections.abc import Collection, Mapping
+from ipaddress import ip_address
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from host_agent.core.networks.segments import Ip
+from shared.protocol.frame_filter import Attachment, FilterPolicy, GuestNic
+
+
+class Tap(Struct, frozen=True):
+    """The owner of a tap device. `is_foreign` marks a domain that the pool does not manage."""
+
+    nic: GuestNic
+    is_foreign: bool = False
+
+
+class FilterState(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The data that the filter needs after a restart while no leader is reachable.
+
+    Attributes:
+        policy: The last policy from a leader.
+        hosts: The attachments of the other hosts that are protected.
+        servers: The protected addresses of servers, each with the MAC addresses that answered.
+        serving_vms: Guests that were recognized as servers, until the leader has exempted them.
+        resolved: The addresses of each host name at the last successful lookup.
+        twins: For each bridge, the host's other interfaces on the same LAN.
+        addressed: The bridges on which the host has had an address.
+        protects_pool: Other machines' addresses are protected. This is never reset.
+    """
+
+    policy: FilterPolicy = FilterPolicy()
+    hosts: dict[str, tuple[Attachment, ...]] = {}
+    servers: dict[str, tuple[str, ...]] = {}
+    serving_vms: dict[str, str] = {}
+    resolved: dict[str, tuple[str, ...]] = {}
+    twins: dict[str, tuple[str, ...]] = {}
+    addressed: tuple[str, ...] = ()
+    protects_pool: bool = False
+
+    @property
+    def server_macs(self) -> dict[Ip, tuple[str, ...]]:
+        """`servers` with parsed addresses."""
+        return {ip_address(text): macs for text, macs in self.servers.items()}
+
+    def is_exempt(self, tap: Tap) -> bool:
+        """Return whether the frames of a tap device pass unfiltered."""
+        is_server = tap.nic.vm_uuid in self.serving_vms
+        return tap.is_foreign or is_server or tap.nic in self.policy.exempt
+
+
+def with_policy(state: FilterState, policy: FilterPolicy) -> FilterState:
+    """Return the state with a new policy. Its addresses are protected only after the next survey."""
+    exempt = {nic.vm_uuid for nic in policy.exempt}
+    serving = {vm: address for vm, address in state.serving_vms.items() if vm not in exempt}
+    return replace(state, policy=policy, serving_vms=serving)
+
+
+def reported_hosts(state: FilterState, own_uuid: str) -> dict[str, tuple[Attachment, ...]]:
+    """Return the attachments of the other hosts. Those of an unreachable host stay as they were."""
+    return {
+        uuid: state.hosts.get(uuid, ()) if attachments is None else attachments
+        for uuid, attachments in state.policy.hosts.items()
+        if uuid != own_uuid
+    }
+
+
+def find_serving_vms(
+    owners: Mapping[Ip, Mapping[str, str]], taps: Mapping[str, Tap], *, new: Collection[Ip]
+) -> dict[str, str]:
+    """Return the guests that alone answer for a `new` address, each with that address.
+
+    `owners` lists the ports on which each address was claimed.
+    """
+    serving = {}
+    for address, ports in owners.items():
+        claimants = [taps.get(port) for port in ports]
+        vms = {tap.nic.vm_uuid if tap and not tap.is_foreign else "" for tap in claimants}
+        if address in new and len(vms) == 1 and "" not in vms:
+            serving[vms.pop()] = str(address)
+    return serving

@@ -1,0 +1,27 @@
+"""Finds the domain and the interface to which each tap device of the host belongs."""
+
+from typing import Any
+
+import libvirt
+
+from host_agent.core.domains.nic_locks import read_taps
+from host_agent.core.domains.xml import NAME_PREFIX, read_metadata
+from host_agent.core.networks.filter_state import Tap
+from shared.protocol.frame_filter import GuestNic
+
+
+def list_taps(connection: Any) -> dict[str, Tap]:
+    """Return the owners of the tap devices of all running domains, by the device's name."""
+    taps = {}
+    for domain in connection.listAllDomains(libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE):
+        try:
+            xml = domain.XMLDesc(0)
+        except libvirt.libvirtError as error:
+            if error.get_error_code() != libvirt.VIR_ERR_NO_DOMAIN:
+                raise
+            continue
+        # The sender of an arriving guest controls its metadata, but not its name.
+        is_foreign = read_metadata(xml) is None and not domain.name().startswith(NAME_PREFIX)
+        for mac, name in read_taps(xml).items():
+            taps[name] = Tap(GuestNic(domain.UUIDString(), mac), is_foreign=is_foreign)
+    return taps

@@ -1,0 +1,135 @@
+"""Loads the frame filter into the kernel, and applies the settings that it needs on interfaces."""
+
+import hashlib
+import json
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from host_agent.core.networks.frame_rules import TABLES
+from host_agent.core.networks.links import Link, Links, parse_links, tap_group
+from shared.process.programs import failure_of, output_of, ran
+from shared.protocol.names import is_interface_name
+
+COMMAND_TIMEOUT_S: Final = 10.0
+STATUS_FILE: Final = "frame_filter_status.json"
+_INTERFACES: Final = Path("/sys/class/net")
+_SYSCTL: Final = Path("/proc/sys/net")
+
+
+class FilterStatus(Struct, frozen=True, kw_only=True):
+    """The agent's note for `vmpool doctor`.
+
+    `digest` identifies the rules as the kernel lists them, and `problem` says why the rules could
+    not be loaded. `protects_pool` is false while only the host's own addresses are protected.
+    """
+
+    digest: str = ""
+    problem: str = ""
+    protects_pool: bool = False
+
+
+def read_status(data_dir: Path) -> FilterStatus | None:
+    """Return the agent's note, or None if it is missing or damaged."""
+    try:
+        return msgspec.json.decode((data_dir / STATUS_FILE).read_bytes(), type=FilterStatus)
+    except (OSError, msgspec.DecodeError):
+        return None
+
+
+def read_links(taps: Collection[str]) -> Links:
+    """Return the host's interfaces; see `parse_links`.
+
+    Raises:
+        OSError: `ip` has failed.
+    """
+    done = ran(("ip", "-json", "-details", "address", "show"), timeout_s=COMMAND_TIMEOUT_S)
+    if done.returncode:
+        raise OSError(f"cannot list the network interfaces: {done.stderr.strip()}")
+    return parse_links(json.loads(done.stdout), taps)
+
+
+def routed_interfaces() -> set[str]:
+    """Return the names of the interfaces that have an IPv4 route in the main table."""
+    lines = Path("/proc/self/net/route").read_text(errors="replace").splitlines()[1:]
+    # 169.254.0.0, in the host's byte order.
+    return {line.split()[0] for line in lines if line.split()[1] not in {"0000FEA9", "A9FE0000"}}
+
+
+def load_rules(script: str) -> str:
+    """Run an nftables script, and return why that failed, or "" on success."""
+    return failure_of(("nft", "-f", "-"), timeout_s=COMMAND_TIMEOUT_S, input=script)
+
+
+def loaded_digest() -> str:
+    """Return a digest of the filter's tables in the kernel, or "" if one is missing."""
+    commands = (("nft", "--stateless", f"list table {table}") for table in TABLES)
+    listed = [output_of(command, timeout_s=COMMAND_TIMEOUT_S) for command in commands]
+    return hashlib.sha256("".join(listed).encode()).hexdigest() if all(listed) else ""
+
+
+def stop_link_local_learning(bridges: Iterable[Link]) -> None:
+    """Keep bridges from learning source addresses from LLDP frames, which bypass nftables."""
+    for bridge in bridges:
+        _change(_INTERFACES / bridge.name / "bridge/no_linklocal_learn", "0", "1")
+
+
+def answer_only_own_arp(name: str) -> None:
+    """Stop an interface from answering ARP requests for addresses of the host's other interfaces."""
+    _change(_SYSCTL / f"ipv4/conf/{name}/arp_ignore", "0", "1")
+
+
+def ignore_routers(name: str) -> None:
+    """Stop an interface from accepting router advertisements and from generating IPv6 addresses."""
+    for enabled in ("1", "2"):
+        _change(_SYSCTL / f"ipv6/conf/{name}/accept_ra", enabled, "0")
+    _change(_SYSCTL / f"ipv6/conf/{name}/addr_gen_mode", "0", "1")
+
+
+def remove_automatic_addresses(bridge: Link) -> None:
+    """Remove the IPv6 addresses and routes that a bridge has acquired without being configured."""
+    commands = [
+        f"address delete {address} dev {bridge.name}"
+        for address in bridge.automatic
+        if address.version == 6
+    ]
+    if commands and is_interface_name(bridge.name):
+        ran(
+            ("ip", "-6", "-force", "-batch", "-"),
+            timeout_s=COMMAND_TIMEOUT_S,
+            input="\n".join(commands),
+        )
+
+
+def remove_advertised_routes(bridge: Link) -> None:
+    """Remove the routes that router advertisements have added on a bridge."""
+    for protocol in ("ra", "kernel"):
+        command = ("ip", "-6", "route", "flush", "dev", bridge.name, "protocol", protocol)
+        ran(command, timeout_s=COMMAND_TIMEOUT_S)
+
+
+def silence_tap(tap: Link) -> None:
+    """Remove a tap device from the host's IP stack. A bridge port needs no addresses."""
+    _change(_SYSCTL / f"ipv6/conf/{tap.name}/disable_ipv6", "0", "1")
+    answer_only_own_arp(tap.name)
+
+
+def announce_move(tap: str, bridge: str) -> None:
+    """Mark a tap device that is about to move to another bridge; see `tap_group`.
+
+    Raises:
+        OSError: The group cannot be set.
+    """
+    if is_interface_name(tap) and (_INTERFACES / tap / "brport").exists():
+        (_INTERFACES / tap / "netdev_group").write_text(str(tap_group(bridge)))
+
+
+def _change(setting: Path, old: str, new: str) -> None:
+    # The interface may be gone, and a kernel without IPv6 lacks some settings.
+    with suppress(OSError):
+        if setting.read_text().strip() == old:
+            setting.write_text(new)

@@ -1,0 +1,409 @@
+"""Keeps the frame filter and the guest-only bridges of this host in force (ADR 71).
+
+Two loops share a `FilterState`. `enforce` turns the state and the host's interfaces into nftables
+rules. The kernel wakes it whenever an interface, an address or the ruleset changes, so it also
+restores the rules after `nft flush ruleset`. `survey` does the slow work: it resolves names, probes
+the networks, and only then adds new addresses to the state.
+
+The rules stay in the kernel when the agent exits. The state is stored in a file, so that a host
+which boots while no leader is reachable protects the same addresses as before.
+"""
+
+import asyncio
+import socket
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+import msgspec
+import structlog
+from msgspec.structs import replace
+
+from host_agent.config import AgentConfig
+from host_agent.core.networks.filter_state import (
+    FilterState,
+    Tap,
+    find_serving_vms,
+    reported_hosts,
+    with_policy,
+)
+from host_agent.core.networks.frame_rules import Ruleset, render_rules
+from host_agent.core.networks.links import INTERNAL_GROUP, Link, Links, guest_only_bridges
+from host_agent.core.networks.segments import Ip, Segment, find_segments
+from host_agent.shell.networks import enforcement
+from host_agent.shell.networks.bridges import host_bridges
+from host_agent.shell.networks.enforcement import STATUS_FILE, FilterStatus
+from host_agent.shell.networks.probes import Probe, find_owners, find_twins
+from host_agent.shell.networks.servers import parse_addresses, resolve, storage_servers
+from host_agent.shell.ports.hypervisor import HypervisorUnavailable
+from shared.process.files import write_whole
+from shared.protocol.frame_filter import Attachment, FilterReport, SyncFrameFilter
+from shared.xenapi.errors import XenApiError
+
+STATE_FILE: Final = "frame_filter.json"
+ENFORCE_INTERVAL_S: Final = 15.0
+SURVEY_INTERVAL_S: Final = 60.0
+# The pause after each pass, which combines bursts of kernel events.
+SETTLE_S: Final = 0.25
+# How soon a tap device is looked up again that libvirt has not listed yet.
+RETRY_DELAY_S: Final = 1.0
+LIBVIRT_TIMEOUT_S: Final = 2.0
+LOOKUP_TIMEOUT_S: Final = 5.0
+SERVER_MACS_MAX: Final = 4
+# Netlink protocols and their multicast groups: links and addresses; changes of nftables.
+_NOTIFICATIONS: Final = ((socket.NETLINK_ROUTE, 0x1 | 0x10 | 0x100), (12, 1 << 6))
+
+# Returns the owner of each tap device, by the device's name.
+ReadTaps = Callable[[], Awaitable[Mapping[str, Tap]]]
+
+log = structlog.get_logger(__name__)
+
+
+class FrameFilter:
+    """The frame filter of one host."""
+
+    def __init__(self, config: AgentConfig, read_taps: ReadTaps) -> None:
+        self._config, self._read_taps = config, read_taps
+        self._directory = Path(config.data_dir)
+        self._state = self._stored = _read_state(self._directory / STATE_FILE)
+        self._status = FilterStatus()
+        self._digest = self._script = ""
+        self._links = Links(())
+        self._own: list[Link] = []
+        self._own_servers: tuple[str, ...] = ()
+        # By interface index. None: libvirt has not listed the device.
+        self._taps: dict[int, Tap | None] = {}
+        self._tap_names: tuple[str, ...] = ()
+        self._known_ports: set[int] = set()
+        self._has_read_taps = False
+        self._cleaned: set[int] = set()
+        self._enforce_due, self._survey_due = asyncio.Event(), asyncio.Event()
+
+    async def prepare(self) -> None:
+        """Load the stored rules if the kernel has none. Call this before any guest is started."""
+        try:
+            await self._read_links()
+            if not await asyncio.to_thread(enforcement.loaded_digest):
+                await self._apply()
+        except OSError as error:
+            log.warning("frame_filter.not_loaded", why=str(error))
+
+    async def answer(self, request: SyncFrameFilter) -> FilterReport:
+        """Accept the leader's policy, and report this host's addresses."""
+        if request.policy is not None:
+            self._state, self._digest = with_policy(self._state, request.policy), request.digest
+            self._enforce_due.set()
+            self._survey_due.set()
+        shared = (link for link in self._own if not self._links.is_isolated(link))
+        return FilterReport(
+            digest=self._digest,
+            attachments=tuple(map(self._links.attachment, shared)),
+            servers=self._own_servers,
+            serving_vms=self._state.serving_vms,
+        )
+
+    # --- enforcement
+
+    async def enforce(self) -> None:
+        """Keep the kernel's rules current until cancelled."""
+        with _kernel_notifications(self._enforce_due.set):
+            while True:
+                self._enforce_due.clear()
+                await self._read_links()
+                # The rules of the previous agent stay until libvirt has named the exempt devices.
+                if self._has_read_taps or not await asyncio.to_thread(enforcement.loaded_digest):
+                    await self._apply()
+                is_changed = await self._identify_taps()
+                await asyncio.sleep(0 if is_changed else SETTLE_S)
+                is_waiting = None in self._taps.values() or not self._has_read_taps
+                if not is_changed:
+                    await _wait(
+                        self._enforce_due, RETRY_DELAY_S if is_waiting else ENFORCE_INTERVAL_S
+                    )
+
+    async def _read_links(self) -> None:
+        links = await asyncio.to_thread(enforcement.read_links, self._tap_names)
+        if _topology(links) != _topology(self._links):
+            self._survey_due.set()
+        self._links = links
+        guest_only = self._guest_only_bridges()
+        self._own = [
+            link
+            for link in links.by_name.values()
+            if not link.is_tap and link not in guest_only and _has_addresses(link)
+        ]
+
+    async def _identify_taps(self) -> bool:
+        """Ask libvirt for the owners of the tap devices, and return whether any has changed."""
+        links = self._links.by_name
+        present = [link.index for link in links.values() if link.is_tap]
+        owners = [self._taps.get(index) for index in present]
+        # A foreign domain can be adopted, and is then filtered.
+        is_settled = all(tap and not tap.is_foreign for tap in owners)
+        # Any new port may be a tap device with an unusual name.
+        ports = {link.index for link in links.values() if link.master}
+        if self._has_read_taps and is_settled and ports <= self._known_ports:
+            self._taps = dict(zip(present, owners, strict=True))
+            return False
+        try:
+            async with asyncio.timeout(LIBVIRT_TIMEOUT_S):
+                found = await self._read_taps()
+        except (TimeoutError, HypervisorUnavailable, XenApiError) as error:
+            log.warning("frame_filter.taps_not_read", why=str(error))
+            return False
+        taps = {x.index: found.get(x.name) for x in links.values() if x.is_tap or x.name in found}
+        self._known_ports = ports
+        is_changed = taps != self._taps or not self._has_read_taps
+        self._taps, self._tap_names, self._has_read_taps = taps, tuple(found), True
+        return is_changed
+
+    async def _apply(self) -> None:
+        links, state = self._links, self._state
+        addressed = (x.name for x in links.bridges if x.configured or x.name in state.addressed)
+        self._state = replace(state, addressed=tuple(addressed))
+        ruleset = self._ruleset(self._guest_only_bridges())
+        await asyncio.to_thread(self._load, ruleset, links, self._state)
+
+    def _guest_only_bridges(self) -> list[Link]:
+        links, servers = self._links, self._state.server_macs
+        in_use = enforcement.routed_interfaces() | {
+            bridge.name
+            for bridge in links.bridges
+            if links.uplinks(bridge)
+            and any(ip in address.network for address in bridge.automatic for ip in servers)
+        }
+        in_use -= {bridge.name for bridge in links.bridges if bridge.group == INTERNAL_GROUP}
+        return guest_only_bridges(links, created=self._state.policy.guest_bridges, in_use=in_use)
+
+    def _ruleset(self, guest_only: Sequence[Link]) -> Ruleset:
+        links, state = self._links, self._state
+        filtered, exempt, routed = list[Link](), list[Link](), list[Link]()
+        bridges = {bridge.name for bridge in links.bridges}
+        for link in links.by_name.values():
+            tap = self._taps.get(link.index)
+            if tap and tap.is_foreign and link.master not in bridges:
+                routed.append(link)
+            elif link.is_tap:
+                (exempt if tap and state.is_exempt(tap) else filtered).append(link)
+        return Ruleset(
+            segments=self._segments(state.hosts, state.server_macs),
+            filtered=filtered,
+            exempt=exempt,
+            routed=routed,
+            guest_only=guest_only,
+            addressed=[x for x in links.bridges if x.group == INTERNAL_GROUP and x.configured],
+        )
+
+    def _segments(
+        self, hosts: Mapping[str, Sequence[Attachment]], servers: Mapping[Ip, Sequence[str]]
+    ) -> dict[str, Segment]:
+        remote = [attachment for attachments in hosts.values() for attachment in attachments]
+        for entry in self._config.protected_addresses:
+            address, _, bridge = entry.partition("%")
+            if bridge:
+                remote.append(Attachment(addresses=(address,), bridge=bridge))
+        return find_segments(
+            self._links, own=self._own, remote=remote, servers=servers, twins=self._state.twins
+        )
+
+    def _load(self, ruleset: Ruleset, links: Links, state: FilterState) -> None:
+        """Bring the kernel and the files up to date. This runs in a thread."""
+        enforcement.stop_link_local_learning(links.bridges)
+        script, status = render_rules(ruleset), self._status
+        digest, problem = enforcement.loaded_digest(), ""
+        if script != self._script or not digest or digest != status.digest or status.problem:
+            problem = enforcement.load_rules(script)
+            self._script, digest = script, enforcement.loaded_digest()
+        if problem and problem != status.problem:
+            log.warning("frame_filter.not_loaded", why=problem)
+        self._silence(ruleset, links, state)
+        status = FilterStatus(digest=digest, problem=problem, protects_pool=state.protects_pool)
+        try:
+            if status != self._status:
+                self._status = status
+                write_whole(self._directory / STATUS_FILE, msgspec.json.encode(status))
+            if state != self._stored:
+                content = msgspec.json.encode(state)
+                write_whole(self._directory / STATE_FILE, content, is_flushed=True)
+                self._stored = state
+        except OSError as error:
+            log.warning("frame_filter.not_stored", why=str(error))
+
+    def _silence(self, ruleset: Ruleset, links: Links, state: FilterState) -> None:
+        """Remove tap devices and guest-only bridges from the host's IP stack."""
+        for bridge in links.bridges:
+            for tap in links.taps(bridge):
+                enforcement.silence_tap(tap)
+        self._cleaned &= {bridge.index for bridge in ruleset.guest_only}
+        for bridge in ruleset.guest_only:
+            enforcement.answer_only_own_arp(bridge.name)
+            is_own = bridge.group == INTERNAL_GROUP or bridge.name in state.policy.guest_bridges
+            # Any other bridge may only be waiting for its address, and then needs its settings.
+            if is_own or (links.taps(bridge) and bridge.name not in state.addressed):
+                enforcement.ignore_routers(bridge.name)
+                enforcement.remove_automatic_addresses(bridge)
+                if bridge.automatic or bridge.index not in self._cleaned:
+                    enforcement.remove_advertised_routes(bridge)
+                    self._cleaned.add(bridge.index)
+
+    # --- surveys
+
+    async def survey(self) -> None:
+        """Keep the protected addresses of other machines current until cancelled."""
+        while True:
+            # Which guest answers a probe matters, so the tap devices must be known first.
+            while not self._has_read_taps:  # noqa: ASYNC110 - only at the start
+                await asyncio.sleep(SETTLE_S)
+            self._survey_due.clear()
+            await self._find_twins()
+            await self._find_servers()
+            self._enforce_due.set()
+            await _wait(self._survey_due, SURVEY_INTERVAL_S)
+
+    async def _find_twins(self) -> None:
+        links = self._links
+        names = [each.bridge for each in await asyncio.to_thread(host_bridges) if each.device]
+        bridges = [links.by_name[name] for name in names if name in links.by_name]
+        ports = {port.name: bridge for bridge in bridges for port in links.uplinks(bridge)}
+        found = await asyncio.to_thread(find_twins, {x: bridge.mac for x, bridge in ports.items()})
+        twins = {}
+        for bridge in bridges:
+            seen = {name for port, name in found if ports[port] is bridge}
+            # A link that is down for a while must not end the protection.
+            seen.update(x for x in self._state.twins.get(bridge.name, ()) if x in links.by_name)
+            twins[bridge.name] = tuple(sorted(seen))
+        self._state = replace(self._state, twins=twins)
+
+    async def _find_servers(self) -> None:
+        state, config = self._state, self._config
+        policy, hosts = state.policy, reported_hosts(state, config.host_uuid)
+        names = [urlsplit(url).hostname or "" for url in config.nats_urls]
+        names += [config.storage_share.rpartition(":/")[0].strip("[]")]
+        names += await asyncio.to_thread(storage_servers)
+        listed = [entry for entry in config.protected_addresses if "%" not in entry]
+        in_use, others = [*names, *policy.servers], [*policy.offline, *listed]
+        resolved = await self._resolve([*in_use, *others, *policy.unplugged])
+
+        def addresses(*wanted: str) -> set[Ip]:
+            return {ip_address(text) for name in wanted for text in resolved.get(name, ())}
+
+        self._own_servers = tuple(sorted(map(str, addresses(*names))))
+        self._state = replace(self._state, resolved=resolved)
+        if not (policy.is_complete or state.protects_pool):
+            return
+        own = {x.ip for link in self._own for x in link.configured}
+        known = state.server_macs
+        everything = (addresses(*in_use, *others) | addresses(*policy.unplugged) & set(known)) - own
+        new = addresses(*in_use) - addresses(*policy.offline) - own - set(known)
+        of_hosts = {x.partition("/")[0] for y in hosts.values() for z in y for x in z.addresses}
+        unnamed = {ip for ip in everything if str(ip) not in of_hosts}
+        owners, serving = await self._probe(hosts, new=new, unnamed=unnamed)
+        servers = {
+            str(ip): tuple(sorted(set(owners.get(ip, {}).values())))[:SERVER_MACS_MAX]
+            or known.get(ip, ())
+            for ip in sorted(everything, key=str)
+        }
+        running = {tap.nic.vm_uuid for tap in self._taps.values() if tap}
+        serving |= {vm: ip for vm, ip in self._state.serving_vms.items() if vm in running}
+        self._state = replace(
+            self._state, hosts=hosts, servers=servers, serving_vms=serving, protects_pool=True
+        )
+
+    async def _probe(
+        self, hosts: Mapping[str, Sequence[Attachment]], *, new: set[Ip], unnamed: set[Ip]
+    ) -> tuple[dict[Ip, dict[str, str]], dict[str, str]]:
+        """Return the trusted answers for the `unnamed` addresses, and the guests that serve `new` ones.
+
+        An unnamed address belongs to no host, so its MAC address is in no report.
+        """
+        links = self._links
+        segments = self._segments(hosts, dict.fromkeys(new | unnamed, ()))
+        taps = {x.name: tap for x in links.by_name.values() if (tap := self._taps.get(x.index))}
+        probes, trusted = {}, set()
+        for bridge in links.bridges:
+            reached = segments[bridge.name].untagged.ips
+            for port in (*links.uplinks(bridge), *links.taps(bridge)):
+                tap = taps.get(port.name)
+                if not port.is_tap or (tap and self._state.is_exempt(tap)):
+                    trusted.add(port.name)
+                if wanted := reached & (new | unnamed if port.name in trusted else new):
+                    probes[port.name] = Probe(bridge.mac, list(wanted))
+        owners = await asyncio.to_thread(find_owners, probes)
+        serving = find_serving_vms(owners, taps, new=new)
+        trusted.update(name for name, tap in taps.items() if tap.nic.vm_uuid in serving)
+        answers = {
+            ip: {port: mac for port, mac in owners.get(ip, {}).items() if port in trusted}
+            for ip in unnamed
+        }
+        return answers, serving
+
+    async def _resolve(self, names: Sequence[str]) -> dict[str, tuple[str, ...]]:
+        """Return the addresses of each name. A failed lookup keeps the previous result."""
+        resolved = {name: self._state.resolved.get(name, ()) for name in names if name}
+
+        async def look_up(name: str) -> None:
+            found = [str(ip) for ip in parse_addresses([name])]
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+                    found = found or await asyncio.to_thread(resolve, name)
+            resolved[name] = tuple(found) or resolved[name]
+
+        # One at a time: a dead name server must not occupy all of the agent's threads.
+        for name in resolved:
+            await look_up(name)
+        return resolved
+
+
+def _has_addresses(link: Link) -> bool:
+    return bool(link.configured) or any(not each.ip.is_link_local for each in link.automatic)
+
+
+def _topology(links: Links) -> list[tuple[object, ...]]:
+    """Return the properties of the host's own interfaces whose change calls for a survey."""
+    return [(x.index, x.master, x.configured) for x in links.by_name.values() if not x.is_tap]
+
+
+def _read_state(file: Path) -> FilterState:
+    try:
+        state = msgspec.json.decode(file.read_bytes(), type=FilterState)
+        parsed = [*state.server_macs, *(ip_address(x) for y in state.resolved.values() for x in y)]
+    except FileNotFoundError:
+        return FilterState()
+    except (OSError, ValueError, msgspec.DecodeError) as error:
+        log.warning("frame_filter.state_damaged", file=str(file), why=str(error))
+        return FilterState()
+    log.info("frame_filter.state_read", addresses=len(set(parsed)))
+    return state
+
+
+async def _wait(event: asyncio.Event, timeout_s: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+
+
+@contextmanager
+def _kernel_notifications(notify: Callable[[], None]) -> Iterator[None]:
+    """Call `notify` whenever the kernel reports a change. The reports themselves are discarded."""
+    loop, sockets = asyncio.get_running_loop(), []
+
+    def drain(source: socket.socket) -> None:
+        with suppress(OSError):  # The queue has overflowed, which also means a change.
+            source.recv(1)
+        notify()
+
+    try:
+        for protocol, groups in _NOTIFICATIONS:
+            with suppress(OSError):  # Without notifications, changes are found by polling.
+                sockets.append(socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol))
+                sockets[-1].setblocking(False)
+                sockets[-1].bind((0, groups))
+                loop.add_reader(sockets[-1], drain, sockets[-1])
+        yield
+    finally:
+        for source in sockets:
+            loop.remove_reader(source)
+            source.close()

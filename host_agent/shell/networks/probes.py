@@ -1,0 +1,143 @@
+"""Probes the host's networks for the frame filter: who has an address, and which LANs are the same.
+
+Probes are sent on single ports, and responses are read before the bridge sees them. The result
+therefore does not depend on the forwarding table or the neighbor cache, which a guest may have
+poisoned. Probes have no sender address (RFC 5227, RFC 4862), so they change no cache either.
+"""
+
+import secrets
+import selectors
+import socket
+import struct
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from ctypes import addressof, create_string_buffer
+from ipaddress import IPv4Address, IPv6Address
+from typing import Final, NamedTuple
+
+from host_agent.core.networks.segments import Ip
+
+ROUNDS: Final = 3
+ROUND_S: Final = 0.5
+_ALL, _ARP, _IPV6, _EXPERIMENTAL = 0x0003, 0x0806, 0x86DD, 0x88B5
+_ICMPV6, _SOLICITATION, _ADVERTISEMENT = 58, 135, 136
+_BROADCAST: Final = b"\xff" * 6
+_FRAME_BYTES_MAX: Final = 128
+_SO_ATTACH_FILTER: Final = 26
+# Classic BPF for "ARP, or ICMPv6", so that a busy port does not overflow the socket.
+_ARP_OR_ICMPV6: Final = (
+    (0x28, 0, 0, 12),
+    (0x15, 3, 0, _ARP),
+    (0x15, 0, 3, _IPV6),
+    (0x30, 0, 0, 20),
+    (0x15, 0, 1, _ICMPV6),
+    (0x06, 0, 0, _FRAME_BYTES_MAX),
+    (0x06, 0, 0, 0),
+)
+
+
+class Probe(NamedTuple):
+    """The addresses to ask for on one port, and the MAC address of the port's bridge."""
+
+    source_mac: str
+    addresses: Sequence[Ip]
+
+
+def find_owners(probes: Mapping[str, Probe]) -> dict[Ip, dict[str, str]]:
+    """Return, for each address, the ports on which it was claimed, each with the claimant's MAC.
+
+    Raises:
+        OSError: Packet sockets are not available.
+    """
+    owners: dict[Ip, dict[str, str]] = {}
+    with ExitStack() as stack:
+        selector = stack.enter_context(selectors.DefaultSelector())
+        wires = {}
+        for port in probes:
+            wire = stack.enter_context(socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0))
+            _attach_filter(wire)
+            with suppress(OSError):  # The port has been removed.
+                wire.bind((port, _ALL))
+                selector.register(wire, selectors.EVENT_READ, wire)
+                wires[port] = wire
+        for _ in range(ROUNDS if wires else 0):
+            for port, wire in wires.items():
+                for address in probes[port].addresses:
+                    with suppress(OSError):  # The port is down.
+                        wire.send(
+                            _request(_bytes(probes[port].source_mac), address), socket.MSG_DONTWAIT
+                        )
+            for port, frame in _receive(selector):
+                claimed = _claimed_address(frame)
+                if claimed is not None and claimed in probes[port].addresses:
+                    owners.setdefault(claimed, {})[port] = frame[6:12].hex(":")
+    return owners
+
+
+def find_twins(source_macs: Mapping[str, str]) -> set[tuple[str, str]]:
+    """Send a broadcast on each port, and return pairs of a port and an interface that received it.
+
+    Raises:
+        OSError: Packet sockets are not available.
+    """
+    ports = {secrets.token_bytes(46): port for port in source_macs}
+    twins = set()
+    with (
+        socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_EXPERIMENTAL)) as wire,
+        selectors.DefaultSelector() as selector,
+    ):
+        selector.register(wire, selectors.EVENT_READ, wire)
+        for nonce, port in ports.items():
+            header = _BROADCAST + _bytes(source_macs[port]) + struct.pack("!H", _EXPERIMENTAL)
+            with suppress(OSError):  # The port is down, or has been removed.
+                wire.sendto(header + nonce, socket.MSG_DONTWAIT, (port, _EXPERIMENTAL))
+        for interface, frame in _receive(selector) if ports else ():
+            if sender := ports.get(frame[14:60]):
+                twins.add((sender, interface))
+    return twins
+
+
+def _receive(selector: selectors.BaseSelector) -> Iterator[tuple[str, bytes]]:
+    """Yield the incoming frames of one round, each with its interface."""
+    deadline = time.monotonic() + ROUND_S
+    while (left_s := deadline - time.monotonic()) > 0:
+        for key, _ in selector.select(left_s):
+            try:
+                frame, (interface, _, kind, *_) = key.data.recvfrom(_FRAME_BYTES_MAX)
+            except OSError:  # The port is down. The kernel reports that once.
+                continue
+            if kind != socket.PACKET_OUTGOING:
+                yield interface, frame
+
+
+def _attach_filter(wire: socket.socket) -> None:
+    code = create_string_buffer(b"".join(struct.pack("HBBI", *line) for line in _ARP_OR_ICMPV6))
+    program = struct.pack("HP", len(_ARP_OR_ICMPV6), addressof(code))
+    wire.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, program)
+
+
+def _request(mac: bytes, address: Ip) -> bytes:
+    if address.version == 4:
+        header = struct.pack("!HHHBBH", _ARP, 1, 0x0800, 6, 4, 1)
+        return _BROADCAST + mac + header + mac + bytes(10) + address.packed
+    group = IPv6Address("ff02::1:ff00:0").packed[:13] + address.packed[13:]
+    body = bytes(4) + address.packed
+    summed = group + struct.pack("!HHBB", 4 + len(body), _ICMPV6, _SOLICITATION, 0) + body
+    checksum = -int.from_bytes(summed, "big") % 0xFFFF
+    header = struct.pack("!HIHBB", _IPV6, 6 << 28, 4 + len(body), _ICMPV6, 255)
+    message = struct.pack("!BBH", _SOLICITATION, 0, checksum) + body
+    return b"\x33\x33" + group[12:] + mac + header + bytes(16) + group + message
+
+
+def _claimed_address(frame: bytes) -> Ip | None:
+    kind = int.from_bytes(frame[12:14], "big")
+    if kind == _ARP and len(frame) >= 32:
+        return IPv4Address(frame[28:32])
+    if kind == _IPV6 and len(frame) >= 78 and frame[54] == _ADVERTISEMENT:
+        return IPv6Address(frame[62:78])
+    return None
+
+
+def _bytes(mac: str) -> bytes:
+    return bytes.fromhex(mac.replace(":", ""))

@@ -1,0 +1,49 @@
+"""Checks that the frame filter of this host is in force."""
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from host_agent.config import AgentConfig
+from host_agent.shell.hypervisors import filters_frames
+from host_agent.shell.networks.enforcement import FilterStatus, loaded_digest, read_status
+from machine.doctor.findings import Finding
+
+# The agent may be replacing the rules at this moment.
+RETRY_DELAY_S: Final = 1.0
+_RISK: Final = "guests can claim the addresses of the pool's machines"
+
+
+def check_frame_filter(config: AgentConfig) -> Iterator[Finding]:
+    """Compare the rules in the kernel with the rules that the agent has loaded."""
+    if not filters_frames(config):
+        return
+    finding = assess(read_status(Path(config.data_dir)), loaded_digest())
+    if finding.level != "ok":
+        time.sleep(RETRY_DELAY_S)
+        finding = assess(read_status(Path(config.data_dir)), loaded_digest())
+    yield finding
+
+
+def assess(status: FilterStatus | None, digest: str) -> Finding:
+    """Return the finding for the agent's status and the digest of the rules in the kernel."""
+    if status is not None and status.problem:
+        return Finding(
+            "open",
+            f"the frame filter cannot be loaded, so {_RISK}: {status.problem.splitlines()[0]}",
+            "run `apt-get install nftables`, and use a kernel with nftables support for bridges",
+        )
+    if status is None or not digest or digest != status.digest:
+        return Finding(
+            "open",
+            f"the frame filter is not in force, so {_RISK}",
+            "run `systemctl restart vmpool-agent`, which loads the filter",
+        )
+    if not status.protects_pool:
+        return Finding(
+            "open",
+            "the frame filter protects only the addresses of this host",
+            "update all hosts to this version, and check that the pool has a leader",
+        )
+    return Finding("ok", "the frame filter keeps guests from claiming the pool's addresses")

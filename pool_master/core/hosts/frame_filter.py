@@ -1,0 +1,121 @@
+"""The leader's part of the frame filter: the policy for all hosts, and guests that are servers."""
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from pool_master.core.log import events as ev
+from pool_master.core.rules.vifs import INTERNAL_NETWORKS, vifs_of
+from pool_master.core.state.alert import alert_raised
+from pool_master.core.state.pool import Pool
+from shared.protocol.frame_filter import FRAME_FILTER, FilterPolicy, FilterReport, GuestNic
+from shared.protocol.names import is_guest_address
+from shared.protocol.sr_places import RBD, host_and_port, share_of
+from shared.xenapi.enums import MessageClass
+from shared.xenapi.refs import HostRef
+
+ALERT: Final = "VM_EXEMPTED_FROM_FRAME_FILTER"
+PRIORITY: Final = 3
+# Limits for one host's report, which is untrusted and is sent on to all other hosts.
+ATTACHMENTS_MAX: Final = 32
+ADDRESSES_MAX: Final = 32
+TEXT_CHARACTERS_MAX: Final = 64
+
+
+def bounded(report: FilterReport) -> FilterReport:
+    """Return a host's report without the parts that exceed the limits."""
+
+    def texts(values: Collection[str]) -> tuple[str, ...]:
+        return tuple(x for x in values if len(x) <= TEXT_CHARACTERS_MAX)[:ADDRESSES_MAX]
+
+    attachments = (
+        replace(
+            x, addresses=texts(x.addresses), macs=texts(x.macs), bridge="".join(texts([x.bridge]))
+        )
+        for x in report.attachments[:ATTACHMENTS_MAX]
+    )
+    serving = list(report.serving_vms.items())[:ADDRESSES_MAX]
+    return replace(
+        report,
+        attachments=tuple(attachments),
+        servers=tuple(filter(is_guest_address, texts(report.servers))),
+        serving_vms={vm: address for vm, address in serving if is_guest_address(address)},
+    )
+
+
+def filter_policy(
+    pool: Pool, reports: Mapping[str, FilterReport], masters: Mapping[str, bool]
+) -> FilterPolicy:
+    """Return the policy for all hosts.
+
+    Args:
+        pool: The pool's state.
+        reports: The last report of each host, by uuid.
+        masters: Whether each master is running, by its host name or address.
+    """
+    hosts = sorted(pool.hosts.values(), key=lambda host: host.uuid)
+    live = [host for host in hosts if pool.is_reachable(host.ref)]
+    # A joining host may be a guest, and must be able to connect before it can be recognized.
+    joined = [(x.address, pool.is_reachable(x.ref)) for x in hosts if x.has_lived]
+    machines, storage = [*masters.items(), *joined], list(_storage_servers(pool))
+    servers = {name for name, is_in_use in (*machines, *storage) if is_in_use}
+    offline = {name for name, _ in machines} - servers
+    servers.update(x for host in hosts if host.uuid in reports for x in reports[host.uuid].servers)
+    exempt = (
+        GuestNic(pool.vms[vif.config.VM].uuid, vif.config.MAC.lower())
+        for vif in pool.vifs.values()
+        if vif.config.frame_filter_exempt
+    )
+    return FilterPolicy(
+        hosts={x.uuid: reports[x.uuid].attachments if x.uuid in reports else None for x in hosts},
+        servers=tuple(sorted(servers)),
+        offline=tuple(sorted(offline)),
+        unplugged=tuple(sorted({name for name, _ in storage} - servers)),
+        exempt=tuple(sorted(exempt)),
+        guest_bridges=tuple(sorted(x.config.bridge for x in pool.networks.values() if x.uplink)),
+        # Only a host that manages its own networks can run the filter.
+        is_complete=all(
+            FRAME_FILTER in host.capabilities or INTERNAL_NETWORKS not in host.capabilities
+            for host in live
+        ),
+    )
+
+
+def _storage_servers(pool: Pool) -> Iterator[tuple[str, bool]]:
+    """Yield the server of each PBD, and whether the PBD is plugged."""
+    for pbd in pool.pbds.values():
+        kind, settings = pool.srs[pbd.SR].type, dict(pbd.device_config)
+        if share := share_of(kind, settings):
+            yield share.rpartition(":/")[0].strip("[]"), pbd.currently_attached
+        elif kind == RBD:
+            for monitor in settings.get("hosts", "").split(","):
+                yield host_and_port(monitor)[0], pbd.currently_attached
+
+
+def decide_exemptions(pool: Pool, host: HostRef, serving_vms: Mapping[str, str]) -> list[ev.Event]:
+    """Exempt the VIFs of the guests that their host has recognized as servers, and raise alerts."""
+    events: list[ev.Event] = []
+    for vm in pool.vms.values():
+        if vm.uuid not in serving_vms or vm.resident_on != host:
+            continue
+        vifs = [vif for vif in vifs_of(pool, vm.ref) if not vif.config.frame_filter_exempt]
+        if not vifs:
+            continue
+        events += [
+            ev.FieldSet(object_class="VIF", ref=vif.ref, field="frame_filter_exempt", value=True)
+            for vif in vifs
+        ]
+        body = (
+            f"VM {vm.config.name_label} is the only machine that answers for {serving_vms[vm.uuid]},"
+            " which the pool uses as a host, master or storage server. Its VIFs were exempted from"
+            " the frame filter. If the VM is not that server, shut it down and revoke the exemption"
+            " with VIF.set_frame_filter_exempt."
+        )
+        identity = f"{ALERT}/{pool.sequence}/{vm.uuid}"
+        events.append(
+            alert_raised(
+                identity, ALERT, body, priority=PRIORITY, cls=MessageClass.VM, obj_uuid=vm.uuid
+            )
+        )
+    return events

@@ -1,0 +1,66 @@
+"""Collects the addresses of all hosts, and distributes the policy of the frame filter (ADR 71)."""
+
+import asyncio
+import hashlib
+from functools import partial
+from typing import Final
+from urllib.parse import urlsplit
+
+from pool_master.core.hosts.frame_filter import bounded, decide_exemptions, filter_policy
+from pool_master.core.log.events import Actor, ActorKind
+from pool_master.core.state.host import Host
+from pool_master.shell.election.registry import MasterRegistry
+from pool_master.shell.hosts.measurements import HostMeasurements
+from pool_master.shell.log.writer import Proposal, Writer
+from shared.process.jobs import periodic
+from shared.protocol.codec import encode
+from shared.protocol.frame_filter import FRAME_FILTER, FilterPolicy, FilterReport, SyncFrameFilter
+from shared.xenapi.errors import CannotContactHost, XenApiError
+
+POLL_INTERVAL_S: Final = 2.0
+RESPONSE_TIMEOUT_S: Final = 2.0
+
+
+class FrameFilterSync:
+    """The exchange with all hosts during one term."""
+
+    def __init__(self, writer: Writer, hosts: HostMeasurements, masters: MasterRegistry) -> None:
+        self._writer, self._hosts, self._masters = writer, hosts, masters
+        self._reports: dict[str, FilterReport] = {}
+
+    @periodic("frame filter", every_s=POLL_INTERVAL_S, foreseen=(XenApiError,))
+    async def poll(self) -> None:
+        """Poll each host once, and send the policy to the hosts that lack it."""
+        pool = self._writer.pool
+        hosts = [
+            host
+            for host in pool.hosts.values()
+            if FRAME_FILTER in host.capabilities and pool.is_reachable(host.ref)
+        ]
+        if not hosts:
+            return
+        running = {self._masters.me.name, *self._masters.names()}
+        masters = {
+            urlsplit(x.address if "//" in x.address else f"//{x.address}").hostname or "": x.name
+            in running
+            for x in (self._masters.me, *self._masters.lines.values())
+        }
+        policy = filter_policy(pool, self._reports, masters)
+        digest = hashlib.sha256(encode(policy)).hexdigest()
+        await asyncio.gather(*(self._poll_host(host, policy, digest) for host in hosts))
+
+    async def _poll_host(self, host: Host, policy: FilterPolicy, digest: str) -> None:
+        last = self._reports.get(host.uuid)
+        # A new leader first collects reports, so that its first policy does not lack addresses.
+        is_due = last is not None and last.digest != digest
+        request = SyncFrameFilter(digest=digest, policy=policy if is_due else None)
+        try:
+            report = await self._hosts.ask(host, request, FilterReport, RESPONSE_TIMEOUT_S)
+        except CannotContactHost:
+            return
+        report = self._reports[host.uuid] = bounded(report)
+        decide = partial(decide_exemptions, host=host.ref, serving_vms=report.serving_vms)
+        if report.serving_vms and decide(self._writer.pool):
+            identity = f"frame filter/{host.ref}/{self._writer.tail.position}"
+            actor = Actor(ActorKind.HOST, host.uuid)
+            await self._writer.submit(Proposal(decide, actor, identity, "FilterReport"))
