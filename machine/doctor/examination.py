@@ -44,7 +44,7 @@ from machine.doctor.own_master import (
     own_log,
 )
 from machine.doctor.own_pool import own_pool
-from machine.doctor.surroundings import qemu_reaches
+from machine.doctor.surroundings import guest_confinement, qemu_reaches
 from machine.joining.client import is_removed
 from machine.joining.front import API_PORT
 from machine.system.programs import NATS
@@ -99,6 +99,7 @@ def examine(folder: Path = FOLDER) -> list[Finding]:
             lambda: check_consoles(host.hypervisor_uri),
             lambda: check_frame_filter(host),
             lambda: programs(host.hypervisor_uri),
+            lambda: guest_confinement(host.hypervisor_uri),
             lambda: _storage(host, folder / "plan.json"),
             lambda: qemu_reaches(
                 host.hypervisor_uri, [*filter(None, [host.iso_folder]), TLS_FOLDER]

@@ -187,6 +187,12 @@ def test_vms_reach_disks_and_network_on_a_machine_that_is_used_for_other_things(
     until(lambda: of_vms(second) == {"ok"}, what="they do", seconds_max=START_S_MAX)
 
 
+def test_the_doctor_warns_of_unconfined_guests(machines: list[BootedMachine]) -> None:
+    """libvirt cannot use AppArmor on these machines, which share one kernel."""
+    found = json.loads(machines[0].run("doctor", "--json").stdout)
+    assert [each["level"] for each in found if "guests run unconfined" in each["text"]] == ["open"]
+
+
 def test_a_machine_that_leaves_is_as_it_was_before(machines: list[BootedMachine]) -> None:
     first, second = machines
     first.vmpool("host", "remove", second.name)

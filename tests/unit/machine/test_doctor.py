@@ -30,7 +30,7 @@ from machine.doctor.examination import (
     programs,
 )
 from machine.doctor.own_master import own_api
-from machine.doctor.surroundings import closed
+from machine.doctor.surroundings import closed, confinement_findings
 from pool_master.config import MasterConfig
 from pool_master.config import load_config as load_master
 from shared.protocol.messages import HostNetwork
@@ -177,3 +177,27 @@ def test_a_disk_that_has_failed_is_told_and_all_others_are_listed(tmp_path: Path
         ("ok", "disk sda: 447 GiB, Samsung SSD 870, SSD"),
         ("wrong", "the disk sdb is offline"),
     ]
+
+
+PROFILE = "libvirt-0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
+
+
+@pytest.mark.parametrize(
+    ("model", "label", "is_permissive", "level"),
+    [
+        ("apparmor", f"{PROFILE} (enforce)", False, "ok"),
+        ("apparmor", f"{PROFILE} (complain)", False, "open"),
+        ("apparmor", "libvirtd (enforce)", False, "open"),
+        ("apparmor", "unconfined", False, "open"),
+        ("selinux", "system_u:system_r:svirt_t:s0:c1,c2", False, "ok"),
+        ("selinux", "system_u:system_r:svirt_t:s0:c1,c2", True, "open"),
+        ("none", None, False, "open"),
+    ],
+)
+def test_unconfined_guests_are_reported(
+    model: str, label: str | None, level: str, *, is_permissive: bool
+) -> None:
+    capabilities = f"<host><secmodel>\n<model>{model}</model></secmodel></host>"
+    labels = {"web": label} if label else {}
+    (found,) = confinement_findings(capabilities, labels, is_permissive=is_permissive)
+    assert found.level == level
