@@ -94,6 +94,7 @@ fi
 [[ $1 != --check ]] || exit 0
 
 id -u vmpool &>/dev/null || useradd --system --home-dir /var/lib/vmpool --no-create-home --shell /usr/sbin/nologin vmpool
+id -u vmpool-restore &>/dev/null || useradd --system --home-dir /nonexistent --no-create-home --shell /usr/sbin/nologin vmpool-restore
 # In a container, /etc/vmpool and others are links into its volume, which cp would refuse to follow.
 mkdir -p /etc/pki
 [[ $1 -ef / ]] || (keep_own_certificates)

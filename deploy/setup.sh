@@ -61,6 +61,7 @@ readonly FOR_TESTS=(
     "restic command -v restic"
     "bzip2 command -v bzip2"
     "python3-guestfs $OWN_PYTHON -c 'import guestfs'"
+    "bubblewrap command -v bwrap"
     "procps command -v pkill"
     "debootstrap command -v debootstrap"
     "apt-utils command -v apt-ftparchive"

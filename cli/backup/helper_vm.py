@@ -9,6 +9,9 @@ It exits when any of the following happens:
 - An image has changed since it was opened. The client then starts a new process.
 - The client disconnects during a request, or the helper VM fails.
 - A read does not match the backup's checksums.
+
+The reader runs in a sandbox (sandbox.py), and is not trusted. It never receives the client's output
+file: this process copies the output, up to a limit.
 """
 
 import asyncio
@@ -18,35 +21,43 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from cli.backup import file_reader
 from cli.backup.description import Backup
 from cli.backup.files import with_disks
-from cli.backup.helper_vms import MESSAGE_BYTES_MAX, BackupId, Reply
+from cli.backup.helper_vms import MESSAGE_BYTES_MAX, BackupId, Reply, Request
 from cli.backup.images import chain_of
+from cli.backup.sandbox import reader_command
 from cli.backup.store import Store
 from cli.backup.targets import target_named
 from client.errors import CliError, Failed, NotFound
+from client.output.sizes import format_size
 
 IDLE_TIMEOUT_S: Final = 300.0
 POLL_INTERVAL_S: Final = 0.5
 REQUEST_TIMEOUT_S: Final = 30.0
 SHUTDOWN_TIMEOUT_S: Final = 5.0
-# Only the distribution's Python has the libguestfs module.
-READER_COMMAND: Final = ("/usr/bin/python3", "-I", file_reader.__file__)
+LISTING_BYTES_MAX: Final = 32 << 20
+# The content of a file system can exceed its size, because of compression and shared extents.
+EXPANSION_MAX: Final = 4
+_CHUNK_BYTES: Final = 1 << 20
+
+# Returns the command that starts the reader for the NBD sockets of a backup's disks.
+ReaderCommand = Callable[[Sequence[str]], Sequence[str]]
 
 
-def main(reader: Sequence[str] = READER_COMMAND, idle_timeout_s: float = IDLE_TIMEOUT_S) -> None:
+def main(reader: ReaderCommand = reader_command, idle_timeout_s: float = IDLE_TIMEOUT_S) -> None:
     """Detach, and serve requests. The arguments are a listening socket's descriptor and a BackupId."""
     if os.fork():
         os._exit(0)
@@ -62,7 +73,7 @@ class _Server:
     """Serves the requests for one backup, one at a time."""
 
     def __init__(
-        self, listener: socket.socket, reader: Sequence[str], idle_timeout_s: float
+        self, listener: socket.socket, reader: ReaderCommand, idle_timeout_s: float
     ) -> None:
         self._listener, self._reader, self._idle_timeout_s = listener, reader, idle_timeout_s
         self._socket_file = Path(listener.getsockname())
@@ -93,25 +104,28 @@ class _Server:
 
     def _open(
         self,
-        request: tuple[bytes, list[int]],
+        request: tuple[Request, int],
         is_prune_waiting: Callable[[], bool],
         store: Store,
         backup: Backup,
     ) -> None:
         versions = _image_versions(store, backup)
+        content_bytes_max = EXPANSION_MAX * sum(disk.size for disk in backup.disks)
 
         async def serve(disks: list[str], is_damaged: Callable[[], bool]) -> None:
-            pending = request
-            async with _running_reader((*self._reader, *disks)) as channel:
+            pending, descriptor = request
+            async with _running_reader(self._reader(disks)) as reader:
                 while True:
-                    reply = await _forward(channel, *pending)
+                    limit = LISTING_BYTES_MAX + (content_bytes_max if pending.takes else 0)
+                    with os.fdopen(descriptor, "wb") as output:
+                        reply = await reader.forward(replace(pending, bytes_max=limit), output)
                     if is_damaged():
                         return  # `with_disks` raises an error, which becomes the reply.
                     self._reply(reply)
                     client = await self._next_client(is_prune_waiting)
                     if client is None or _image_versions(store, backup) != versions:
                         return
-                    pending, self._client = _receive(client), client
+                    (pending, descriptor), self._client = _receive(client), client
 
         with_disks(store, backup, serve)
 
@@ -141,52 +155,100 @@ class _Server:
                     return
 
 
-def _receive(client: socket.socket) -> tuple[bytes, list[int]]:
+def _receive(client: socket.socket) -> tuple[Request, int]:
     """Return a request and the descriptor of its output file."""
     client.settimeout(REQUEST_TIMEOUT_S)
     request, descriptors, _, _ = socket.recv_fds(client, MESSAGE_BYTES_MAX, 1)
     if not descriptors:
         raise ConnectionError("the client disconnected")
-    return request, descriptors
+    return msgspec.json.decode(request, type=Request), descriptors[0]
 
 
-async def _forward(channel: socket.socket, request: bytes, descriptors: list[int]) -> Reply:
-    """Pass a request to file_reader.py, and return its reply.
+@dataclass(frozen=True, slots=True)
+class _Reader:
+    """The connections to a running file_reader.py: for its messages, and its standard error."""
+
+    channel: socket.socket
+    errors: socket.socket
+
+    async def forward(self, request: Request, output: IO[bytes]) -> Reply:
+        """Pass a request to the reader, copy its output, and return its reply.
+
+        The client limits the waits: it disconnects, which interrupts this process.
+
+        Raises:
+            Failed: the helper VM cannot be used any more.
+        """
+        message = b""
+        ours, theirs = socket.socketpair()
+        with ours, suppress(ConnectionError):
+            with theirs:
+                socket.send_fds(self.channel, [msgspec.json.encode(request)], [theirs.fileno()])
+            await _copy_output(ours, output, request)
+            while not await _is_readable(self.channel):
+                pass
+            message = self.channel.recv(MESSAGE_BYTES_MAX)
+        try:
+            reply = msgspec.json.decode(message, type=Reply)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            raise Failed(
+                f"the helper VM crashed: {self._last_error() or 'no reason was given'}."
+                " Run libguestfs-test-tool to check the installation."
+            ) from None
+        if reply.is_fatal:
+            raise Failed(reply.error)
+        return replace(reply, error=reply.error[-file_reader.ERROR_CHARACTERS_MAX :])
+
+    def _last_error(self) -> str:
+        """Return the last line of the reader's standard error."""
+        with suppress(BlockingIOError):
+            text = self.errors.recv(MESSAGE_BYTES_MAX, socket.MSG_DONTWAIT)
+            return text.decode(errors="replace").strip().rpartition("\n")[2][:300]
+        return ""
+
+
+async def _copy_output(source: socket.socket, output: IO[bytes], request: Request) -> None:
+    """Copy the reader's output until its end. Runs of zeros become holes.
 
     Raises:
-        Failed: the helper VM cannot be used any more.
+        Failed: the output exceeds the request's limit.
     """
-    message = b""
-    with suppress(ConnectionError):
-        socket.send_fds(channel, [request], descriptors)
-        os.close(descriptors[0])
-        # The client limits this wait: it disconnects, which interrupts this process.
-        while not await _is_readable(channel):
-            pass
-        message = channel.recv(MESSAGE_BYTES_MAX)
-    if not message:
-        raise Failed("the helper VM crashed. Run libguestfs-test-tool to check the installation.")
-    reply = msgspec.json.decode(message, type=Reply)
-    if reply.is_fatal:
-        raise Failed(reply.error)
-    return reply
+    source.setblocking(False)
+    copied = 0
+    while chunk := await asyncio.get_running_loop().sock_recv(source, _CHUNK_BYTES):
+        copied += len(chunk)
+        if copied > request.bytes_max:
+            raise Failed(
+                f"cannot read {request.path or 'the backup'}: the output exceeds the limit of"
+                f" {format_size(request.bytes_max)}. Choose a smaller part, or restore the VM."
+            )
+        if chunk == bytes(len(chunk)):
+            output.seek(len(chunk), os.SEEK_CUR)
+        else:
+            output.write(chunk)
+        # `sock_recv` does not suspend while data is available, and so could not be cancelled.
+        await asyncio.sleep(0)
+    output.truncate()
 
 
 @asynccontextmanager
-async def _running_reader(command: Sequence[str]) -> AsyncIterator[socket.socket]:
-    """Run file_reader.py during the block, and yield the connection to it."""
+async def _running_reader(command: Sequence[str]) -> AsyncIterator[_Reader]:
+    """Run file_reader.py during the block."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with ours, tempfile.TemporaryDirectory(prefix="vmpool-helper-vm-") as scratch:
-        with theirs:
+    errors, their_errors = socket.socketpair()
+    with ours, errors:
+        with theirs, their_errors:
+            # When the buffer is full, further messages are dropped.
+            their_errors.setblocking(False)
             reader = await asyncio.create_subprocess_exec(
                 *command,
-                env={"LIBGUESTFS_BACKEND": "direct", "LIBGUESTFS_TMPDIR": scratch, **os.environ},
                 stdin=theirs.fileno(),
                 stdout=subprocess.DEVNULL,
+                stderr=their_errors.fileno(),
                 process_group=0,
             )
         try:
-            yield ours
+            yield _Reader(ours, errors)
         finally:
             ours.close()
             with suppress(TimeoutError):

@@ -14,7 +14,6 @@ A request carries the descriptor of the output file, so file data does not pass 
 import fcntl
 import os
 import socket
-import stat
 import subprocess
 import tempfile
 import time
@@ -27,6 +26,7 @@ from typing import IO, Final
 import msgspec
 from msgspec import Struct
 
+from cli.backup.sandbox import private_directory
 from client.errors import Failed
 from machine.work.backups import HELPER_VMS_VARIABLE
 from shared.process.own_python import OWN_PYTHON
@@ -50,6 +50,18 @@ class BackupId(Struct, frozen=True, kw_only=True):
     target: str
     vm: str
     made: str
+
+
+class Request(Struct, frozen=True, kw_only=True):
+    """Asks for the listing of a path, or for its content if `takes`.
+
+    Attributes:
+        bytes_max: the limit of the output. The background process sets it, and enforces it.
+    """
+
+    path: str
+    takes: bool
+    bytes_max: int = 0
 
 
 class Reply(Struct, frozen=True, kw_only=True):
@@ -80,7 +92,7 @@ def read_path(
     Raises:
         Failed: the path does not exist or cannot be read.
     """
-    request = msgspec.json.encode({"path": path, "takes": takes})
+    request = msgspec.json.encode(Request(path=path, takes=takes))
     with _claim_slot(backup) as slot:
         # An open helper VM may exit at any moment, for example to let a prune proceed.
         reply = slot.send(request, output, check=check) if slot.serves(backup) else None
@@ -219,12 +231,7 @@ def _slots() -> list[_Slot]:
     runtime = "/run" if os.geteuid() == 0 else os.environ.get("XDG_RUNTIME_DIR", "")
     parent = runtime if os.access(runtime, os.W_OK) else tempfile.gettempdir()
     default = Path(parent, f"vmpool-helper-vms-{os.geteuid()}")
-    directory = Path(os.environ.get(HELPER_VMS_VARIABLE) or default)
-    with suppress(FileExistsError):
-        directory.mkdir(mode=0o700)
-    status = directory.lstat()
-    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
-        raise Failed(f"cannot start a helper VM: other users can access {directory}. Remove it.")
+    directory = private_directory(Path(os.environ.get(HELPER_VMS_VARIABLE) or default))
     return [
         _Slot(*(directory / f"{number}.{kind}" for kind in ("client", "helper", "socket")))
         for number in range(HELPER_VMS_MAX)

@@ -1,6 +1,7 @@
 """`vmpool backup files` with the real libguestfs: what a disk held at the moment of a backup can be listed and taken."""
 
 import json
+import os
 import shutil
 import subprocess
 import tarfile
@@ -10,8 +11,10 @@ from typing import Any, Final
 import pytest
 
 from cli.backup.description import Backup, Disk
+from cli.backup.files import take
 from cli.backup.images import build_on
 from cli.backup.store import Store
+from client.errors import Failed
 from machine.work.backups import HELPER_VMS_VARIABLE
 from tests.support.cli import run_vmpool
 from tests.support.linux.small_guest import SPARSE_BYTES, allow_small_guest, make_disk
@@ -49,7 +52,10 @@ def test_files_of_a_disk_are_listed_and_taken(
     listed = [(entry["name"], entry["kind"]) for entry in files("sda/etc")]
     assert listed == [("app", "folder"), ("caf\ufffd", "other")]
     assert [entry["name"] for entry in files("sda/etc/app/*.db")] == ["sparse.db"]
-    taken = files("sda/etc/app", "--to", str(tmp_path), "--close")
+    assert_qemu_is_sandboxed(store)
+    assert_traps_are_harmless(store, tmp_path)
+    # The link's target is a directory of the guest, not of the helper VM.
+    taken = files("sda/dev/directory", "--to", str(tmp_path), "--close")
     assert not [*(tmp_path / "vms").glob("*.socket")]
     assert Path(taken["file"]).stat().st_size < SPARSE_BYTES / 100
     with tarfile.open(taken["file"]) as archive:
@@ -62,3 +68,32 @@ def test_files_of_a_disk_are_listed_and_taken(
         sparse = archive.extractfile("./sparse.db")
         assert sparse is not None
         assert sparse.read() == b"head".ljust(SPARSE_BYTES, b"\0")
+
+
+def assert_traps_are_harmless(store: Store, directory: Path) -> None:
+    backup = store.backups()[-1]
+    for name in ("zero", "pipe", "link"):
+        with pytest.raises(Failed, match="it is a device, pipe or socket"):
+            take(store, backup, path=f"sda/dev/{name}", folder=directory)
+    with pytest.raises(Failed, match="exceed the size of the VM's disks"):
+        take(store, backup, path="sda/dev/huge", folder=directory)
+    # This is an empty regular file in the guest, and a device in the helper VM.
+    assert take(store, backup, path="sda/dev/urandom", folder=directory).read_bytes() == b""
+
+
+def assert_qemu_is_sandboxed(store: Store) -> None:
+    """Check the QEMU process of the helper VM that has opened a backup of this store."""
+    found = ["pgrep", "--oldest", "--full", f"cli.backup.helper_vm.*{store.folder}"]
+    processes = subprocess.check_output(found, text=True).split()
+    for pid in processes:  # The list grows by the children of each process.
+        for children in Path(f"/proc/{pid}/task").glob("*/children"):
+            processes += children.read_text().split()
+    (qemu,) = (
+        process
+        for process in (Path("/proc", pid) for pid in processes)
+        if (process / "comm").read_text().startswith("qemu-system")
+    )
+    status = dict(line.split(":\t", 1) for line in (qemu / "status").read_text().splitlines())
+    assert "0" not in status["Uid"].split()
+    assert (status["Seccomp"], int(status["CapPrm"], 16)) == ("2", 0)
+    assert os.readlink(qemu / "ns/net") != os.readlink("/proc/self/ns/net")

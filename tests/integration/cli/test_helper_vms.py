@@ -12,6 +12,7 @@ from cli.backup import helper_vms
 from cli.backup.command import _show_files
 from cli.backup.description import Backup
 from cli.backup.files import backup_id, list_files
+from cli.backup.helper_vm import LISTING_BYTES_MAX
 from cli.backup.helper_vms import read_path
 from cli.backup.images import build_on
 from cli.backup.store import Store
@@ -112,3 +113,15 @@ def test_a_request_stops_when_its_space_check_fails(store: Store) -> None:
     with tempfile.TemporaryFile() as output, pytest.raises(SrFull):
         read_path(backup_id(store, backup), "sda/slow", output=output, takes=True, check=check)
     until(lambda: not reader.exists(), what="the helper VM stops writing")
+
+
+def test_a_helper_vm_cannot_write_more_than_the_limit(store: Store) -> None:
+    backup = backup_id(store, store.backups()[0])
+    with tempfile.TemporaryFile() as output:
+        read_path(backup, "sda/zeros", output=output, takes=True)
+        status = os.fstat(output.fileno())
+        assert status.st_blocks * 512 < fake_helper_vm.ZERO_BYTES / 4 < status.st_size / 4
+    with tempfile.TemporaryFile() as output:
+        with pytest.raises(Failed, match="exceeds the limit"):
+            read_path(backup, "sda/endless", output=output, takes=True)
+        assert os.fstat(output.fileno()).st_size <= LISTING_BYTES_MAX

@@ -16,6 +16,17 @@ _NO_ID: Final = 2**32 - 1
 _ACL: Final = struct.pack(
     "<I" + "HHI" * 5, 2, 1, 6, _NO_ID, 2, 6, 1234, 4, 0, _NO_ID, 16, 6, _NO_ID, 32, 0, _NO_ID
 )
+_TRAPS: Final = b"""\
+mkdir dev
+cd dev
+mknod zero c 1 5
+mknod pipe p
+symlink link /dev/zero
+symlink directory /etc/app
+write /dev/null urandom
+write /dev/null huge
+set_inode_field huge size 0x10000000000
+"""
 
 
 def allow_small_guest(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -44,6 +55,7 @@ def make_disk(folder: Path) -> Path:
     """Return a raw disk with /etc/app/app.conf, and a file whose name is in Latin-1.
 
     app.conf has an ACL and an extended attribute, and /etc/app/sparse.db is mostly a hole.
+    /dev contains what a hostile guest would leave for a file restore.
     """
     root, raw = folder / "root", folder / "raw"
     (root / "etc/app").mkdir(parents=True)
@@ -55,4 +67,5 @@ def make_disk(folder: Path) -> Path:
         sparse.truncate(SPARSE_BYTES)
     (root / "etc" / b"caf\xe9".decode(errors="surrogateescape")).write_text("in Latin-1")
     subprocess.run(["mke2fs", "-q", "-t", "ext4", "-d", root, raw, "16M"], check=True)
+    subprocess.run(["debugfs", "-w", "-f", "-", raw], input=_TRAPS, capture_output=True, check=True)
     return raw
