@@ -88,24 +88,7 @@ def examine(folder: Path = FOLDER) -> list[Finding]:
             lambda: jobs(ROOT / LOCAL, MACHINE_UNIT),
         ]
     if agent:
-        host = agent
-        checks += [
-            kvm,
-            lambda: networks(host_bridges()),
-            lambda: open_agent(host),
-            lambda: _libvirt(host.hypervisor_uri),
-            lambda: open_libvirt(host.migrate_uri, _virsh),
-            _migration_ports,
-            lambda: check_consoles(host.hypervisor_uri),
-            lambda: check_frame_filter(host),
-            lambda: programs(host.hypervisor_uri),
-            lambda: guest_confinement(host.hypervisor_uri),
-            lambda: _storage(host, folder / "plan.json"),
-            lambda: qemu_reaches(
-                host.hypervisor_uri, [*filter(None, [host.iso_folder]), TLS_FOLDER]
-            ),
-            lambda: _shared_folders(host),
-        ]
+        checks += _host_checks(agent, folder)
     if agent and not master:
         checks.append(lambda: own_api(API_PORT, MACHINE_UNIT))
     if master:
@@ -123,6 +106,25 @@ def examine(folder: Path = FOLDER) -> list[Finding]:
         for findings in pool.map(lambda check: list(check()), checks):
             found += findings
     return found
+
+
+def _host_checks(host: AgentConfig, folder: Path) -> list[Callable[[], Iterable[Finding]]]:
+    """Return the checks for a machine that runs guests."""
+    return [
+        kvm,
+        lambda: networks(host_bridges()),
+        lambda: open_agent(host),
+        lambda: _libvirt(host.hypervisor_uri),
+        lambda: open_libvirt(host.migrate_uri, _virsh),
+        _migration_ports,
+        lambda: check_consoles(host.hypervisor_uri),
+        lambda: check_frame_filter(host),
+        lambda: programs(host.hypervisor_uri),
+        lambda: guest_confinement(host.hypervisor_uri),
+        lambda: _storage(host, folder / "plan.json"),
+        lambda: qemu_reaches(host.hypervisor_uri, [*filter(None, [host.iso_folder]), TLS_FOLDER]),
+        lambda: _shared_folders(host),
+    ]
 
 
 def _configurations(
