@@ -43,9 +43,7 @@ def _lookups(node: ast.AST) -> Iterator[tuple[ast.expr, ast.expr]]:
             yield container, key
         case ast.Call(func=ast.Attribute(value=container, attr="get" | "pop"), args=[key, *_]):
             yield container, key
-        case ast.Compare(
-            left=key, ops=[ast.In() | ast.NotIn()], comparators=[container]
-        ):  # codespell:ignore
+        case ast.Compare(left=key, comparators=[container]):
             yield container, key
         case _:
             pass
