@@ -58,10 +58,15 @@ class FilterPolicy(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class SyncFrameFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """The leader's poll. `policy` is omitted if the host has reported `digest` before."""
+    """The leader's poll. `policy` is omitted if the host has reported `digest` before.
+
+    `acknowledged` lists the `serving_vms` of the last report. From now on, only the policy decides
+    whether they are exempt.
+    """
 
     digest: str = ""
     policy: FilterPolicy | None = None
+    acknowledged: tuple[str, ...] = ()
 
 
 class FilterReport(Struct, frozen=True, kw_only=True, omit_defaults=True):

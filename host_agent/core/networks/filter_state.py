@@ -13,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from host_agent.core.networks.segments import Ip
-from shared.protocol.frame_filter import Attachment, FilterPolicy, GuestNic
+from shared.protocol.frame_filter import Attachment, FilterPolicy, GuestNic, SyncFrameFilter
 
 
 class Tap(Struct, frozen=True):
@@ -57,11 +57,10 @@ class FilterState(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return tap.is_foreign or is_server or tap.nic in self.policy.exempt
 
 
-def with_policy(state: FilterState, policy: FilterPolicy) -> FilterState:
-    """Return the state with a new policy. Its addresses are protected only after the next survey."""
-    exempt = {nic.vm_uuid for nic in policy.exempt}
-    serving = {vm: address for vm, address in state.serving_vms.items() if vm not in exempt}
-    return replace(state, policy=policy, serving_vms=serving)
+def synchronized(state: FilterState, request: SyncFrameFilter) -> FilterState:
+    """Return the state after a poll. New addresses are protected only after the next survey."""
+    serving = {vm: ip for vm, ip in state.serving_vms.items() if vm not in request.acknowledged}
+    return replace(state, policy=request.policy or state.policy, serving_vms=serving)
 
 
 def reported_hosts(state: FilterState, own_uuid: str) -> dict[str, tuple[Attachment, ...]]:

@@ -28,7 +28,7 @@ from host_agent.core.networks.filter_state import (
     Tap,
     find_serving_vms,
     reported_hosts,
-    with_policy,
+    synchronized,
 )
 from host_agent.core.networks.frame_rules import Ruleset, render_rules
 from host_agent.core.networks.links import INTERNAL_GROUP, Link, Links, guest_only_bridges
@@ -93,8 +93,9 @@ class FrameFilter:
 
     async def answer(self, request: SyncFrameFilter) -> FilterReport:
         """Accept the leader's policy, and report this host's addresses."""
-        if request.policy is not None:
-            self._state, self._digest = with_policy(self._state, request.policy), request.digest
+        if request.policy is not None or request.acknowledged:
+            self._state = synchronized(self._state, request)
+            self._digest = self._digest if request.policy is None else request.digest
             self._enforce_due.set()
             self._survey_due.set()
         shared = (link for link in self._own if not self._links.is_isolated(link))

@@ -53,14 +53,20 @@ class FrameFilterSync:
         last = self._reports.get(host.uuid)
         # A new leader first collects reports, so that its first policy does not lack addresses.
         is_due = last is not None and last.digest != digest
-        request = SyncFrameFilter(digest=digest, policy=policy if is_due else None)
+        request = SyncFrameFilter(
+            digest=digest,
+            policy=policy if is_due else None,
+            acknowledged=tuple(last.serving_vms) if last else (),
+        )
         try:
             report = await self._hosts.ask(host, request, FilterReport, RESPONSE_TIMEOUT_S)
         except CannotContactHost:
             return
-        report = self._reports[host.uuid] = bounded(report)
+        report = bounded(report)
         decide = partial(decide_exemptions, host=host.ref, serving_vms=report.serving_vms)
         if report.serving_vms and decide(self._writer.pool):
             identity = f"frame filter/{host.ref}/{self._writer.tail.position}"
             actor = Actor(ActorKind.HOST, host.uuid)
             await self._writer.submit(Proposal(decide, actor, identity, "FilterReport"))
+        # Only now, because the next poll acknowledges this report.
+        self._reports[host.uuid] = report

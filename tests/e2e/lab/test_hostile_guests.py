@@ -148,16 +148,21 @@ def test_a_guest_is_exempted_only_if_it_answers_for_a_server_that_is_not_protect
     api.VM.start_on(guest.vm, stage.hosts[first.name], False, False)
     guest.says("tick 2 ")
     elsewhere, in_guest = "198.51.100.8", "198.51.100.9"
+
+    def use(address: str) -> bool:
+        # Repeated while waiting, because the host's next inventory resets its address.
+        api.host.set_address(stage.hosts[second.name], address)
+        return True
+
     with port_on(first) as port:
-        api.host.set_address(stage.hosts[second.name], elsewhere)
-        until(lambda: not port.may_claim(elsewhere), what="the new address is protected")
+        until(lambda: use(elsewhere) and not port.may_claim(elsewhere), what="it is protected")
         assert not api.VIF.get_frame_filter_exempt(nic)
         with port.answering(in_guest):
-            api.host.set_address(stage.hosts[second.name], in_guest)
-            until(lambda: api.VIF.get_frame_filter_exempt(nic), what="the guest is recognized")
-            assert port.may_claim(in_guest)
-            api.VIF.set_frame_filter_exempt(nic, False)
-            until(lambda: not port.may_claim(in_guest), what="the exemption is revoked")
+            is_exempt = api.VIF.get_frame_filter_exempt
+            until(lambda: use(in_guest) and is_exempt(nic), what="the guest is recognized")
+        assert port.may_claim(in_guest)
+        api.VIF.set_frame_filter_exempt(nic, False)
+        until(lambda: use(in_guest) and not port.may_claim(in_guest), what="it is filtered again")
     names = [alert["name"] for alert in api.message.get_all_records().values()]
     assert names.count("VM_EXEMPTED_FROM_FRAME_FILTER") == 1
     api.host.set_address(stage.hosts[second.name], second.address)

@@ -6,11 +6,17 @@ from typing import Any
 import pytest
 
 from host_agent.core.domains.moved_xml import without_tap_names
-from host_agent.core.networks.filter_state import FilterState, Tap, find_serving_vms, reported_hosts
+from host_agent.core.networks.filter_state import (
+    FilterState,
+    Tap,
+    find_serving_vms,
+    reported_hosts,
+    synchronized,
+)
 from host_agent.core.networks.frame_rules import Ruleset, render_rules
 from host_agent.core.networks.links import Link, Links, guest_only_bridges, parse_links, tap_group
 from host_agent.core.networks.segments import Protected, Segment, find_segments
-from shared.protocol.frame_filter import Attachment, FilterPolicy, GuestNic
+from shared.protocol.frame_filter import Attachment, FilterPolicy, GuestNic, SyncFrameFilter
 
 NAS = ip_address("10.5.0.9")
 LINKS = Links(
@@ -101,6 +107,12 @@ def test_the_mac_of_an_exempt_vif_exempts_no_other_vm() -> None:
     state = FilterState(policy=FilterPolicy(exempt=(GuestNic("nas", "02:00:00:00:00:09"),)))
     assert state.is_exempt(Tap(GuestNic("nas", "02:00:00:00:00:09")))
     assert not state.is_exempt(Tap(GuestNic("impostor", "02:00:00:00:00:09")))
+
+
+def test_an_exemption_that_was_revoked_before_the_next_poll_is_not_reported_again() -> None:
+    state = FilterState(serving_vms={"nas": str(NAS)})
+    assert synchronized(state, SyncFrameFilter(policy=FilterPolicy())) == state
+    assert synchronized(state, SyncFrameFilter(acknowledged=("nas",))) == FilterState()
 
 
 def test_an_unreachable_host_stays_protected_until_it_leaves_the_pool() -> None:
