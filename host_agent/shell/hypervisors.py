@@ -1,7 +1,7 @@
 """Creates the hypervisor, storage and consoles that the configuration names."""
 
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -79,8 +79,7 @@ def choose_backends(config: AgentConfig) -> Backends:
     uri = config.hypervisor_uri
     parts = urlsplit(uri)
     if parts.scheme == "simulated":
-        backends = _simulated(parts.path, dict(parse_qsl(parts.query)), config.address)
-        return replace(backends, frame_filter=_frame_filter(config, _no_taps))
+        return _simulated(parts.path, dict(parse_qsl(parts.query)), config)
     if find_spec("libvirt") is None:
         raise ConfigError(f"hypervisor_uri: {parts.scheme} needs {LIBVIRT_PYTHON}")
     # Imported only here, so that the simulation runs without libvirt.
@@ -111,9 +110,7 @@ def choose_backends(config: AgentConfig) -> Backends:
     return Backends(
         hypervisor=hypervisor,
         # Xen's guests are no processes of this machine.
-        targets=None
-        if parts.scheme.startswith(XEN)
-        else lambda unbound: libvirt_targets(uri, unbound),
+        targets=None if parts.scheme.startswith(XEN) else partial(libvirt_targets, uri),
         storage=StorageRouter(hypervisor),
         consoles=LocalConsoles(),
         meter=LibvirtMeter(hypervisor),
@@ -168,7 +165,7 @@ def console_of(config: AgentConfig) -> Callable[[str], str]:
     return lambda vm_uuid: f"{folder}/{domain_name(vm_uuid)}.log" if folder else ""
 
 
-def _simulated(path: str, options: Mapping[str, str], address: str) -> Backends:
+def _simulated(path: str, options: Mapping[str, str], config: AgentConfig) -> Backends:
     host, migrate_s = options.get("host", ""), options.get("migrate_s", "0")
     if not path or not host or not migrate_s.isdecimal():
         raise ConfigError(
@@ -183,7 +180,7 @@ def _simulated(path: str, options: Mapping[str, str], address: str) -> Backends:
         machine=SimulatedMachine(
             guests_have_agents=True,
             boot_time_s=boot_time_s(),
-            address=address,
+            address=config.address,
             real_networks=MachineNetworks() if options.get("networks") == "real" else None,
         ),
     )
@@ -200,6 +197,7 @@ def _simulated(path: str, options: Mapping[str, str], address: str) -> Backends:
         meter=SimulatedMeter(fabric, host),
         vtpms=VtpmFolder(str(vtpms_of(folder))),
         power=Power(stop=hypervisor.reboot),
+        frame_filter=_frame_filter(config, _no_taps),
     )
 
 

@@ -82,8 +82,7 @@ def test_a_machine_joins_by_a_token_and_is_removed_by_a_word(
         (disk,) = json.loads(first.vmpool("vdi", "list", "--json"))
         first.vmpool("vdi", "migrate", disk["uuid"], "--to", "nas:/more")
         # The agents restart with the new storage, and a host is offline meanwhile.
-        forget = ("sr", "forget", "Shared storage")
-        until(lambda: first.run(*forget).returncode == 0, what="the old SR is forgotten")
+        until(lambda: not first.run("sr", "forget", "Shared storage").returncode, what="it is gone")
         assert_clients_are_led_from(second, first)
         (second.folder / "etc/vmpool/master.toml").touch()
         until(lambda: not listens(second, 443), what="the port is free for its own master")
