@@ -229,6 +229,7 @@ def _roles(message: Message) -> str:
 def _field_row(field: Field) -> tuple[str, ...]:
     qualifier = f"{field.qualifier}, deprecated" if field.is_deprecated else field.qualifier.value
     doc = f"{field.doc}; range: {field.range}" if field.range else field.doc
+    doc += "".join(f"; `{key}`: {rule.takes}" for key, rule in (field.keys or {}).items())
     default = "computed" if field.derive else _value(field.default)
     return (f"`{field.name}`", f"`{_type(field.type)}`", qualifier, default, doc)
 
@@ -327,7 +328,8 @@ def _settings_page() -> str:
     ]
     for class_name in dict.fromkeys(name for x in SETTINGS for name in x.classes):
         rows = [
-            (f"`{x.key}`", x.values.takes, x.default_text, x.doc) for x in settings_of(class_name)
+            (f"`{x.key}`", x.values.takes_with_range, x.default_text, x.doc)
+            for x in settings_of(class_name)
         ]
         if rows:
             parts += [f"## {class_name}", _table(("key", "takes", "default", "meaning"), rows)]

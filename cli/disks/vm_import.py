@@ -228,6 +228,8 @@ def _of_ovf(client: PoolClient, terminal: Terminal, given: InputFile, wanted: _W
         vms = import_package(client, terminal, package, records, sr=wanted.sr)
     if left_out := dict.fromkeys(chain.from_iterable(each.left_out for each in found)):
         terminal.remark(f"Left out: {'; '.join(left_out)}.")
+    for each in (each for each in found if each.adjusted):
+        terminal.remark(f"{each.name or given.stem}: {' '.join(each.adjusted)}")
     return vms
 
 

@@ -6,30 +6,63 @@ computes with a stored number must therefore clamp it first.
 """
 
 from dataclasses import dataclass
+from datetime import UTC, datetime
+from enum import Enum, auto
 from typing import Final, TypeVar
 
 Number = TypeVar("Number", int, float)
 
 
+class Enforcement(Enum):
+    """How a message treats a value outside the range."""
+
+    # The value is refused before the message is decided.
+    FIRST = auto()
+    # The value is refused after the message's own checks, because XenAPI defines errors for those.
+    LAST = auto()
+    # The closest valid value is used. Only for values that are not settings, such as a timeout.
+    CLAMP = auto()
+
+
 @dataclass(frozen=True, slots=True)
 class Range:
-    """The valid values of a number, including both bounds."""
+    """The valid values of a number, including both bounds.
+
+    `special` is one more valid value with a meaning of its own, such as 0 for "use the default".
+    """
 
     minimum: int
     maximum: int
     unit: str = ""
+    special: int | None = None
+    enforcement: Enforcement = Enforcement.FIRST
 
     def __contains__(self, value: float) -> bool:
         """Return whether the value is valid."""
-        return self.minimum <= value <= self.maximum
+        return self.minimum <= value <= self.maximum or value == self.special
 
     def __str__(self) -> str:
         """Return the range for messages and documentation, such as "0 to 600 seconds"."""
-        return f"{self.minimum} to {self.maximum} {self.unit}".rstrip()
+        bounds = f"{self.minimum} to {self.maximum} {self.unit}".rstrip()
+        return bounds if self.special is None else f"{bounds}, or {self.special}"
 
     def clamp(self, value: Number) -> Number:
-        """Return the valid value that is closest to `value`."""
-        return max(self.minimum, min(self.maximum, value))
+        """Return the valid value that is closest to `value`; NaN becomes the minimum."""
+        if value in self:
+            return value
+        if self.special is not None and value < self.special < self.minimum:
+            return type(value)(self.special)
+        return type(value)(self.maximum if value > self.maximum else self.minimum)
+
+
+def clamp_time(moment: datetime) -> datetime:
+    """Return the closest time to which any duration in this module can be added without overflow."""
+    return max(TIME_MIN, min(TIME_MAX, moment))
+
+
+# Clients send their language's first or last time for "always" and "never", so times are clamped.
+TIME_MIN: Final = datetime(1970, 1, 1, tzinfo=UTC)
+TIME_MAX: Final = datetime(9000, 1, 1, tzinfo=UTC)
 
 
 # The default of a parameter whose current value is kept if the caller omits it.
@@ -47,3 +80,34 @@ EVACUATION_BATCH_RANGE: Final = Range(0, 1000, "migrations")
 RETAINED_SNAPSHOTS_RANGE: Final = Range(1, 10, "snapshots")
 PORT_RANGE: Final = Range(1, 65_535)
 SPACE_RESERVE_RANGE: Final = Range(0, 1 << 50, "bytes")
+
+# 64 TiB. The sum over all objects of a pool still fits into 64 bits.
+_SIZE_MAX: Final = 1 << 46
+# XenAPI lets VM.create store 0 for memory and VCPUs, and refuses to start such a VM.
+MEMORY_RANGE: Final = Range(0, _SIZE_MAX, "bytes", enforcement=Enforcement.LAST)
+VCPUS_RANGE: Final = Range(0, 1024, "VCPUs", enforcement=Enforcement.LAST)
+DISK_SIZE_RANGE: Final = Range(1, _SIZE_MAX, "bytes", enforcement=Enforcement.LAST)
+# Sizes that are only reported or compared. Clients send -1 for an unknown size.
+BYTES_RANGE: Final = Range(-1, 1 << 60, "bytes")
+HOST_CPU_RANGE: Final = Range(0, 8191)
+SHADOW_MULTIPLIER_RANGE: Final = Range(0, 1000, enforcement=Enforcement.LAST)
+VERSION_RANGE: Final = Range(0, 2**31 - 1)
+# Some clients store a timestamp here. JSON clients represent integers up to 2**53 exactly.
+USER_VERSION_RANGE: Final = Range(-(2**53), 2**53)
+# 0 selects the default.
+MTU_RANGE: Final = Range(68, 65_535, "bytes", special=0)
+VLAN_RANGE: Final = Range(0, 4094, enforcement=Enforcement.LAST)
+HA_TIMEOUT_RANGE: Final = Range(10, 600, "seconds", enforcement=Enforcement.LAST)
+# 0 requests a single replica.
+REPLICATION_INTERVAL_RANGE: Final = Range(
+    10, 7 * 24 * 3600, "seconds", special=0, enforcement=Enforcement.LAST
+)
+RETAINED_COUNT_RANGE: Final = Range(0, 100_000, enforcement=Enforcement.LAST)
+RETENTION_DAYS_RANGE: Final = Range(0, 36_500, "days")
+# XenAPI uses 1 to 5, and 0 for "unknown". Scripts for older versions send up to 10.
+PRIORITY_RANGE: Final = Range(0, 10)
+PROGRESS_RANGE: Final = Range(0, 1, enforcement=Enforcement.CLAMP)
+EVENT_TIMEOUT_RANGE: Final = Range(0, 365 * 24 * 3600, "seconds", enforcement=Enforcement.CLAMP)
+# A UNIX time or a duration in an HTTP query. A negative time counts back from now.
+QUERY_SECONDS_RANGE: Final = Range(-(10**12), 10**12, "seconds")
+INCARNATION_RANGE: Final = Range(0, 2**53)

@@ -6,16 +6,16 @@ text that came otherwise, as with an imported VM, counts as if there were none.
 
 import math
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, time
 from difflib import get_close_matches
 from typing import Final, Generic, TypeVar
 
-from shared.protocol.ranges import Range
+from shared.protocol.ranges import Range, clamp_time
 from shared.protocol.recurrence import Recurrence, read_recurrence, split_zone
 from shared.protocol.time_zones import UTC_NAME, UnknownTimeZone, load_zone
 
-DIGITS_MAX: Final = 6
+COUNT_MAX: Final = 999_999
 # How like a setting's name a key must be to be taken for a slip of the keyboard.
 LIKE_MIN: Final = 0.9
 
@@ -34,6 +34,12 @@ class Values(Generic[T_co]):
     choices: tuple[str, ...] = ()
     can_be: Callable[[str], bool] = bool
     range: Range | None = None
+
+    @property
+    def takes_with_range(self) -> str:
+        """The description in `takes`, with the range if it does not state it."""
+        is_stated = self.range is None or str(self.range) in self.takes
+        return self.takes if is_stated else f"{self.takes} from {self.range}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,7 +80,7 @@ class Setting(Generic[T_co]):
             is_one = False
         else:
             is_one = self.values.can_be(text)
-        return "" if is_one else f"it takes {self.values.takes}"
+        return "" if is_one else f"it takes {self.values.takes_with_range}"
 
 
 def meant_by(key: str, names: Iterable[str]) -> str:
@@ -83,15 +89,17 @@ def meant_by(key: str, names: Iterable[str]) -> str:
     return found[0] if found else ""
 
 
-def whole(unit: str) -> Values[int]:
-    """Return the values of a setting that counts something."""
-    return Values(f"a whole number of {unit}", _whole)
+def whole(unit: str, maximum: int = COUNT_MAX) -> Values[int]:
+    """Return the values of a setting that counts something, from 0 to `maximum`."""
+    clamped = whole_in(Range(0, maximum))
 
+    def read(text: str) -> int:
+        # No version has accepted or used a larger value.
+        if _natural(text) > COUNT_MAX:
+            raise ValueError(text)
+        return clamped.read(text)
 
-def _whole(text: str) -> int:
-    if len(text) > DIGITS_MAX:
-        raise ValueError(text)
-    return _natural(text)
+    return replace(clamped, takes=f"a whole number of {unit}", read=read)
 
 
 def whole_in(valid: Range) -> Values[int]:
@@ -143,7 +151,7 @@ def _window(text: str) -> tuple[datetime, datetime]:
     begin, end = (datetime.fromisoformat(part) for part in text.split("/"))
     if begin.tzinfo is None or end.tzinfo is None:
         raise ValueError(text)
-    return begin, end
+    return clamp_time(begin), clamp_time(end)
 
 
 def _daily(text: str) -> Recurrence:

@@ -8,7 +8,14 @@ for copies in other pools are still keys of their own, in shared/xenapi/vm_keys.
 from typing import Final
 
 from shared.protocol.names import is_guest_address, is_mail_address, is_server, is_uuid
-from shared.protocol.ranges import PORT_RANGE, POSTPONEMENT_RANGE, READY_WAIT_RANGE
+from shared.protocol.ranges import (
+    PORT_RANGE,
+    POSTPONEMENT_RANGE,
+    READY_WAIT_RANGE,
+    REPLICATION_INTERVAL_RANGE,
+    RETENTION_DAYS_RANGE,
+    Range,
+)
 from shared.protocol.setting_values import (
     RECURRENCE,
     SHARE,
@@ -24,6 +31,7 @@ from shared.protocol.setting_values import (
 from shared.xenapi.vm_keys import BACKUP_CHECK, BACKUP_RESTORE, REPLICATES, STANDS_FOR
 
 NEEDS_MAX: Final = 16
+PARALLEL_DISKS_MAX: Final = 255
 # Each is a process on the leader's machine.
 PARALLEL_COPIES_MAX: Final = 16
 
@@ -147,7 +155,7 @@ READY_WAIT: Final = Setting(
 
 REPLICATION_EVERY: Final = Setting(
     key="replication-every-s",
-    values=whole("seconds"),
+    values=whole("seconds", REPLICATION_INTERVAL_RANGE.maximum),
     default=0,
     doc="how often all running VMs are copied to another host, if that is possible; 0: only those for which it is ordered",
 )
@@ -159,13 +167,13 @@ REPLICATION_RATE: Final = Setting(
 )
 REPLICATION_KEEP: Final = Setting(
     key="replication-keep-days",
-    values=whole("days"),
+    values=whole("days", RETENTION_DAYS_RANGE.maximum),
     default=7,
     doc="how long the replica of a VM is kept that was destroyed",
 )
 REPLICATION_KEEP_LOST: Final = Setting(
     key="replication-keep-lost-days",
-    values=whole("days"),
+    values=whole("days", RETENTION_DAYS_RANGE.maximum),
     default=0,
     doc="how long that is kept which a VM had on a lost host, when it goes on with its replica; 0: for ever",
 )
@@ -189,20 +197,24 @@ SCRUB_RATE: Final = Setting(
 )
 PARALLEL_DISKS: Final = Setting(
     key="parallel-disks",
-    values=whole("disks"),
+    values=whole("disks", PARALLEL_DISKS_MAX),
     default=2,
     doc="how many disks of one VM are backed up, restored or sent to another pool at once",
 )
 PARALLEL_COPIES: Final = Setting(
     key="parallel-copies",
-    values=Values(f"a number of VMs from 1 to {PARALLEL_COPIES_MAX}", _copies),
+    values=Values(
+        f"a number of VMs from 1 to {PARALLEL_COPIES_MAX}",
+        _copies,
+        range=Range(1, PARALLEL_COPIES_MAX),
+    ),
     default=2,
     doc="how many VMs are replicated to other pools at once, and backed up at once by each schedule; to S3 only one",
 )
 SITE_KEEP: Final = Setting(
     key="site-replica-keep-hours",
     classes=("pool", "subject"),
-    values=whole("hours"),
+    values=whole("hours", 24 * RETENTION_DAYS_RANGE.maximum),
     default=0,
     doc="how long complete replicas of other pools' VMs stay at least, whatever those order; at an account: of that pool's",
 )

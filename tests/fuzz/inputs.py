@@ -8,7 +8,24 @@ import msgspec
 from msgspec import inspect
 
 INTEGERS: Final = (0, 1, -1, 7, 1 << 20, 1 << 31, 1 << 40, (1 << 63) - 1, -(1 << 63), (1 << 64) - 1)
-FLOATS: Final = (0.0, -1.0, 0.5, 1e308, float("nan"), float("inf"))
+FLOATS: Final = (0.0, -1.0, 0.5, 1e308, float("nan"), float("inf"), -float("inf"), -1e308, 5e-324)
+TIMES: Final = ("0001-01-01T00:00:00+23:59", "9999-12-31T23:59:59-23:59", "19691231T23:59:59Z")
+# Numbers as values of string maps.
+NUMBER_TEXTS: Final = (
+    *(
+        "0",
+        "1",
+        "-1",
+        "3",
+        "256",
+        "999999",
+        "999999999",
+        str(1 << 63),
+        "9" * 5_000,
+        "0-99999999999",
+    ),
+    *("nan", "inf", "1e308", "\u00b2", "\u0663", "1_0", "true", f"{TIMES[0]}/{TIMES[1]}"),
+)
 # Each means something to XML, JSON, a shell, a path, QEMU's options, a log or a terminal.
 TEXTS: Final = (
     "",

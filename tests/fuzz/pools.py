@@ -38,7 +38,17 @@ from shared.xenapi.refs import NULL, HostRef
 from simulator.clients.client import NEW_VM
 from simulator.memory.bus import MemoryBus
 from simulator.runs.simulation import told_defects
-from tests.fuzz.inputs import INTEGERS, damaged, json_value, text, texts_in, value_of
+from tests.fuzz.inputs import (
+    FLOATS,
+    INTEGERS,
+    TEXTS,
+    TIMES,
+    damaged,
+    json_value,
+    text,
+    texts_in,
+    value_of,
+)
 from tests.property.whole_pool import WholePool
 
 CALL_S_MAX: Final = 0.5
@@ -226,12 +236,12 @@ def typed(fuzzed: FuzzedPool, chance: random.Random, kind: WireType) -> Any:  # 
             return chance.choice(refs)
         case Kind.STRING if chance.random() < 0.1:
             return chance.choice(LARGEST)
-        case Kind.STRING | Kind.REF | Kind.DATETIME:
+        case Kind.STRING | Kind.REF:
             return text(chance, fuzzed.known)
         case Kind.INT:
             return str(chance.choice(INTEGERS))
-        case Kind.FLOAT:
-            return 0.5
+        case Kind.FLOAT | Kind.DATETIME:
+            return chance.choice(FLOATS if kind.kind is Kind.FLOAT else (*TIMES, *TEXTS[:4]))
         case Kind.BOOL:
             return chance.random() < 0.5
         case Kind.ENUM:

@@ -10,7 +10,13 @@ from xml.etree.ElementTree import Element
 
 import defusedxml.ElementTree
 
-from host_agent.core.domains.hardware import DEVICES, hardware_of, is_kept, settings_lost
+from host_agent.core.domains.hardware import (
+    DEVICES,
+    hardware_lost,
+    hardware_of,
+    is_kept,
+    settings_lost,
+)
 from shared.protocol.disk_places import letters
 from shared.protocol.found_domains import FoundDisk, FoundDomain, FoundNic
 from shared.protocol.messages import DomainState
@@ -277,6 +283,8 @@ def _changes(domain: Element) -> Iterator[str]:
     for tag, what in _LOST_SETTINGS.items():
         if domain.find(tag) is not None:
             yield f"loses {what}"
+    if lost := hardware_lost(domain):
+        yield f"loses hardware settings: {', '.join(lost)}"
     if domain.find("devices/graphics[@type='spice']") is not None:
         yield "has VNC instead of SPICE"
     vncs = domain.iterfind("devices/graphics[@type='vnc']")

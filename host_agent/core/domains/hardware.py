@@ -1,7 +1,7 @@
 """The hardware of an adopted domain, which its VM keeps: machine type, processor, clock, addresses and further devices.
 
-Rules: a definition may come from a user of the API or from another host, so it is filtered wherever it is used. Only listed
-elements are kept, and none that names a file of the host, or by which a guest could fill the host's disk or memory. Disks,
+Rules: a definition may come from a user of the API or from another host, so it is filtered wherever it is used. Only the
+content in shared/protocol/hardware_allow_list.py is kept. Disks,
 networks, memory, VCPUs and consoles are the pool's.
 """
 
@@ -9,11 +9,10 @@ import copy
 import math
 import re
 from typing import Final
-from xml.etree.ElementTree import Element, ParseError, SubElement, tostring
-
-import defusedxml.ElementTree
+from xml.etree.ElementTree import Element, SubElement, tostring
 
 from shared.protocol.found_domains import HARDWARE
+from shared.protocol.hardware_allow_list import DISK_DRIVER, filter_hardware, parse_hardware
 from shared.xenapi.errors import InvalidValue
 
 _SETTINGS: Final = ("features", "cpu", "clock", "pm")
@@ -30,18 +29,12 @@ DEVICES: Final = (
 )
 # Where the adopted domain has such devices, they take the place of the usual ones.
 _REPLACING: Final = ("controller", "video", "memballoon", "panic")
-_COUNT: Final = re.compile(r"\d{1,5}", re.ASCII)
 # Time zones have slashes too, and begin with a capital: Europe/Berlin.
 ZONE: Final = re.compile(r"[A-Z][\w+-]*(/[A-Z][\w+-]*)+", re.ASCII)
 RANDOMNESS: Final = ("/dev/urandom", "/dev/random")
 # What the pool's own disks and interfaces keep of the adopted domain's.
 _OF_DISK: Final = ("serial", "wwn", "address")
 _OF_NIC: Final = ("model", "address", "driver", "mtu")
-# Of a disk's driver; the format and the cache mode are the pool's.
-_OF_DRIVER: Final = (
-    *("io", "discard", "detect_zeroes", "copy_on_read", "queues", "queue_size"),
-    *("ioeventfd", "event_idx", "iommu", "ats", "packed", "page_per_vq"),
-)
 # What follows from what the pool knows of them.
 _KNOWN_OF_DISK: Final = (
     *("driver", "source", "backingStore", "target", "readonly", "shareable", "boot", "alias"),
@@ -50,17 +43,14 @@ _KNOWN_OF_DISK: Final = (
 _KNOWN_OF_NIC: Final = ("mac", "source", "boot", "alias")
 
 
-# Of a guest's watchdog that runs out; not "dump", which writes the guest's memory to the host's disk each time.
-WATCHDOG_ACTIONS: Final = ("reset", "shutdown", "poweroff", "pause", "none", "inject-nmi")
-# A video adapter's memory, in KiB, is the host's, beside what the pool has promised to the VM.
-_VIDEO_MEMORIES: Final = ("ram", "vram", "vram64", "vgamem")
-_VIDEO_KIB_MAX: Final = 256 * 1024
-_VIDEOS_MAX: Final = 4
-
-
 def hardware_of(definition: Element) -> str:
     """Return the hardware in a domain's definition."""
-    return tostring(_filtered(definition), encoding="unicode")
+    return tostring(filter_hardware(_selected(definition))[0], encoding="unicode")
+
+
+def hardware_lost(definition: Element) -> list[str]:
+    """Return the paths of the hardware settings in a domain's definition that are not allowed."""
+    return [path for path in filter_hardware(_selected(definition))[1] if "/alias" not in path]
 
 
 def is_kept(device: Element) -> bool:
@@ -74,7 +64,7 @@ def settings_lost(device: Element) -> list[str]:
     if device.tag == "interface":
         return [name for name in names if name not in (*_OF_NIC, *_KNOWN_OF_NIC)]
     names += _driver_of(device)
-    return [name for name in names if name not in (*_OF_DISK, *_OF_DRIVER, *_KNOWN_OF_DISK)]
+    return [name for name in names if name not in (*_OF_DISK, *DISK_DRIVER, *_KNOWN_OF_DISK)]
 
 
 def add_hardware(domain: Element, hardware: str) -> None:
@@ -83,21 +73,22 @@ def add_hardware(domain: Element, hardware: str) -> None:
     Raises:
         InvalidValue: it is not XML.
     """
-    try:
-        kept = _filtered(defusedxml.ElementTree.fromstring(hardware))
-    except (ParseError, ValueError) as error:  # the latter for entities
-        raise InvalidValue(f"platform:{HARDWARE}", hardware[:100]) from error
+    if (definition := parse_hardware(hardware)) is None:
+        raise InvalidValue(f"platform:{HARDWARE}", hardware[:100])
+    kept, _ = filter_hardware(definition)
     for setting in kept:
         if setting.tag in _SETTINGS:
             for own in domain.findall(setting.tag):
                 domain.remove(own)
             domain.append(setting)
     _fit_topology(domain)
+    _keep_pool_devices(domain, kept)
     _set_machine(domain, kept)
     _add_devices(domain, kept)
 
 
-def _filtered(definition: Element) -> Element:
+def _selected(definition: Element) -> Element:
+    """Return the parts of a definition that the pool does not set itself."""
     kept = Element("domain")
     kept.extend(x for x in definition if x.tag in _SETTINGS and is_harmless(x))
     os = definition.find("os")
@@ -107,36 +98,20 @@ def _filtered(definition: Element) -> Element:
     for device in definition.iterfind("devices/*"):
         if device.tag == "disk":
             part = _part_of(device, ("target", "readonly", *_OF_DISK))
-            tuning = {name: x for name, x in _driver_of(device).items() if name in _OF_DRIVER}
+            tuning = {name: x for name, x in _driver_of(device).items() if name in DISK_DRIVER}
             if tuning and is_harmless(driver := Element("driver", tuning)):
                 part.append(driver)
             devices.append(part)
         elif device.tag == "interface":
             devices.append(_part_of(device, ("mac", *_OF_NIC)))
         elif is_kept(device):
-            devices.append(_limited(device))
-    for video in devices.findall("video")[_VIDEOS_MAX:]:
-        devices.remove(video)
-    for element in kept.iter():
-        element.tail, element.text = None, (element.text or "").strip() or None
+            devices.append(device)
     return kept
 
 
 def _driver_of(disk: Element) -> dict[str, str]:
     driver = disk.find("driver")
     return {} if driver is None else driver.attrib
-
-
-def _limited(device: Element) -> Element:
-    """Leave to libvirt's defaults what would take more of the host than a VM may."""
-    if device.tag == "watchdog" and device.get("action") not in WATCHDOG_ACTIONS:
-        device.attrib.pop("action", None)
-    for model in device.findall("model") if device.tag == "video" else ():
-        for name in _VIDEO_MEMORIES:
-            size = model.get(name, "0")
-            if not (size.isascii() and size.isdecimal() and int(size) <= _VIDEO_KIB_MAX):
-                del model.attrib[name]
-    return device
 
 
 def _part_of(element: Element, tags: tuple[str, ...]) -> Element:
@@ -162,12 +137,30 @@ def _fit_topology(domain: Element) -> None:
     topology = None if cpu is None else cpu.find("topology")
     if cpu is None or topology is None:
         return
-    counts = [topology.get(name, "1") for name in ("sockets", "dies", "cores", "threads")]
-    are_counts = all(_COUNT.fullmatch(count) for count in counts)
+    counts = map(int, topology.attrib.values())
     vcpus = domain.findtext("vcpu", "1")
-    if not are_counts or str(math.prod(map(int, counts))) != vcpus:
+    if str(math.prod(counts)) != vcpus:
         topology.attrib.clear()
         topology.attrib.update(sockets="1", cores=vcpus, threads="1")
+
+
+def _keep_pool_devices(domain: Element, kept: Element) -> None:
+    """Remove adopted settings that would take memory or bandwidth from other guests."""
+    # Without a balloon, the guest would have its static maximum instead of its target.
+    if domain.findtext("currentMemory") != domain.findtext("memory"):
+        for devices in kept.findall("devices"):
+            for balloon in devices.findall("memballoon[@model='none']"):
+                devices.remove(balloon)
+    # A bridge can take the smallest MTU of its ports.
+    own = {_mac(nic): _mtu(nic) for nic in domain.iterfind("devices/interface")}
+    for nic in kept.iterfind("devices/interface"):
+        for mtu in nic.findall("mtu") if _mtu(nic) < own.get(_mac(nic), 0) else ():
+            nic.remove(mtu)
+
+
+def _mtu(nic: Element) -> int:
+    mtu = nic.find("mtu")
+    return 0 if mtu is None else int(mtu.get("size", "0"))
 
 
 def _set_machine(domain: Element, kept: Element) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from pool_master.core.api.boot_settings import with_plan_check
 from pool_master.core.api.field_roles import with_roles
 from pool_master.core.api.state_keys import guarding_state, showing_state
 from pool_master.core.log import events as ev
@@ -36,7 +37,7 @@ from pool_master.core.schema.marshal import (
     to_wire,
 )
 from pool_master.core.schema.query_language import parse_query, text_of
-from pool_master.core.schema.ranges import with_ranges
+from pool_master.core.schema.ranges import validate_keys, with_ranges
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.table import Records, Table
 from shared.protocol.schedule_settings import SCHEDULE_KEYS, with_zones
@@ -70,7 +71,8 @@ def class_model(
     model = ClassModel(name=name, doc=doc, fields=fields, **row)
     names = {message.name for message in messages}
     implied = (message for message in _implied_messages(model) if message.name not in names)
-    return replace(model, messages=tuple(with_ranges(x, fields) for x in (*messages, *implied)))
+    checked = (with_ranges(with_plan_check(name, x), fields) for x in (*messages, *implied))
+    return replace(model, messages=tuple(checked))
 
 
 def _implied_messages(model: ClassModel) -> list[Message]:
@@ -323,6 +325,8 @@ def _check_settings(
     model: ClassModel, field: Field, held: Mapping[str, Any], given: Mapping[str, Any]
 ) -> None:
     """Refuse what a setting cannot have, and keys that are nearly one. What is there already may be older than that."""
+    if field.keys:
+        validate_keys(field.name, field.keys, {k: v for k, v in given.items() if v != held.get(k)})
     if field.name != "other_config":
         return
     settings = {setting.key: setting for setting in settings_of(model.name)}

@@ -1,7 +1,7 @@
 """Messages of XenAPI's class `message`: alerts that clients create, read and destroy."""
 
 from datetime import datetime
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -18,6 +18,7 @@ from pool_master.core.schema.datamodel import (
 from pool_master.core.schema.marshal import kept_record_builder
 from pool_master.core.state.alert import Alert, AlertsDismissed, alert_raised
 from pool_master.core.state.pool import Pool
+from shared.protocol.ranges import PRIORITY_RANGE
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import InvalidValue, UuidInvalid
 from shared.xenapi.refs import MessageRef, derive_ref
@@ -47,7 +48,7 @@ def create(
     context: Context,
     name: str,
     *,
-    priority: int,
+    priority: Annotated[int, PRIORITY_RANGE],
     cls: MessageClass,
     obj_uuid: str,
     body: str,

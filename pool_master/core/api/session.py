@@ -27,6 +27,7 @@ from pool_master.core.schema.datamodel import (
 from pool_master.core.state.subject import Grant
 from shared.protocol.codec import EPOCH
 from shared.protocol.quotas import POOL
+from shared.protocol.ranges import EVENT_TIMEOUT_RANGE
 from shared.xenapi.enums import EventOperation, Role
 from shared.xenapi.refs import (
     NULL,
@@ -168,7 +169,7 @@ class EventFrom:
 
     classes: tuple[str, ...]
     token: str
-    timeout: float
+    timeout: Annotated[float, EVENT_TIMEOUT_RANGE]
     fields: dict[str, tuple[str, ...]] = field(default_factory=_empty)
 
 

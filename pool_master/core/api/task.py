@@ -1,7 +1,7 @@
 """Messages of the task class."""
 
 from dataclasses import replace
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -14,6 +14,7 @@ from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task
 from pool_master.core.vm.transfers import TRANSFER, is_kept
+from shared.protocol.ranges import PROGRESS_RANGE
 from shared.xenapi.enums import Role, TaskStatus
 from shared.xenapi.errors import OperationNotAllowed, TaskCancelled
 from shared.xenapi.refs import TaskRef
@@ -83,14 +84,14 @@ def cancel(pool: Pool, task: Task) -> list[ev.Event]:
 
 
 @call(command, role=Role.READ_ONLY)
-def set_progress(pool: Pool, self: Task, value: float) -> list[ev.Event]:
+def set_progress(pool: Pool, self: Task, value: Annotated[float, PROGRESS_RANGE]) -> list[ev.Event]:
     """Set the task progress. XenAPI reference 4.5: only for tasks that clients have created."""
     if isinstance(pool.operations.get(self.ref), Ejection):
         raise OperationNotAllowed("a host's lease depends on it: see pool.report_ejection")
     # Also while a transfer runs under it, whose client counts what it sends.
     if not (self.is_clients_own or self.method == TRANSFER or _is_about_backups(pool, self)):
         _guard_own(pool, self)
-    return [ev.TaskUpdated(task=self.ref, progress=min(max(value, 0.0), 1.0))]
+    return [ev.TaskUpdated(task=self.ref, progress=value)]
 
 
 @call(command, role=Role.READ_ONLY)

@@ -5,7 +5,7 @@ Rule: a running guest's host changes its interface at once. If it fails to, the 
 
 import ipaddress
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from pool_master.core.devices.operations import accept_device
 from pool_master.core.log import events as ev
@@ -18,6 +18,7 @@ from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state.changed import changed
 from pool_master.core.state.network import TAGS, Network, Vif, VifConfig
 from pool_master.core.state.pool import Pool
+from shared.protocol.ranges import VLAN_RANGE
 from shared.xenapi.enums import (
     NetworkDefaultLockingMode,
     PowerState,
@@ -100,13 +101,17 @@ def set_trunks(pool: Pool, context: Context, self: Vif, value: tuple[int, ...]) 
 
 
 @call(operation, role=Role.VM_ADMIN)
-def add_trunks(pool: Pool, context: Context, self: Vif, value: int) -> list[ev.Event]:
+def add_trunks(
+    pool: Pool, context: Context, self: Vif, value: Annotated[int, VLAN_RANGE]
+) -> list[ev.Event]:
     """Associate an 802.1Q VLAN with this VIF."""
     return set_trunks(pool, context, self, (*self.config.trunks, value))
 
 
 @call(operation, role=Role.VM_ADMIN)
-def remove_trunks(pool: Pool, context: Context, self: Vif, value: int) -> list[ev.Event]:
+def remove_trunks(
+    pool: Pool, context: Context, self: Vif, value: Annotated[int, VLAN_RANGE]
+) -> list[ev.Event]:
     """Remove an 802.1Q VLAN from this VIF."""
     left = tuple(vlan for vlan in self.config.trunks if vlan != value)
     return _set(pool, context, self, "trunks", left)

@@ -1,6 +1,7 @@
 """Queries to the failover planner: how many host failures can be tolerated, and where VMs would be restarted."""
 
 from dataclasses import replace
+from typing import Annotated
 
 from pool_master.core.apply.transaction import Transaction
 from pool_master.core.ha.headroom import Headroom
@@ -25,6 +26,7 @@ from pool_master.core.schema.datamodel import BOOL, INT, STRING, map_of, query, 
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
+from shared.protocol.ranges import HOST_FAILURES_RANGE
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import (
     HaOperationWouldBreakFailoverPlan,
@@ -45,7 +47,7 @@ def _what_if(pool: Pool, facts: list[ev.Event]) -> Pool:
 
 
 @call(query, returns=BOOL)
-def ha_failover_plan_exists(pool: Pool, n: int) -> bool:
+def ha_failover_plan_exists(pool: Pool, n: Annotated[int, HOST_FAILURES_RANGE]) -> bool:
     """Returns true if a VM failover plan exists for up to 'n' host failures. XenAPI reference 6.4."""
     return plan_exists(layout_of(pool), n)
 

@@ -22,7 +22,7 @@ from shared.protocol.ha_timeout import (
     parse_timeout,
     timeout_of,
 )
-from shared.protocol.ranges import POSTPONEMENT_RANGE
+from shared.protocol.ranges import HA_TIMEOUT_RANGE, POSTPONEMENT_RANGE
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     HaIsEnabled,
@@ -65,7 +65,7 @@ def enable_ha(
 
 
 @call(command, role=Role.POOL_OPERATOR, reaches_hosts=True)
-def set_ha_timeout(self: PoolRecord, value: int) -> list[ev.Event]:
+def set_ha_timeout(self: PoolRecord, value: Annotated[int, HA_TIMEOUT_RANGE]) -> list[ev.Event]:
     """vmpool's own: set the HA timeout, the longest outage that protected guests survive (seconds).
 
     The range is 10 to 600. A longer timeout takes effect with each host's next lease. A shorter one

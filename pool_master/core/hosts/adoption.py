@@ -20,6 +20,7 @@ from pool_master.core.rules.placement import config_error, memory_available, mem
 from pool_master.core.rules.vifs import DEVICES, new_vif
 from pool_master.core.rules.virtual_hardware import firmware_error
 from pool_master.core.schema.datamodel import STRING, map_of, operation, shell_call
+from pool_master.core.schema.ranges import validate_number, validate_record
 from pool_master.core.state import arguments as args
 from pool_master.core.state.changed import changed
 from pool_master.core.state.host import Host
@@ -36,6 +37,7 @@ from pool_master.core.vm.saga import Saga
 from shared.protocol.found_domains import HARDWARE, FoundDisk, FoundDomain, FoundNic
 from shared.protocol.messages import CommandFailed, CommandSucceeded, DomainState
 from shared.protocol.names import is_image_format, is_uuid
+from shared.protocol.ranges import BYTES_RANGE, INCARNATION_RANGE
 from shared.protocol.sr_places import FOLDERS, place_of
 from shared.xenapi.enums import (
     OnCrashBehaviour,
@@ -131,6 +133,7 @@ def adopt(pool: Pool, context: Context, host: Host, domain: str) -> list[ev.Even
     no_firmware = firmware_error(vm, host)
     if refusal := config_error(vm) or no_firmware or _memory_error(pool, host.ref, vm):
         raise refusal
+    _validate_numbers(vm.config, found)
     disks = _disks(pool, host.ref, vm, found, context)
     made = [event.vdi for event in disks if isinstance(event, sev.VdiCreated)]
     # Higher than any that a host may have seen of a VM with this uuid: it would not start an older one.
@@ -148,6 +151,15 @@ def adopt(pool: Pool, context: Context, host: Host, domain: str) -> list[ev.Even
             arguments=args.Adoption(vdis=tuple(made)),
         ),
     ]
+
+
+def _validate_numbers(config: VmConfig, found: FoundDomain) -> None:
+    """Check the numbers in a domain's description, which the client passes in."""
+    # The host compares the hardware with that of the domain, and filters it at the next start.
+    validate_record("VM", changed(config, platform={}))
+    validate_number("incarnation", found.incarnation, INCARNATION_RANGE)
+    for disk in found.disks:
+        validate_number("size", (disk.size, disk.taken), BYTES_RANGE)
 
 
 def _refused(

@@ -6,7 +6,7 @@ which machines it can remove, and how each removal goes; it finds them in the qu
 Rules: one machine leaves at a time, and none while machines are updated: each of these needs all copies of the log.
 """
 
-from typing import Final
+from typing import Annotated, Final
 
 from pool_master.core.hosts.evacuation import assert_all_can_leave
 from pool_master.core.hosts.membership import doubt_of_death
@@ -20,6 +20,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.task import Task
+from shared.protocol.ranges import PROGRESS_RANGE
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed, OtherOperationInProgress
 from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef
@@ -106,7 +107,9 @@ def ejection_failed(pool: Pool, task: TaskRef, error_info: tuple[str, ...]) -> l
 
 
 @call(command, role=Role.POOL_ADMIN, of="pool")
-def report_ejection(pool: Pool, task: Task, progress: float, doing: str) -> list[ev.Event]:
+def report_ejection(
+    pool: Pool, task: Task, progress: Annotated[float, PROGRESS_RANGE], doing: str
+) -> list[ev.Event]:
     """vmpool's own: say how far a machine is out of the pool, and what is being done or waited for."""
     if not isinstance(pool.operations.get(task.ref), Ejection):
         raise OperationNotAllowed("this task removes no machine")

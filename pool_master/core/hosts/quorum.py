@@ -11,7 +11,7 @@ The state of the masters is not in the log, so the API's shell supplies it.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import comb
-from typing import Final
+from typing import Annotated, Final
 
 from pool_master.core.hosts.machines import UNREACHABLE
 from pool_master.core.rules.calls import call
@@ -19,6 +19,7 @@ from pool_master.core.rules.lookup import host_of
 from pool_master.core.schema.datamodel import STRING, map_of, shell_call
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import machine_of
+from shared.protocol.ranges import HOST_FAILURES_RANGE
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import HostRef
 
@@ -44,7 +45,7 @@ class ComputeQuorumLoss:
     The result has only a warning while the leader cannot tell which masters store the log.
     """
 
-    n: int
+    n: Annotated[int, HOST_FAILURES_RANGE]
     failed_hosts: tuple[HostRef, ...] = ()
 
 

@@ -1,5 +1,7 @@
 """Messages that connect a network to a VLAN, on all hosts, and disconnect it on one."""
 
+from typing import Annotated
+
 from pool_master.core.hosts.pifs import free_interface_of, with_free_pif
 from pool_master.core.hosts.uplinks import (
     CREATE,
@@ -19,6 +21,7 @@ from pool_master.core.rules.pifs import pif_ids, pif_on, pifs_of
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state.network import BOND_WITH, TAGS, Network, Pif, Uplink, Vlan
 from pool_master.core.state.pool import Pool
+from shared.protocol.ranges import VLAN_RANGE
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     CannotAddVlanToBondSlave,
@@ -56,7 +59,7 @@ def _pifs_on(pool: Pool, device: str, network: Network) -> tuple[PifRef, ...]:
 
 @call(command, role=Role.POOL_OPERATOR, result=_pifs_on, of="pool")
 def create_VLAN(
-    pool: Pool, context: Context, device: str, network: Network, VLAN: int
+    pool: Pool, context: Context, device: str, network: Network, VLAN: Annotated[int, VLAN_RANGE]
 ) -> list[ev.Event]:
     """Connect the network to a VLAN on the interface with this name, on all hosts that have it, and on those that join.
 
@@ -67,7 +70,7 @@ def create_VLAN(
 
 @call(command, role=Role.POOL_OPERATOR, result=_pifs_with, of="pool")
 def create_VLAN_from_PIF(
-    pool: Pool, context: Context, pif: Pif, network: Network, VLAN: int
+    pool: Pool, context: Context, pif: Pif, network: Network, VLAN: Annotated[int, VLAN_RANGE]
 ) -> list[ev.Event]:
     """Connect the network to a VLAN on all hosts that are on the same network as this PIF, and on those that join.
 
@@ -87,7 +90,7 @@ def _vlan_on(pool: Pool, tagged_PIF: Pif, network: Network) -> VlanRef:
     errors=("PIF_CONFIGURATION_ERROR",),
 )
 def create(
-    pool: Pool, context: Context, tagged_PIF: Pif, tag: int, network: Network
+    pool: Pool, context: Context, tagged_PIF: Pif, tag: Annotated[int, VLAN_RANGE], network: Network
 ) -> list[ev.Event]:
     """Connect the network to a VLAN on this PIF, and alike on all other hosts; return the VLAN here, once it works.
 

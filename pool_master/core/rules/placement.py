@@ -21,6 +21,7 @@ from pool_master.core.rules.reservations import members_with_reservations, reser
 from pool_master.core.rules.responsiveness import unresponsive_hosts
 from pool_master.core.rules.scheduler import Guest, Members, Room, Tie, is_forbidden
 from pool_master.core.rules.usb import usb_error
+from pool_master.core.rules.video_memory import extra_video_memory
 from pool_master.core.rules.vifs import lacking_network
 from pool_master.core.rules.virtual_hardware import firmware_error, hardware_value_error, has_uefi
 from pool_master.core.rules.vtpms import vtpm_error
@@ -62,7 +63,9 @@ GUEST_MEMORY_MIN: Final = 2 * MIB
 
 def memory_overhead(vm: Vm) -> int:
     """Return the memory (bytes) that the host needs for the VM besides the guest's own."""
-    return OVERHEAD_FLOOR + max(0, vm.config.memory_static_max) // OVERHEAD_SHARE
+    config = vm.config
+    video = extra_video_memory(config.platform) if config.platform else 0
+    return OVERHEAD_FLOOR + max(0, config.memory_static_max) // OVERHEAD_SHARE + video
 
 
 def memory_needed(vm: Vm) -> int:

@@ -7,10 +7,11 @@ from pool_master.core.rules.mac import generated_mac
 from pool_master.core.rules.reservations import reserved_host
 from pool_master.core.rules.virtual_hardware import nic_model
 from pool_master.core.state.changed import changed
-from pool_master.core.state.network import Network, NetworkConfig, Pif, Vif, VifConfig
+from pool_master.core.state.network import MTU_DEFAULT, Network, NetworkConfig, Pif, Vif, VifConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.protocol.messages import NicConfig
+from shared.protocol.ranges import MTU_RANGE
 from shared.xenapi.enums import NetworkDefaultLockingMode, Role, VifLockingMode
 from shared.xenapi.errors import VmRequiresNetwork
 from shared.xenapi.refs import NULL_HOST, HostRef, PifRef, VifRef, VmRef, derive, derive_ref
@@ -145,7 +146,7 @@ def nic_on(pool: Pool, vif: Vif, host: HostRef) -> NicConfig:
         device=vif.config.device,
         mac=vif.config.MAC.lower(),
         bridge=network.bridge,
-        mtu=network.MTU,
+        mtu=MTU_RANGE.clamp(network.MTU) or MTU_DEFAULT,
         network="" if pif is None else pif.libvirt_network,
         is_internal=is_internal(pool, pool.networks[vif.config.network]),
         model=nic_model(pool.vms[vif.config.VM].config),

@@ -1,6 +1,5 @@
 """A change that the pool makes to a record that it accepts from an import, a restore or a failover."""
 
-import textwrap
 from dataclasses import dataclass
 from typing import Final
 
@@ -27,5 +26,6 @@ class Adjustment:
         """Return a sentence for the user."""
         if self.new is None:
             return f"{self.part} was removed: {self.reason}."
-        old = textwrap.shorten(str(self.old), VALUE_CHARACTERS_MAX, placeholder="...")
-        return f"{self.part} was changed from {old} to {self.new}: {self.reason}."
+        if max(len(str(self.old)), len(str(self.new))) > VALUE_CHARACTERS_MAX:
+            return f"{self.part} was changed: {self.reason}."
+        return f"{self.part} was changed from {self.old} to {self.new}: {self.reason}."

@@ -20,6 +20,7 @@ import msgspec
 from msgspec import NODEFAULT, Struct, structs
 
 from pool_master.core.schema.sizes import OBJECT_BYTES_MAX, OBJECTS_MAX
+from shared.protocol.key_rules import KeyRules
 from shared.protocol.ranges import Range
 from shared.xenapi import refs
 from shared.xenapi.enums import Role, VbdOperation, VifOperation, VmOperation
@@ -44,7 +45,8 @@ class Qualifier(StrEnum):
 class Spec:
     """The annotation that makes a record's attribute a field of the API.
 
-    `range` limits a number; ranges.py enforces it. `role` is the least role that may change the
+    `range` limits a number, and `keys` the values in a string map; ranges.py enforces both.
+    `role` is the least role that may change the
     field, if that differs from the `write_role` of its class.
     """
 
@@ -53,6 +55,7 @@ class Spec:
     is_deprecated: bool = False
     role: Role | None = None
     range: Range | None = None
+    keys: KeyRules | None = dataclasses.field(default=None, hash=False)
 
 
 def rw(doc: str, **more: Any) -> Spec:
@@ -245,6 +248,7 @@ class Field:
     is_deprecated: bool = False
     role: Role | None = None
     range: Range | None = None
+    keys: KeyRules | None = dataclasses.field(default=None, hash=False)
     path: tuple[str, ...] = ()
     derive: Callable[[Any, Any], Any] | None = None
 
@@ -268,6 +272,7 @@ def fields_of(record: type, *, under: str = "") -> tuple[Field, ...]:
                 is_deprecated=spec.is_deprecated,
                 role=spec.role,
                 range=spec.range,
+                keys=spec.keys,
                 path=(under, attribute.name) if under else (attribute.name,),
             )
         )

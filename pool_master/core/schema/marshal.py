@@ -13,6 +13,7 @@ from typing import Any, Final, get_type_hints
 from pool_master.core.schema.datamodel import MANDATORY, ClassModel, Field, Kind, WireType
 from pool_master.core.schema.sizes import MEMBERS_MAX, NAME_BYTES_MAX, NAMES, VALUE_BYTES_MAX
 from shared.protocol.codec import encode
+from shared.protocol.ranges import clamp_time
 from shared.xenapi.errors import FieldTypeError, InvalidValue, ValueNotSupported
 from shared.xenapi.refs import NULL
 
@@ -266,7 +267,7 @@ def _datetime(value: Any, name: str) -> datetime:
             raise FieldTypeError(name) from None
     if not isinstance(value, datetime):
         raise FieldTypeError(name)
-    return value if value.tzinfo else value.replace(tzinfo=UTC)
+    return clamp_time(value if value.tzinfo else value.replace(tzinfo=UTC))
 
 
 def _enum(value: Any, wire_type: WireType, name: str) -> Any:

@@ -1,29 +1,33 @@
 """Enforces the ranges that fields, parameters and settings declare (shared/protocol/ranges.py).
 
-A field declares its range with `constructor(doc, range=...)` or `rw(doc, range=...)`, and a
-parameter with `Annotated[int, Range(...)]`. The field's setter and the parameter's message then
-refuse other values. A constructor calls `validate_record`, and a copy or import `clamp_record`.
+A field declares its range with `constructor(doc, range=...)` or `rw(doc, range=...)`, a string map
+the rules for its keys with `keys=...`, and a parameter its range with `Annotated[int, Range(...)]`.
+The field's setter, the class's `create` and the parameter's message then refuse other values. A
+copy or import calls `clamp_record`.
 """
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec import Struct, structs
 
 from pool_master.core.schema.adjustment import Adjustment
-from pool_master.core.schema.datamodel import Field, Message, fields_of
-from shared.protocol.ranges import UNCHANGED, Range
+from pool_master.core.schema.datamodel import Field, Kind, Message, fields_of
+from shared.protocol.key_rules import KeyRules
+from shared.protocol.ranges import UNCHANGED, Enforcement, Range
 from shared.protocol.setting_values import Setting
 from shared.protocol.settings import settings_of
 from shared.xenapi.errors import InvalidValue
 
 Record = TypeVar("Record", bound=Struct)
 
+VALUE_CHARACTERS_MAX: Final = 60
+
 
 def with_ranges(message: Message, fields: tuple[Field, ...]) -> Message:
-    """Return a message that refuses parameters outside their ranges.
+    """Return a command that refuses parameters outside their ranges; other messages are unchanged.
 
     The `value` parameter of a setter has the range of its field, which must be among `fields`.
     """
@@ -32,43 +36,117 @@ def with_ranges(message: Message, fields: tuple[Field, ...]) -> Message:
         replace(x, range=field.range) if field and x.name == "value" else x
         for x in message.parameters
     )
-    ranges = {x.name: x.range for x in parameters if x.range}
-    if not ranges:
-        return message
-    omittable = [x.name for x in parameters if x.default == UNCHANGED]
+    records = [x for x in parameters if x.type.kind is Kind.RECORD and message.name == "create"]
     decide = message.decide
-    assert decide is not None, f"{message.name} is no command, so its ranges would not be enforced"
+    if decide is None or not (records or any(x.range for x in parameters)):
+        return message
+    ranged = replace(message, parameters=parameters)
+    names = {"value": field.name} if field else {}
 
     @functools.wraps(decide)
     def validate_and_decide(pool: Any, request: Any, context: Any) -> list[Any]:
-        for name, valid in ranges.items():
-            if (value := getattr(request, name)) != UNCHANGED or name not in omittable:
-                _validate(field.name if field else name, value, valid)
-        return decide(pool, request, context)
+        def validate(when: Enforcement) -> None:
+            _validate_parameters(ranged, request, when, names)
+            for record in records:
+                validate_record(record.type.name, getattr(request, record.name), when)
 
-    return replace(message, parameters=parameters, decide=validate_and_decide)
+        validate(Enforcement.FIRST)
+        events = decide(pool, _clamped(ranged, request), context)
+        validate(Enforcement.LAST)
+        return events
+
+    return replace(ranged, decide=validate_and_decide)
 
 
-def validate_record(class_name: str, record: Struct) -> None:
-    """Check the numbers in the fields and in `other_config` of a new object.
+def checked_request(message: Message, request: Any) -> Any:
+    """Return the request of a message that is not a command, with every number in its range.
 
     Raises:
         InvalidValue: a number is outside its range.
     """
-    for name, valid in _field_ranges(type(record)).items():
-        _validate(name, getattr(record, name), valid)
+    for when in (Enforcement.FIRST, Enforcement.LAST):
+        _validate_parameters(message, request, when, {})
+    return _clamped(message, request)
+
+
+def _validate_parameters(
+    message: Message, request: Any, when: Enforcement, names: Mapping[str, str]
+) -> None:
+    for parameter in message.parameters:
+        if parameter.range and parameter.range.enforcement is when:
+            value = getattr(request, parameter.name)
+            if not value == parameter.default == UNCHANGED:
+                validate_number(names.get(parameter.name, parameter.name), value, parameter.range)
+
+
+def _clamped(message: Message, request: Any) -> Any:
+    values = {
+        x.name: x.range.clamp(getattr(request, x.name))
+        for x in message.parameters
+        if x.range and x.range.enforcement is Enforcement.CLAMP
+    }
+    return replace(request, **values) if values else request
+
+
+def validate_record(class_name: str, record: Struct, when: Enforcement | None = None) -> None:
+    """Check the numbers in the fields and string maps of a new object.
+
+    Args:
+        class_name: The XenAPI class of the object.
+        record: The settings of the object.
+        when: If given, only the ranges with this enforcement are checked.
+
+    Raises:
+        InvalidValue: a number is outside its range.
+    """
+    for field in _limited_fields(type(record)):
+        if field.range and when in {None, field.range.enforcement}:
+            validate_number(field.name, getattr(record, field.name), field.range)
+        elif field.keys and when is not Enforcement.LAST:
+            validate_keys(field.name, field.keys, getattr(record, field.name))
     for setting, text in _invalid_settings(class_name, record):
         raise InvalidValue(f"other_config:{setting.key}", f"{text} ({setting.problem(text)})")
 
 
+def validate_number(name: str, value: float | tuple[float, ...], valid: Range) -> None:
+    """Check a number, or each number of a set.
+
+    Raises:
+        InvalidValue: a number is outside the range.
+    """
+    for number in value if isinstance(value, tuple) else (value,):
+        if number not in valid:
+            raise InvalidValue(name, f"{number} (the range is {valid})")
+
+
+def validate_keys(name: str, rules: KeyRules, given: Mapping[str, str]) -> None:
+    """Check the values that a client sets in the string map `name`.
+
+    Raises:
+        InvalidValue: a value breaks the rule for its key.
+    """
+    for key, _, problem in _invalid_keys(rules, given):
+        raise InvalidValue(f"{name}:{key}", f"{given[key][:VALUE_CHARACTERS_MAX]} ({problem})")
+
+
 def clamp_record(class_name: str, record: Record) -> tuple[Record, list[Adjustment]]:
-    """Return the record with every number in its range, and the changes. An unreadable setting is removed."""
+    """Return the record with every number in its range, and the changes.
+
+    A key of a string map is removed if no valid value is close to its value.
+    """
     values: dict[str, Any] = {}
     changes = []
-    for name, valid in _field_ranges(type(record)).items():
-        if (old := getattr(record, name)) not in valid:
-            values[name] = valid.clamp(old)
-            changes.append(Adjustment(name, f"the range is {valid}", old, values[name]))
+    for field in _limited_fields(type(record)):
+        name, old = field.name, getattr(record, field.name)
+        if field.range and (new := _clamp_value(old, field.range)) != old:
+            values[name] = new
+            changes.append(Adjustment(name, f"the range is {field.range}", old, new))
+        for key, text, problem in _invalid_keys(field.keys or {}, old):
+            held = values.setdefault(name, dict(old))
+            held[key] = text
+            if not text:
+                del held[key]
+            changes.append(Adjustment(f"{name}:{key}", problem, old[key], text or None))
     for setting, text in _invalid_settings(class_name, record):
         held = values.setdefault("other_config", dict(_other_config(record)))
         held[setting.key] = str(value := setting.of(held))
@@ -79,14 +157,23 @@ def clamp_record(class_name: str, record: Record) -> tuple[Record, list[Adjustme
     return structs.replace(record, **values), changes
 
 
-def _validate(name: str, value: float, valid: Range) -> None:
-    if value not in valid:
-        raise InvalidValue(name, f"{value} (the range is {valid})")
+def _clamp_value(value: Any, valid: Range) -> Any:
+    if isinstance(value, tuple):
+        return tuple(dict.fromkeys(map(valid.clamp, value)))
+    return valid.clamp(value)
 
 
 @functools.cache
-def _field_ranges(record: type) -> Mapping[str, Range]:
-    return {field.name: field.range for field in fields_of(record) if field.range}
+def _limited_fields(record: type) -> tuple[Field, ...]:
+    return tuple(field for field in fields_of(record) if field.range or field.keys)
+
+
+def _invalid_keys(rules: KeyRules, held: Mapping[str, str]) -> Iterator[tuple[str, str, str]]:
+    """Yield each key with an invalid value, the closest valid value, and the problem."""
+    for key, rule in rules.items():
+        text, problem = rule.check(held[key]) if held.get(key) else ("", "")
+        if problem:
+            yield key, text, problem
 
 
 def _invalid_settings(class_name: str, record: Struct) -> list[tuple[Setting[object], str]]:

@@ -20,6 +20,8 @@ from pool_master.core.schema.datamodel import (
     rw,
 )
 from shared.protocol.codec import EPOCH
+from shared.protocol.key_rules import VIF_QOS_PARAMETERS
+from shared.protocol.ranges import MTU_RANGE, VLAN_RANGE
 from shared.xenapi.enums import (
     BondMode,
     IpConfigurationMode,
@@ -47,7 +49,7 @@ MTU_DEFAULT: Final = 1500
 VLANS_ON: Final = "PIF.VLAN_slave_of"
 VLAN_OF: Final = "PIF.VLAN_master_of"
 # 4095 is reserved.
-TAGS: Final = range(4095)
+TAGS: Final = range(VLAN_RANGE.minimum, VLAN_RANGE.maximum + 1)
 # From a PIF to the bond that it is part of, and to that by which it is one itself.
 BOND_WITH: Final = "PIF.bond_slave_of"
 BOND_OF: Final = "PIF.bond_master_of"
@@ -58,7 +60,7 @@ class NetworkConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
 
     name_label: Annotated[str, rw("a human-readable name")] = ""
     name_description: Annotated[str, rw("a notes field")] = ""
-    MTU: Annotated[int, rw("MTU in octets")] = MTU_DEFAULT
+    MTU: Annotated[int, rw("MTU in octets", range=MTU_RANGE)] = MTU_DEFAULT
     other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     bridge: Annotated[str, constructor("name of the bridge on every host that has the network")] = (
         ""
@@ -111,10 +113,14 @@ class VifConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     network: Annotated[NetworkRef, constructor("virtual network to which this vif is connected")]
     VM: Annotated[VmRef, constructor("virtual machine to which this vif is connected")]
     MAC: Annotated[str, constructor("ethernet MAC address, as exposed to guest")] = ""
-    MTU: Annotated[int, constructor("MTU in octets; the network's counts")] = MTU_DEFAULT
+    MTU: Annotated[int, constructor("MTU in octets; the network's counts", range=MTU_RANGE)] = (
+        MTU_DEFAULT
+    )
     other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     qos_algorithm_type: Annotated[str, rw("QoS algorithm to use; stored only")] = ""
-    qos_algorithm_params: Annotated[StringMap, rw("parameters of it; stored only")] = NO_ENTRIES
+    qos_algorithm_params: Annotated[
+        StringMap, rw("parameters of it; stored only", keys=VIF_QOS_PARAMETERS)
+    ] = NO_ENTRIES
     locking_mode: Annotated[
         VifLockingMode,
         constructor(
@@ -132,7 +138,9 @@ class VifConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     ] = ()
     trunks: Annotated[
         tuple[int, ...],
-        constructor("the VLANs whose frames pass, 0 for those without a tag; empty: all"),
+        constructor(
+            "the VLANs whose frames pass, 0 for those without a tag; empty: all", range=VLAN_RANGE
+        ),
     ] = ()
     frame_filter_exempt: Annotated[
         bool,

@@ -19,7 +19,7 @@ from pool_master.core.schema.datamodel import (
 )
 from pool_master.core.state import arguments as args
 from shared.protocol.codec import EPOCH
-from shared.protocol.ranges import SPACE_RESERVE_RANGE
+from shared.protocol.ranges import DISK_SIZE_RANGE, SPACE_RESERVE_RANGE
 from shared.xenapi.enums import OnBoot, StorageOperation, VbdMode, VbdType, VdiOperation, VdiType
 from shared.xenapi.refs import (
     NULL_TASK,
@@ -109,7 +109,9 @@ class VdiConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     """The arguments with which a VDI is created."""
 
     SR: Annotated[SrRef, constructor("the SR in which it is")]
-    virtual_size: Annotated[int, constructor("size as the guest sees it (bytes)")]
+    virtual_size: Annotated[
+        int, constructor("size as the guest sees it (bytes)", range=DISK_SIZE_RANGE)
+    ]
     type: Annotated[VdiType, constructor("what it is used for")] = VdiType.USER
     sharable: Annotated[bool, constructor("whether several VMs may write to it at once")] = False
     read_only: Annotated[bool, constructor("whether nobody may write to it")] = False

@@ -1,6 +1,6 @@
 """Messages of the class SR; how an operation on storage begins, and on which host."""
 
-from typing import Final
+from typing import Annotated, Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
@@ -40,6 +40,7 @@ from pool_master.core.storage.operations import (
 )
 from pool_master.core.storage.suspend_images import images_left, is_unwritten
 from shared.protocol.messages import HostAction
+from shared.protocol.ranges import BYTES_RANGE
 from shared.protocol.sr_places import LVM
 from shared.protocol.storage import DetachStorage, ScanStorage, StorageObservation
 from shared.xenapi.enums import MessageClass, Role, StorageOperation
@@ -84,7 +85,7 @@ def create(
     host: Host,
     *,
     device_config: StringMap,
-    physical_size: int,
+    physical_size: Annotated[int, BYTES_RANGE],
     name_label: str,
     name_description: str,
     type: str,

@@ -19,6 +19,7 @@ from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.sr_types import QCOW2, check_keeps_disks, type_of
 from pool_master.core.rules.storage_operations import guest_that_grows, vdi_operation_error
 from pool_master.core.schema.datamodel import command, operation, record_of
+from pool_master.core.schema.ranges import validate_number
 from pool_master.core.state import arguments as args
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
@@ -41,6 +42,7 @@ from pool_master.core.storage.operations import (
 )
 from pool_master.core.storage.sr import guard_sr
 from shared.protocol.messages import HostAction
+from shared.protocol.ranges import DISK_SIZE_RANGE
 from shared.protocol.storage import ResizeDisk, StorageObservation
 from shared.xenapi.enums import OnBoot, PowerState, Role, StorageOperation, VdiOperation
 from shared.xenapi.errors import (
@@ -127,6 +129,7 @@ def checked_size(sr: Sr, size: int) -> int:
         raise InvalidValue("virtual_size", size)
     if type_of(sr).is_thick and 0 < sr.physical_size < size:
         raise SrFull(str(size), str(sr.physical_size))
+    validate_number("virtual_size", size, DISK_SIZE_RANGE)
     return -(-size // SECTOR) * SECTOR
 
 
@@ -194,7 +197,9 @@ def _on_disk(
 
 
 @call(operation, role=Role.VM_ADMIN)
-def resize(pool: Pool, context: Context, vdi: Vdi, size: int) -> list[ev.Event]:
+def resize(
+    pool: Pool, context: Context, vdi: Vdi, size: Annotated[int, DISK_SIZE_RANGE]
+) -> list[ev.Event]:
     """Resize the VDI: it can only grow, also while one guest has it, if its SR keeps it in a file. XenAPI reference 5.3."""
     guard_vdi(pool, vdi, VdiOperation.RESIZE)
     size = checked_size(pool.srs[vdi.config.SR], size)
@@ -225,7 +230,9 @@ def resize(pool: Pool, context: Context, vdi: Vdi, size: int) -> list[ev.Event]:
 
 
 @call(operation, role=Role.VM_ADMIN)
-def resize_online(pool: Pool, context: Context, vdi: Vdi, size: int) -> list[ev.Event]:
+def resize_online(
+    pool: Pool, context: Context, vdi: Vdi, size: Annotated[int, DISK_SIZE_RANGE]
+) -> list[ev.Event]:
     """Do what VDI.resize does, for clients that ask otherwise while a guest has the disk."""
     return resize(pool, context, vdi, size)
 

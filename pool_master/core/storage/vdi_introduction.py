@@ -1,7 +1,7 @@
 """VDI.introduce: an unknown disk in an SR becomes a VDI with the given settings."""
 
 from datetime import datetime
-from typing import Final
+from typing import Annotated, Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -28,6 +28,7 @@ from pool_master.core.storage.sr import guard_sr, list_disks
 from pool_master.core.storage.vdi import created_vdi, new_disk
 from shared.protocol.codec import EPOCH
 from shared.protocol.names import checked, is_uuid
+from shared.protocol.ranges import BYTES_RANGE
 from shared.protocol.storage import StorageObservation
 from shared.xenapi.enums import Role, StorageOperation, VdiType
 from shared.xenapi.errors import (
@@ -56,8 +57,8 @@ def introduce(
     xenstore_data: StringMap,
     sm_config: StringMap,
     managed: bool = True,
-    virtual_size: int = 0,
-    physical_utilisation: int = 0,
+    virtual_size: Annotated[int, BYTES_RANGE] = 0,
+    physical_utilisation: Annotated[int, BYTES_RANGE] = 0,
     metadata_of_pool: PoolRef = PoolRef(NULL),
     is_a_snapshot: bool = False,
     snapshot_time: datetime = EPOCH,

@@ -15,6 +15,7 @@ from pool_master.core.log import backup_events as bev
 from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
 from pool_master.core.schema.datamodel import command
+from pool_master.core.schema.ranges import validate_number
 from pool_master.core.state.backup import BackupSchedule, BackupWork, VmBackup
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
@@ -29,6 +30,7 @@ from pool_master.core.vm.working_snapshots import (
 )
 from shared.protocol.codec import EPOCH
 from shared.protocol.names import is_folder, is_share
+from shared.protocol.ranges import RETAINED_COUNT_RANGE
 from shared.protocol.recurrence import Recurrence
 from shared.protocol.restore_points import last_usable
 from shared.protocol.sr_places import FOLDERS, place_of, share_of
@@ -47,6 +49,7 @@ NAME: Final = re.compile(r"[A-Za-z][\w-]{0,29}", re.ASCII)
 TIME: Final = re.compile(r"([01]\d|2[0-3]):[0-5]\d")
 # As restic has it.
 S3: Final = re.compile(r"s3:(https?://)?[\w.:\[\]-]+(/[\w.-]+)+", re.ASCII)
+_COUNTS: Final = ("keep_hourly", "keep_daily", "keep_weekly", "keep_monthly", "verify")
 HOURS_OF_DAY: Final = 24
 HOUR: Final = timedelta(hours=1)
 
@@ -124,6 +127,8 @@ def _schedule_of(pool: Pool, value: dict[str, str], name: str) -> BackupSchedule
     kept = [getattr(schedule, f"keep_{each}") for each in ("hourly", "daily", "weekly", "monthly")]
     if min(*kept, schedule.verify) < 0 or not any(kept):
         raise ValueNotSupported("keep_daily", schedule.keep_daily, "keep one backup at least")
+    for key in _COUNTS:
+        validate_number(key, getattr(schedule, key), RETAINED_COUNT_RANGE)
     zone = _zone_of(pool, name, value.get("time_zone", ""))
     target = _place(pool, schedule.target, name)
     return msgspec.structs.replace(schedule, target=target, time_zone=zone)

@@ -14,7 +14,6 @@ from pool_master.core.rules.placement import is_memory_too_small
 from pool_master.core.rules.replicas import copies_left
 from pool_master.core.rules.vm_operations import guard_vm, operation_error
 from pool_master.core.schema.datamodel import EMPTY_MAP, command, record_of
-from pool_master.core.schema.ranges import validate_record
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
@@ -61,7 +60,6 @@ def create(pool: Pool, context: Context, args: Annotated[NewVm, record_of("VM")]
     if created_vm(context) in pool.vms:
         return []
     config = VmConfig(**{name: getattr(args, name) for name in CONSTRUCTOR_MEMBERS})
-    validate_record("VM", config)
     if config.memory_static_max and is_memory_too_small(config):
         raise MemoryConstraintViolation()
     other_config = config.other_config

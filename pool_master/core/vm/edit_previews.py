@@ -6,6 +6,7 @@ the new settings but not with the current ones.
 """
 
 from datetime import datetime
+from typing import Annotated
 
 from pool_master.core.apply.backup import settings_of, target_of
 from pool_master.core.rules.calls import call
@@ -21,7 +22,12 @@ from pool_master.core.vm.held_replicas import complete_replicas, surplus_replica
 from pool_master.core.vm.snapshot_runs import retained_by
 from pool_master.core.vm.working_snapshots import released_by_edit
 from shared.protocol.codec import moment_from_us
-from shared.protocol.ranges import RETAINED_SNAPSHOTS_RANGE, UNCHANGED
+from shared.protocol.ranges import (
+    REPLICATION_INTERVAL_RANGE,
+    RETAINED_COUNT_RANGE,
+    RETAINED_SNAPSHOTS_RANGE,
+    UNCHANGED,
+)
 from shared.protocol.restore_points import expired
 from shared.protocol.retention import Retention
 from shared.xenapi.refs import VmRef
@@ -66,7 +72,9 @@ def _expired(schedule: BackupSchedule, record: VmBackup, now: datetime) -> set[s
 
 
 @call(query, of="VMSS")
-def preview_set_retained_snapshots(pool: Pool, self: Vmss, value: int) -> dict[str, int]:
+def preview_set_retained_snapshots(
+    pool: Pool, self: Vmss, value: Annotated[int, RETAINED_SNAPSHOTS_RANGE]
+) -> dict[str, int]:
     """vmpool's own: Return the effect that set_retained_snapshots would have with this value.
 
     restore_points is the number of snapshots that count against the limit. deleted is the number that the next run would
@@ -81,7 +89,12 @@ def preview_set_retained_snapshots(pool: Pool, self: Vmss, value: int) -> dict[s
 
 @call(query, of="VM")
 def preview_replicate_to_pool(
-    pool: Pool, self: Vm, site: str, *, every: int = UNCHANGED, keep: tuple[int, ...] = ()
+    pool: Pool,
+    self: Vm,
+    site: str,
+    *,
+    every: Annotated[int, REPLICATION_INTERVAL_RANGE] = UNCHANGED,
+    keep: Annotated[tuple[int, ...], RETAINED_COUNT_RANGE] = (),
 ) -> dict[str, int]:
     """vmpool's own: Return the effect that replicate_to_pool would have with these parameters.
 

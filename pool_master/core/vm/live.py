@@ -4,31 +4,30 @@ All of them work here; current xapi answers NOT_IMPLEMENTED to most (XenAPI refe
 """
 
 import re
-from typing import Final
+from typing import Annotated, Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.schema.datamodel import operation
+from pool_master.core.schema.ranges import validate_keys
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.operations import accept, host_for
+from shared.protocol.key_rules import VCPU_PARAMETERS
+from shared.protocol.ranges import VCPUS_RANGE
 from shared.xenapi.enums import Role, VmOperation, VmTrigger
 from shared.xenapi.errors import InvalidValue, MapDuplicateKey
 
 LIVE_VCPU_RULE: Final = "VCPU values must satisfy: 0 < VCPUs ≤ VCPUs_max"
-# The scheduler parameters that hosts can set. XenAPI accepts any key; others are refused here, as they would have no effect.
-PARAMETERS: Final = {
-    "weight": re.compile(r"[0-9]{1,9}"),
-    "cap": re.compile(r"[0-9]{1,9}"),
-    "mask": re.compile(r"[0-9]+(-[0-9]+)?(,[0-9]+(-[0-9]+)?)*"),
-}
 SYSRQ_KEY: Final = re.compile(r"[0-9a-z]")
 
 
 @call(operation, operation=VmOperation.CHANGING_VCPUS_LIVE, role=Role.VM_ADMIN)
-def set_VCPUs_number_live(pool: Pool, context: Context, self: Vm, nvcpu: int) -> list[ev.Event]:
+def set_VCPUs_number_live(
+    pool: Pool, context: Context, self: Vm, nvcpu: Annotated[int, VCPUS_RANGE]
+) -> list[ev.Event]:
     """Set this VM's VCPUs/at_startup value, and set the same value on the VM, if running. XenAPI reference 1.5."""
     host = host_for(pool, self, VmOperation.CHANGING_VCPUS_LIVE)
     if not 1 <= nvcpu <= self.config.VCPUs_max:
@@ -47,10 +46,12 @@ def add_to_VCPUs_params_live(
     XenAPI reference 1.5: as for every add_to, an existing key must be removed first.
     """
     host = host_for(pool, self, VmOperation.CHANGING_VCPUS_LIVE)
-    if key not in PARAMETERS:
+    # XenAPI accepts any key. Hosts could not apply other keys, so they are refused.
+    if key not in VCPU_PARAMETERS:
         raise InvalidValue("VCPUs_params", key)
-    if not PARAMETERS[key].fullmatch(value):
+    if not value:
         raise InvalidValue(f"VCPUs_params:{key}", value)
+    validate_keys("VCPUs_params", VCPU_PARAMETERS, {key: value})
     if key in self.config.VCPUs_params:
         raise MapDuplicateKey("VM", "VCPUs_params", self.ref, key)
     wanted = args.Scheduler(params={key: value})

@@ -5,7 +5,7 @@ the settings change. For a running one the host moves the balloon first, and a h
 has the memory. A VM with nested virtualisation (platform: nested-virt) has no balloon: its dynamic bounds are static_max.
 """
 
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from pool_master.core.ha.overcommit import preserving_plan
 from pool_master.core.log import events as ev
@@ -18,6 +18,7 @@ from pool_master.core.rules.placement import (
     memory_available,
     memory_needed,
 )
+from pool_master.core.rules.video_memory import extra_video_memory
 from pool_master.core.rules.vm_operations import operation_error
 from pool_master.core.schema.datamodel import INT, command, operation, query
 from pool_master.core.state import arguments as args
@@ -26,6 +27,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm, VmConfig, platform_has
 from pool_master.core.vm.live_changes import setting
 from pool_master.core.vm.operations import accept, host_for
+from shared.protocol.ranges import BYTES_RANGE, MEMORY_RANGE
 from shared.xenapi.enums import PowerState, Role, VmOperation
 from shared.xenapi.errors import (
     HostNotEnoughFreeMemory,
@@ -35,6 +37,7 @@ from shared.xenapi.errors import (
 )
 
 KIB: Final = 1024
+Memory = Annotated[int, MEMORY_RANGE]
 
 
 _LIVE_ROW: Final[dict[str, Any]] = {
@@ -47,14 +50,15 @@ _RANGE_ROW: Final = {**_LIVE_ROW, "operation": VmOperation.CHANGING_DYNAMIC_RANG
 
 
 @call(query, returns=INT)
-def maximise_memory(self: Vm, total: int, approximate: bool) -> int:
+def maximise_memory(self: Vm, total: Annotated[int, BYTES_RANGE], approximate: bool) -> int:
     """Returns the maximum amount of guest memory which will fit, together with overheads, in the supplied amount."""
-    return max(0, (total - OVERHEAD_FLOOR) * OVERHEAD_SHARE // (OVERHEAD_SHARE + 1))
+    fixed = OVERHEAD_FLOOR + extra_video_memory(self.config.platform)
+    return max(0, (total - fixed) * OVERHEAD_SHARE // (OVERHEAD_SHARE + 1))
 
 
 @call(operation, **_RANGE_ROW)
 def set_memory_dynamic_range(
-    pool: Pool, context: Context, self: Vm, min: int, max: int
+    pool: Pool, context: Context, self: Vm, min: Memory, max: Memory
 ) -> list[ev.Event]:
     """Set the minimum and maximum amounts of physical memory the VM is allowed to use. XenAPI reference 1.5."""
     return _set_range(pool, self, context, minimum=min, maximum=max)
@@ -81,7 +85,9 @@ _BOUND_ROW: Final = {**_LIVE_ROW, "operation": VmOperation.CHANGING_MEMORY_LIVE}
 
 
 @call(operation, **_BOUND_ROW)
-def set_memory_dynamic_max_live(pool: Pool, context: Context, self: Vm, max: int) -> list[ev.Event]:
+def set_memory_dynamic_max_live(
+    pool: Pool, context: Context, self: Vm, max: Memory
+) -> list[ev.Event]:
     """Set memory_dynamic_max in database and on running VM. XenAPI reference 1.5."""
     minimum = self.config.memory_dynamic_min
     kind = VmOperation.CHANGING_MEMORY_LIVE
@@ -89,7 +95,9 @@ def set_memory_dynamic_max_live(pool: Pool, context: Context, self: Vm, max: int
 
 
 @call(operation, **_BOUND_ROW)
-def set_memory_dynamic_min_live(pool: Pool, context: Context, self: Vm, min: int) -> list[ev.Event]:
+def set_memory_dynamic_min_live(
+    pool: Pool, context: Context, self: Vm, min: Memory
+) -> list[ev.Event]:
     """Set memory_dynamic_min in database and on running VM. XenAPI reference 1.5."""
     maximum = self.config.memory_dynamic_max
     kind = VmOperation.CHANGING_MEMORY_LIVE
@@ -149,7 +157,7 @@ def set_memory_static_min(pool: Pool, context: Context, self: Vm, value: int) ->
 
 @call(command, **_STATIC_ROW)
 def set_memory_static_range(
-    pool: Pool, context: Context, self: Vm, min: int, max: int
+    pool: Pool, context: Context, self: Vm, min: Memory, max: Memory
 ) -> list[ev.Event]:
     """Set the static (boot-time) range of virtual memory that the VM is allowed to use; only when Halted.
 
@@ -168,10 +176,10 @@ def set_memory_limits(
     context: Context,
     self: Vm,
     *,
-    static_min: int,
-    static_max: int,
-    dynamic_min: int,
-    dynamic_max: int,
+    static_min: Memory,
+    static_max: Memory,
+    dynamic_min: Memory,
+    dynamic_max: Memory,
 ) -> list[ev.Event]:
     """Set the memory limits of this VM; only when Halted. XenAPI reference 3."""
     values = {
@@ -184,7 +192,7 @@ def set_memory_limits(
 
 
 @call(command, **_LIMITS_ROW)
-def set_memory(pool: Pool, context: Context, self: Vm, value: int) -> list[ev.Event]:
+def set_memory(pool: Pool, context: Context, self: Vm, value: Memory) -> list[ev.Event]:
     """Set the memory allocation of this VM: static_max, dynamic_min and dynamic_max to this; only when Halted.
 
     XenAPI reference 3.

@@ -19,7 +19,7 @@ from pool_master.core.rules.disks import disks_of, merge_error, vbds_of_vdi, vbd
 from pool_master.core.rules.inheritance import inherited_vifs
 from pool_master.core.rules.lookup import vm_of
 from pool_master.core.rules.protected import drop_forbidden, role_of_actor, role_of_task
-from pool_master.core.rules.remaking import Way, remade
+from pool_master.core.rules.remaking import Way, apply_fates
 from pool_master.core.rules.replicator import source_of
 from pool_master.core.rules.scopes import with_rights_of
 from pool_master.core.rules.storage_operations import vdi_operation_error
@@ -27,6 +27,7 @@ from pool_master.core.rules.vifs import new_vif, vifs_of
 from pool_master.core.rules.vm_operations import guard_vm
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import operation
+from pool_master.core.schema.ranges import clamp_record
 from pool_master.core.state import arguments as args
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
@@ -162,10 +163,12 @@ def _reverted(
 ) -> list[ev.Event]:
     now, then = vm.config, with_rights_of(pool, snapshot.config, vm.config)
     config = changed(
-        remade(Way.REVERT, then, pool=pool, identity=identity, name=now.name_label, own=now),
+        apply_fates(Way.REVERT, then, pool=pool, identity=identity, name=now.name_label, own=now),
         is_a_template=now.is_a_template,
     )
-    config, adjustments = drop_forbidden(role, config, now)
+    config, dropped = drop_forbidden(role, config, now)
+    config, clamped = clamp_record("VM", config)
+    adjustments = [*dropped, *clamped]
     if source := source_of(vm):
         # In the log, a revert without this key ends the VM's time as a replica.
         config = changed(config, other_config={**config.other_config, REPLICA_OF: source})

@@ -6,7 +6,7 @@ Rules: the leader's machine does both, by the queue (`api/work.py`). What is her
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from itertools import zip_longest
-from typing import Final
+from typing import Annotated, Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -24,7 +24,12 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.vm.protection import orders_of
 from pool_master.core.vm.replication import check_every, failed, next_at
 from shared.protocol.codec import EPOCH
-from shared.protocol.ranges import UNCHANGED
+from shared.protocol.ranges import (
+    BYTES_RANGE,
+    REPLICATION_INTERVAL_RANGE,
+    RETAINED_COUNT_RANGE,
+    UNCHANGED,
+)
 from shared.protocol.settings import SITE_HANDOVER
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
@@ -47,7 +52,12 @@ HANDED_OVER: Final = "VM_HANDED_OVER"
 
 @call(command, role=Role.VM_ADMIN)
 def replicate_to_pool(
-    context: Context, self: Vm, site: str, *, every: int = UNCHANGED, keep: tuple[int, ...] = ()
+    context: Context,
+    self: Vm,
+    site: str,
+    *,
+    every: Annotated[int, REPLICATION_INTERVAL_RANGE] = UNCHANGED,
+    keep: Annotated[tuple[int, ...], RETAINED_COUNT_RANGE] = (),
 ) -> list[ev.Event]:
     """vmpool's own: Keep replicas of the VM in another pool, begun every so many seconds; 0: only one. "" ends that.
 
@@ -91,8 +101,8 @@ def report_site_replica(
     lacks: str = "",
     progress: str = "",
     moment: datetime = EPOCH,
-    size: int = 0,
-    at_rest: int = -1,
+    size: Annotated[int, BYTES_RANGE] = 0,
+    at_rest: Annotated[int, BYTES_RANGE] = -1,
 ) -> list[ev.Event]:
     """vmpool's own: Say of when a complete replica of the VM in another pool is, and what it lacks.
 

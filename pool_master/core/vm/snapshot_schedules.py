@@ -11,7 +11,6 @@ from pool_master.core.rules.lookup import found
 from pool_master.core.rules.needs_graph import is_guest
 from pool_master.core.rules.replicator import source_of
 from pool_master.core.schema.datamodel import STRING, command, operation, record_of
-from pool_master.core.schema.ranges import validate_record
 from pool_master.core.state.alert import AlertsDismissed
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
@@ -64,7 +63,6 @@ def create(
     if created_vmss(context) in pool.snapshot_schedules:
         return []
     _check_type(args.type)
-    validate_record("VMSS", args)
     schedule = KEYS[args.frequency] | _checked(args.schedule)
     config = changed(args, schedule=schedule, time_zone=pool.record.time_zone)
     uuid = derive(context.command_id, "VMSS")

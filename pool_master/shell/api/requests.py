@@ -10,6 +10,7 @@ from pool_master.core.schema.marshal import (
     constructor_value,
     from_wire,
 )
+from pool_master.core.schema.ranges import checked_request
 from shared.xenapi.errors import MessageParameterCountMismatch
 
 
@@ -30,7 +31,9 @@ def request_of(method: str, message: Message, values: list[Any]) -> Any:
         parameter.name: _typed(message, parameter, value)
         for parameter, value in zip(parameters, values, strict=False)
     }
-    return message.request(**given)
+    request = message.request(**given)
+    # A command checks its ranges when it is decided.
+    return request if message.decide else checked_request(message, request)
 
 
 def _typed(message: Message, parameter: Parameter, value: Any) -> Any:

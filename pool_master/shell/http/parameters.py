@@ -5,10 +5,12 @@ from typing import Final
 
 from starlette.requests import Request
 
+from pool_master.core.schema.ranges import validate_number
+from shared.protocol.ranges import Range
 from shared.xenapi.errors import InvalidValue
 
 _FLAGS: Final = {"": False, "false": False, "true": True}
-_NUMBER: Final = re.compile(r"-?[0-9]{1,12}")
+_NUMBER: Final = re.compile(r"-?[0-9]{1,30}")
 
 
 def is_set(request: Request, name: str, *, default: bool = False) -> bool:
@@ -25,13 +27,14 @@ def is_set(request: Request, name: str, *, default: bool = False) -> bool:
     return _FLAGS[text.lower()]
 
 
-def number(request: Request, name: str) -> int:
+def number(request: Request, name: str, valid: Range) -> int:
     """Return a parameter's whole number, 0 if it is not there.
 
     Raises:
-        InvalidValue: it is none.
+        InvalidValue: it is not an integer in the range.
     """
     text = request.query_params.get(name, "0")
     if not _NUMBER.fullmatch(text):
         raise InvalidValue(name, text)
+    validate_number(name, int(text), valid)
     return int(text)

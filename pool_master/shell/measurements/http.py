@@ -37,6 +37,7 @@ from pool_master.shell.measurements.rrd import (
     xport_xml,
 )
 from shared.protocol.measurements import ROWS_KEPT, Consolidation, ReadMeasurements
+from shared.protocol.ranges import QUERY_SECONDS_RANGE
 from shared.xenapi.errors import (
     InvalidValue,
     OperationNotAllowed,
@@ -133,7 +134,7 @@ def _asked(request: Request, now_s: int) -> ReadMeasurements:
         InvalidValue: a parameter has no such value.
     """
     query = request.query_params
-    start_s, interval_s = number(request, "start"), number(request, "interval")
+    start_s, interval_s = (number(request, x, QUERY_SECONDS_RANGE) for x in ("start", "interval"))
     start_s = start_s if start_s >= 0 else now_s + start_s
     fine_enough = [step_s for step_s in ROWS_KEPT if step_s <= interval_s]
     reaching = [step_s for step_s, count in ROWS_KEPT.items() if now_s - step_s * count <= start_s]

@@ -213,7 +213,7 @@ class OvaImport:
             **PLAIN_VM,
             **IMPORTED_RECORD,
             "name_label": self._name_of(vm),
-            "name_description": left_out,
+            "name_description": " ".join((left_out, *vm.adjusted)).strip(),
             "memory_static_max": memory,
             "memory_dynamic_max": memory,
             "memory_dynamic_min": memory,

@@ -85,7 +85,7 @@ class OvfVm:
     """A VM as an OVF file describes it; memory in bytes, `networks` by name, one for each interface.
 
     `disk_type` and `nic_type` are those of VM.platform. `order` and `start_delay` (seconds) say when it starts among others.
-    `left_out` names what else the file has.
+    `left_out` names what else the file has. `adjusted` has a sentence for each number that was outside its range.
     """
 
     name: str
@@ -102,6 +102,7 @@ class OvfVm:
     order: int = 0
     start_delay: int = 0
     left_out: tuple[str, ...] = ()
+    adjusted: tuple[str, ...] = ()
 
     @property
     def platform(self) -> dict[str, str]:

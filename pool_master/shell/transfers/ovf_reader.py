@@ -6,16 +6,17 @@ Devices that it goes without are listed in `left_out`.
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain
 from posixpath import normpath
 from tarfile import TarError
-from typing import Final
+from typing import Any, Final
 from xml.etree.ElementTree import Element, ParseError
 
 import defusedxml.ElementTree
 
+from pool_master.core.schema.adjustment import Adjustment
 from pool_master.shell.transfers.ovf import (
     CORES_PER_SOCKET,
     CPU,
@@ -30,7 +31,7 @@ from pool_master.shell.transfers.ovf import (
     OvfError,
     OvfVm,
 )
-from shared.protocol.ranges import DELAY_RANGE, ORDER_RANGE
+from shared.protocol.ranges import DELAY_RANGE, MEMORY_RANGE, ORDER_RANGE, VCPUS_RANGE
 from shared.xenapi.virtual_hardware import DISK_TYPES, NIC_TYPES
 
 # CIM's numbers for devices: XenServer, for one, calls disks storage extents (19).
@@ -49,6 +50,13 @@ _OLD_UNIT: Final = re.compile(r"(|k|m|g|t)(?:i|ilo|ega|iga|era)?b(?:yte)?s?")
 _OLD_FACTORS: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 _DEFAULT_UNIT: Final = "MegaBytes"  # of memory
 _BYTES_MAX: Final = 1 << 60
+_RANGES: Final = {
+    "vcpus": VCPUS_RANGE,
+    "cores_per_socket": VCPUS_RANGE,
+    "memory": MEMORY_RANGE,
+    "order": ORDER_RANGE,
+    "start_delay": DELAY_RANGE,
+}
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 # Version 0.9 names sections by their types.
 _OLD_SECTION: Final = re.compile(r"(?:.*:)?(\w+(?:Section|System))_Type")
@@ -181,7 +189,8 @@ class _Description:
         secure = self._settings.get(SECURE_BOOT, platform.get("secureboot"))
         startup = self._startup()
         is_windows = "windows" in system.lower() or _is_true(platform.get("viridian"))
-        return OvfVm(
+        kinds = self._kinds(platform, is_windows=is_windows)
+        found = OvfVm(
             name=self._system.findtext("Name") or self._system.get("id") or "",
             vcpus=_quantity(cpus, "") if cpus else 1,
             cores_per_socket=self._cores_per_socket(cpus, platform),
@@ -191,11 +200,13 @@ class _Description:
             has_uefi=has_uefi,
             has_secure_boot=has_uefi and _is_true(secure),
             has_vtpm=any(map(_is_vtpm, self._items)),
-            **self._kinds(platform, is_windows=is_windows),
-            order=ORDER_RANGE.clamp(_number(startup.get("order", ""))),
-            start_delay=DELAY_RANGE.clamp(_number(startup.get("startDelay", ""))),
+            disk_type=kinds.get("disk_type", ""),
+            nic_type=kinds.get("nic_type", ""),
+            order=_number(startup.get("order", "")),
+            start_delay=_number(startup.get("startDelay", "")),
             left_out=tuple(self._left_out()),
         )
+        return _clamped(found)
 
     def _kinds(self, platform: dict[str, str], *, is_windows: bool) -> dict[str, str]:
         """Return the kinds of disks and interfaces that the file names, or for which a foreign Windows has drivers."""
@@ -375,6 +386,17 @@ def _quantity(item: _Item, default_unit: str) -> int:
     if not 0 < found < _BYTES_MAX:
         raise _SizeUnknown(item.name)
     return found
+
+
+def _clamped(vm: OvfVm) -> OvfVm:
+    """Return the VM with every number in the range of its field."""
+    changes = [
+        Adjustment(name, f"the range is {valid}", old, valid.clamp(old))
+        for name, valid in _RANGES.items()
+        if (old := getattr(vm, name)) not in valid
+    ]
+    values: dict[str, Any] = {each.part: each.new for each in changes}
+    return replace(vm, **values, adjusted=tuple(map(str, changes)))
 
 
 def _number(text: str) -> int:

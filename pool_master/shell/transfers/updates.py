@@ -67,7 +67,7 @@ async def _received(request: Request, folder: Path, keys: Path) -> tuple[str, di
     """Keep the packages under their digests; return their version, and the digests by system."""
     length, names = length_of(request), request.query_params.get("name", "").split("/")
     told = request.query_params.get("bytes", str(length)).split("/")
-    sizes = [int(each) for each in told if each.isdecimal()]
+    sizes = [int(each) for each in told if each.isdecimal() and len(each) <= len(str(length))]
     if not 0 < length <= _PACKAGES_BYTES_MAX or sum(sizes) != length or len(sizes) != len(names):
         raise ImportFailed(f"send packages with their lengths, {_PACKAGES_BYTES_MAX} bytes at most")
     body, found = Arriving("the last package", length, body_of(request.receive)), {}

@@ -1,16 +1,22 @@
 """Setters and constructors refuse numbers outside their ranges, and imports clamp them."""
 
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, get_args
 
 import pytest
 
-from pool_master.core.api.classes import CLASSES
+from pool_master.core.api.classes import CLASS_BY_NAME, CLASSES, message_table
+from pool_master.core.rules.adjustments import SETTINGS_ADJUSTED
 from pool_master.core.rules.remaking import Way, remade
+from pool_master.core.schema.datamodel import Field, Kind, Message, Parameter, Qualifier, WireType
+from pool_master.core.schema.marshal import constructor_type
 from pool_master.core.schema.plain import PLAIN_VM
-from shared.protocol.settings import READY_WAIT, STORM_SHARE
+from shared.protocol.ranges import EVENT_TIMEOUT_RANGE, TIME_MIN
+from shared.protocol.settings import READY_WAIT, SETTINGS, STORM_SHARE
+from shared.xenapi.errors import InvalidValue
 from shared.xenapi.refs import NULL
 from tests.support.facts import HOST, POOL, VM, a_pool, config, vm_created
-from tests.support.spec import given
+from tests.support.spec import bind, given
 
 HUGE = 10**12
 
@@ -31,6 +37,16 @@ HUGE = 10**12
         ("pool.set_ha_host_failures_to_tolerate", POOL, HUGE),
         ("pool.add_to_other_config", POOL, "return-after-s", "999999"),
         ("pool.add_to_other_config", POOL, "ha-storm-share", "1.5"),
+        ("VM.set_memory_static_max", VM, 1 << 62),
+        ("VM.set_VCPUs_max", VM, HUGE),
+        ("VM.set_HVM_shadow_multiplier", VM, 1e308),
+        ("VM.create", PLAIN_VM | {"memory_dynamic_min": -1}),
+        ("VM.create", PLAIN_VM | {"platform": {"videoram": "4096"}}),
+        ("VM.add_to_platform", VM, "timeoffset", "inf"),
+        ("VM.set_VCPUs_params", VM, {"mask": "0-99999999999"}),
+        ("network.create", {"MTU": 1}),
+        ("pool.add_to_other_config", POOL, "replication-keep-days", "999999"),
+        ("pool.set_backup_schedule", POOL, {"target": "/backups", "keep_daily": str(HUGE)}),
         ("host.evacuate", HOST, NULL, HUGE),
     ],
 )
@@ -52,7 +68,95 @@ def test_every_field_with_a_range_has_a_setter_that_enforces_it() -> None:
     for model in CLASSES:
         setters = {message.name: message for message in model.messages}
         for field in (field for field in model.fields if field.range):
-            assert setters[f"set_{field.name}"].parameters[-1].range == field.range
+            if (model.name, field.name) not in {("VIF", "MTU"), ("VDI", "virtual_size")}:
+                assert setters[f"set_{field.name}"].parameters[-1].range == field.range
+
+
+def is_numeric(kind: WireType | None) -> bool:
+    if kind is None:
+        return False
+    return kind.kind in {Kind.INT, Kind.FLOAT} or is_numeric(kind.item) or is_numeric(kind.key)
+
+
+def parameters() -> Iterator[tuple[str, Message, Parameter]]:
+    for name, (_, message) in message_table().items():
+        yield from ((name, message, parameter) for parameter in message.parameters)
+
+
+def given_fields() -> Iterator[tuple[str, Field]]:
+    """Yield each field that a client can give in a record, with the name of its message."""
+    for name, message, parameter in parameters():
+        kind = parameter.type.item or parameter.type
+        if kind.kind is Kind.RECORD:
+            assert message.request is not None
+            record = constructor_type(message.request, parameter.name)
+            members = (get_args(record) or (record,))[0].__struct_fields__
+            yield from ((name, x) for x in CLASS_BY_NAME[kind.name].fields if x.name in members)
+
+
+def test_every_numeric_parameter_and_field_has_a_range() -> None:
+    given: list[tuple[str, Field | Parameter]] = [
+        *((name, x) for name, _, x in parameters()),
+        *given_fields(),
+    ]
+    assert [f"{name}: {x.name}" for name, x in given if is_numeric(x.type) and not x.range] == []
+
+
+def test_every_message_that_takes_a_record_refuses_or_clamps_its_numbers() -> None:
+    """A `create` refuses through `with_ranges`. Any other message must call `adjust_record`."""
+    others = {name for name, _ in given_fields() if not name.endswith(".create")}
+    assert others == {"VM.import_record", "VM.hold_replica"}
+
+
+def test_every_numeric_setting_has_a_range() -> None:
+    for setting in (x for x in SETTINGS if not x.is_kept):
+        is_number = isinstance(setting.of({setting.key: "1"}), int | float)
+        assert bool(setting.values.range) == is_number, setting.key
+
+
+# The pool and its hosts read no number from these maps, or a message of their own checks it.
+MAPS_WITHOUT_KEY_RULES = {
+    *("gui_config", "health_check_config", "logging", "guest_VCPUs_params", "software_version"),
+    *("HVM_boot_params", "xenstore_data", "blocked_operations", "NVRAM", "bios_strings"),
+    *("last_boot_CPU_flags", "sm_config", "device_config", "schedule", "other_config"),
+}
+
+
+def test_every_writable_string_map_has_key_rules_or_is_listed() -> None:
+    maps = {
+        f"{model.name}.{x.name}"
+        for model in CLASSES
+        for x in model.fields
+        if x.type.kind is Kind.MAP and x.qualifier is not Qualifier.RUNTIME
+        if not x.keys and x.name not in MAPS_WITHOUT_KEY_RULES
+    }
+    assert maps == {"VBD.qos_algorithm_params"}
+
+
+def test_a_stored_value_outside_its_range_does_not_block_other_changes() -> None:
+    old = {"timeoffset": str(HUGE)}
+    example = given(*a_pool(1), vm_created(platform=old))
+    example.when_called("VM.set_platform", VM, old | {"videoram": "8"}).then_so()
+
+
+def test_an_import_clamps_numbers_and_reports_them() -> None:
+    maps = {"platform": {"timeoffset": str(HUGE)}, "VCPUs_params": {"weight": "nan"}}
+    record = PLAIN_VM | maps | {"uuid": "", "memory_static_max": 1 << 62, "VCPUs_max": HUGE}
+    example = given(*a_pool(1)).when_called("VM.import_record", record, [], [], {}).then_so()
+    (new,) = (vm.config for vm in example.guests.values())
+    assert (new.memory_static_max, new.VCPUs_max, new.VCPUs_params) == (1 << 46, 1024, {})
+    assert new.platform == {"timeoffset": "999999999"}
+    (text,) = (x.body for x in example.pool.alerts.values() if x.name == SETTINGS_ADJUSTED)
+    assert f"VCPUs_max was changed from {HUGE} to 1024: the range is 0 to 1024 VCPUs." in text
+    assert "VCPUs_params:weight was removed" in text
+
+
+def test_queries_and_calls_outside_the_log_enforce_their_ranges() -> None:
+    for method in ("pool.ha_failover_plan_exists", "pool.ha_compute_quorum_loss"):
+        with pytest.raises(InvalidValue):
+            bind(method, HUGE)
+    assert bind("event.from", [], "", 1e308)[1].timeout == EVENT_TIMEOUT_RANGE.maximum
+    assert bind("message.get_since", "0001-01-01T00:00+23:59")[1].since == TIME_MIN
 
 
 @pytest.mark.parametrize("way", Way)

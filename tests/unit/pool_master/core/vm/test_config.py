@@ -149,7 +149,7 @@ def test_supplied_blocks_and_running_wishes_are_ignored() -> None:
 
 
 def test_nothing_is_checked_at_create_that_start_will_check() -> None:
-    example = created(VCPUs_max="0", VCPUs_at_startup="-1", memory_static_max="0")
+    example = created(VCPUs_max="0", VCPUs_at_startup="2", memory_static_max="0")
     request = ask("VM.start_on", vm=CREATED, host=HOST, start_paused=False, force=False)
     example.when(request).then_refused("INVALID_VALUE", "VCPUs-max", "0")
 

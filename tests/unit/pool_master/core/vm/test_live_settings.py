@@ -8,6 +8,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all
 from pool_master.core.rules.placement import GUEST_MEMORY_MIN, memory_available, memory_overhead
 from pool_master.core.vm.shutdown import SHUTDOWN_TIMEOUT_S
+from shared.protocol.key_rules import CPU_LIST
 from shared.protocol.messages import (
     DestroyDomain,
     DomainState,
@@ -117,8 +118,12 @@ def test_scheduler_parameters_are_applied_and_then_stored(key: str, value: str) 
 @pytest.mark.parametrize(
     ("key", "value", "error"),
     [
-        ("weight", "heavy", ("INVALID_VALUE", "VCPUs_params:weight", "heavy")),
-        ("mask", "0-", ("INVALID_VALUE", "VCPUs_params:mask", "0-")),
+        (
+            "weight",
+            "heavy",
+            ("INVALID_VALUE", "VCPUs_params:weight", "heavy (it takes an integer from 0 to 65535)"),
+        ),
+        ("mask", "0-", ("INVALID_VALUE", "VCPUs_params:mask", f"0- (it takes {CPU_LIST.takes})")),
         ("colour", "1", ("INVALID_VALUE", "VCPUs_params", "colour")),
         ("cap", "1", ("MAP_DUPLICATE_KEY", "VM", "VCPUs_params", VM, "cap")),
     ],

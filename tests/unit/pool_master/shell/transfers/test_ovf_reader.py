@@ -169,6 +169,9 @@ def test_a_start_delay_outside_its_range_is_clamped() -> None:
     text = ovf(disks="ab", before=f"<VirtualSystemCollection>{others}", after=second)
     _, data = read_ovf(text.replace(b"</Envelope>", b"</VirtualSystemCollection></Envelope>"))
     assert data.start_delay == 600
+    assert data.adjusted == (
+        "start_delay was changed from 31536000 to 600: the range is 0 to 600 seconds.",
+    )
 
 
 def test_each_vm_of_a_collection_has_its_own_hardware_and_place_in_the_order() -> None:

@@ -1,0 +1,39 @@
+"""Subjects the settings that decide where a VM can boot to the overcommit protection.
+
+The failover plan reserves no memory for a protected VM that cannot boot. Without this check, the
+VM's administrator could make it unbootable, fill the hosts, and correct the setting. The VM would
+then compete for the memory that is reserved for the VMs of other users.
+"""
+
+import functools
+from dataclasses import replace
+from typing import Any, Final
+
+from pool_master.core.ha.overcommit import preserving_plan
+from pool_master.core.ha.planner import is_protected
+from pool_master.core.log.context import Context
+from pool_master.core.schema.datamodel import Message
+from pool_master.core.state.pool import Pool
+
+_FIELDS: Final = (
+    *("platform", "HVM_boot_params", "hardware_platform_version", "actions_after_crash"),
+    *("blocked_operations", "VCPUs_at_startup"),
+)
+_SETTERS: Final = frozenset(
+    f"{verb}_{field}" for verb in ("set", "add_to", "remove_from") for field in _FIELDS
+)
+
+
+def with_plan_check(class_name: str, message: Message) -> Message:
+    """Return the message; the setter of such a setting then refuses to break the failover plan."""
+    decide = message.decide
+    if class_name != "VM" or message.name not in _SETTERS or decide is None:
+        return message
+
+    @functools.wraps(decide)
+    def decide_within_plan(pool: Pool, request: Any, context: Context) -> list[Any]:
+        events = decide(pool, request, context)
+        is_planned = is_protected(pool.vms[request.self])
+        return preserving_plan(pool, events, context) if is_planned else events
+
+    return replace(message, decide=decide_within_plan)

@@ -1,0 +1,70 @@
+"""Rules for keys of string maps, such as `VM.platform`, whose values are numbers or contain numbers.
+
+XenAPI stores these values as strings, and clients keep keys of their own beside them. A field
+declares its rules with `rw(doc, keys=...)`. Keys of `other_config` are in settings.py.
+"""
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from shared.protocol.ranges import HOST_CPU_RANGE, VCPUS_RANGE, Range
+
+_INTEGER: Final = re.compile(r"-?[0-9]{1,30}")
+_CPU_LIST: Final = re.compile(r"[0-9]{1,4}(-[0-9]{1,4})?(,[0-9]{1,4}(-[0-9]{1,4})?){0,1023}")
+
+
+@dataclass(frozen=True, slots=True)
+class KeyRule:
+    """The valid values of one key. An empty value means the default, and is always valid.
+
+    Attributes:
+        takes: The valid values, for the documentation.
+        check: Returns the closest valid value ("" if there is none), and the reason why the given
+            value is invalid ("" if it is valid).
+    """
+
+    takes: str
+    check: Callable[[str], tuple[str, str]]
+
+
+KeyRules = Mapping[str, KeyRule]
+
+
+def integer_in(valid: Range) -> KeyRule:
+    """Return the rule for a key whose value is an integer."""
+
+    def check(text: str) -> tuple[str, str]:
+        if not _INTEGER.fullmatch(text):
+            return "", f"it takes an integer from {valid}"
+        if int(text) in valid:
+            return text, ""
+        return str(valid.clamp(int(text))), f"the range is {valid}"
+
+    return KeyRule(str(valid), check)
+
+
+def _check_cpu_list(text: str) -> tuple[str, str]:
+    spans = (list(map(int, part.split("-"))) for part in text.split(","))
+    if _CPU_LIST.fullmatch(text) and all(x[0] <= x[-1] <= HOST_CPU_RANGE.maximum for x in spans):
+        return text, ""
+    return "", f"it takes {CPU_LIST.takes}"
+
+
+CPU_LIST: Final = KeyRule(f"CPU numbers from {HOST_CPU_RANGE}, such as 0-3,8", _check_cpu_list)
+
+VCPU_PARAMETERS: Final[KeyRules] = {
+    "weight": integer_in(Range(0, 65_535)),
+    "cap": integer_in(Range(0, 100 * VCPUS_RANGE.maximum, "percent of one CPU")),
+    "mask": CPU_LIST,
+}
+PLATFORM_NUMBERS: Final[KeyRules] = {
+    "cores-per-socket": integer_in(Range(1, VCPUS_RANGE.maximum, "cores")),
+    "timeoffset": integer_in(Range(-999_999_999, 999_999_999, "seconds")),
+    "videoram": integer_in(Range(1, 256, "MiB")),
+}
+VIF_QOS_PARAMETERS: Final[KeyRules] = {
+    "kbps": integer_in(Range(0, 2**32 - 1, "kB/s")),
+    "timeslice_us": integer_in(Range(0, 2**32 - 1, "microseconds")),
+}
