@@ -23,7 +23,16 @@ if TYPE_CHECKING:
     import typer
 
 AT: Final = "--at"
-VALUED: Final = ("--server", "--user", "--password", "--password-file", "--data", "--ca-file", AT)
+VALUED: Final = (
+    "--server",
+    "--user",
+    "--password",
+    "--password-file",
+    "--data",
+    "--ca-file",
+    "--otp",
+    AT,
+)
 XE: Final = "xe"
 OWN_DASHED: Final = frozenset({"seed-demo", "support-bundle"})
 DEBUG: Final = "VMPOOL_DEBUG"
@@ -45,6 +54,8 @@ GROUPS: Final = {
     "master": "commands.master:app",
     "user": "commands.user:app",
     "token": "commands.token:app",
+    "totp": "commands.totp:app",
+    "directory": "commands.directory:app",
     "pool": "commands.ha:pool_app",
     "ha": "commands.ha:app",
     "log": "log.verify:app",

@@ -8,6 +8,7 @@ import typer
 
 from client.errors import Misused
 from client.options import pool_of
+from client.second_factor import SecondFactor
 from client.settings import GlobalOptions
 from shared.process.version import own_version
 
@@ -41,6 +42,16 @@ def _version(is_asked: bool) -> None:
 InsecureFlag = Annotated[
     bool, typer.Option("--insecure", help="Do not verify the server's certificate.")
 ]
+OtpOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="CODE", help="One-time or recovery code; else it is prompted for."),
+]
+PasswordFileOption = Annotated[
+    str,
+    typer.Option(
+        metavar="FILE", help="File with the password on its first line; else VMPOOL_PASSWORD_FILE."
+    ),
+]
 VersionFlag = Annotated[
     bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version.")
 ]
@@ -62,13 +73,8 @@ def _global(
         str, typer.Option(help="User to log in as; else the data folder's, else root.")
     ] = "",
     password: Annotated[str, typer.Option(hidden=True, help="For xe's -pw.")] = "",
-    password_file: Annotated[
-        str,
-        typer.Option(
-            metavar="FILE",
-            help="File with the password on its first line; else VMPOOL_PASSWORD_FILE.",
-        ),
-    ] = "",
+    password_file: PasswordFileOption = "",
+    otp: OtpOption = None,
     data: Annotated[
         str,
         typer.Option(
@@ -86,6 +92,7 @@ def _global(
     at: MomentOption = "",
     version: VersionFlag = False,
 ) -> None:
+    context.call_on_close((second_factor := SecondFactor(otp or ())).close)
     context.obj = GlobalOptions(
         server=server,
         user=user,
@@ -95,6 +102,7 @@ def _global(
         ca_file=ca_file,
         is_insecure=insecure,
         at=_moment(at),
+        second_factor=second_factor,
     )
 
 

@@ -3,18 +3,22 @@
 Rules: every refusal is a `Refused`, no answer is an `Unreachable`; a standby's HOST_IS_SLAVE is followed.
 """
 
-from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from functools import partial
 from threading import RLock
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 from client.errors import CliError, Refused, Silent, Unreachable
+from client.second_factor import needs_code
 from client.settings import Target
 
 if TYPE_CHECKING:
     import http.client
     import socket
+
+    from client.connections import Session
 
 API_VERSION: Final = "2.21"
 ORIGINATOR: Final = "vmpool"
@@ -154,9 +158,19 @@ class PoolClient:
         """Return a context manager that turns what goes wrong on such a connection into an error of `errors.py`."""
         return _wire_errors(self.server)
 
-    def change_password(self, new: str) -> None:
-        """Change the password of the user that this client logs in with."""
-        self.call("session.change_password", self._target.password, new)
+    def call_with_password(self, method: str, *parameters: Any) -> Any:
+        """Like `call`, for a message whose first parameter is the user's password."""
+        return self._with_password(lambda password: self.call(method, password, *parameters))[0]
+
+    def _with_password(self, send: Callable[[str], Any]) -> tuple[Any, bool]:
+        """Send the password, with a code if the pool asks for one; return the result and whether it did."""
+        target = self._target
+        try:
+            return send(target.password), False
+        except Refused as refusal:
+            if target.second_factor is None or not needs_code(refusal):
+                raise
+            return send(target.password + target.second_factor.next_code(target.user)), True
 
     def forget(self) -> None:
         """Drop the session and its connection: the next call logs in again."""
@@ -168,8 +182,10 @@ class PoolClient:
         """End the session, if it still stands; nobody minds if that fails."""
         session, self._session = self._session, None
         if session is not None:
-            with suppress(CliError), _wire_errors(self.server):
-                session.call("session.logout", ())
+            factor = self._target.second_factor
+            if factor is None or session.handle not in factor.sessions.values():
+                with suppress(CliError), _wire_errors(self.server):
+                    session.call("session.logout", ())
             session.close()
 
     def _request(self, method: str, parameters: Iterable[Any]) -> Any:
@@ -198,8 +214,7 @@ class PoolClient:
         session = open_session(self._target, server, self._answer_s_max)
         try:
             with _wire_errors(server):
-                account = self._target.user, self._target.password
-                session.login("session.login_with_password", (*account, API_VERSION, ORIGINATOR))
+                self._authenticate(session, server)
                 if self._target.at:
                     # A session in which the pool is as it was.
                     session.login("session.look_back", (session.handle, self._target.at))
@@ -208,6 +223,35 @@ class PoolClient:
             raise
         self.forget()
         self._session, self.server = session, server
+
+    def _authenticate(self, session: "Session", server: str) -> None:
+        """Log in, or resume the session for which this command has already used a code."""
+        user, factor = self._target.user, self._target.second_factor
+        if factor and (handle := factor.sessions.get((server, user))):
+            session.handle = handle
+            try:
+                session.call("session.get_uuid", (handle,))
+            except Refused as refusal:
+                if refusal.code != "SESSION_INVALID":
+                    raise
+            else:
+                return
+
+        def log_in(password: str) -> None:
+            session.login("session.login_with_password", (user, password, API_VERSION, ORIGINATOR))
+
+        if self._with_password(log_in)[1] and factor:
+            factor.sessions[server, user] = session.handle
+            factor.logouts.append(partial(_log_out, self._target, server, session.handle))
+
+
+def _log_out(target: Target, server: str, handle: str) -> None:
+    from client.connections import open_session
+
+    with suppress(CliError), closing(open_session(target, server, LATE_S_MAX)) as session:
+        session.handle = handle
+        with _wire_errors(server):
+            session.call("session.logout", ())
 
 
 def master_url(server: str, address: str) -> str:

@@ -11,11 +11,12 @@ import getpass
 import json
 import os
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 from client.errors import Failed, Misused, failing_as
+from client.second_factor import SecondFactor
 
 CONFIG_FILE: Final = "vmpool.json"
 MACHINE_FOLDER: Final = Path("/etc/vmpool")
@@ -36,6 +37,7 @@ class GlobalOptions:
     ca_file: str = ""
     is_insecure: bool = False
     at: str = ""
+    second_factor: SecondFactor | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +46,7 @@ class Target:
 
     `authority` has certificates (PEM) that are trusted like those of `ca_file`.
     With `at`, ISO 8601 or the sequence of an event, it is the pool as it was then. `remedy` is what to do if none answers.
-    If it `is_fixed`, a master that is named instead is not asked.
+    If it `is_fixed`, a master that is named instead is not asked. Without `second_factor`, no code is ever prompted for.
     """
 
     servers: tuple[str, ...]
@@ -56,6 +58,7 @@ class Target:
     at: str = ""
     remedy: str = ""
     is_fixed: bool = False
+    second_factor: SecondFactor | None = field(default=None, compare=False)
 
 
 def data_folder(given: str) -> Path:
@@ -142,6 +145,7 @@ def target_of(options: GlobalOptions, *, may_prompt: bool = True) -> Target:
         ca_file=options.ca_file or (_ca_file(held, data) if is_held else ""),
         is_insecure=options.is_insecure,
         at=options.at,
+        second_factor=options.second_factor if may_prompt else None,
         remedy=_remedy(data if is_held and held else None),
     )
 

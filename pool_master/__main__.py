@@ -27,6 +27,7 @@ from starlette.applications import Starlette
 
 from pool_master.config import MasterConfig, load_config
 from pool_master.core.log.hash_chain import LOG_FORMAT
+from pool_master.core.state.directory import DirectoryConfig
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.api.leader import Leader
 from pool_master.shell.api.shell_calls import ShellCalls
@@ -62,7 +63,7 @@ from pool_master.shell.server.authority import authority_route
 from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import RunningHttp, TcpListener, UnixListener, running_http
 from pool_master.shell.server.sign_in import sign_in_routes
-from pool_master.shell.sessions.accounts import User, read_users
+from pool_master.shell.sessions.accounts import LoginSecrets, User, read_users
 from pool_master.shell.sessions.directory import LdapDirectory
 from pool_master.shell.sessions.oidc import OidcProvider
 from pool_master.shell.sessions.sessions import Sessions
@@ -176,9 +177,9 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
     topics = Topics(config.pool)
     event_log, waiting = await _whole_log(config, bus, topics)
     metrics, files, measurements = Metrics(), _certificate(config), HostMeasurements(bus, topics)
-    replica = await _open_copy(config)
+    replica, limits = await _open_copy(config), HttpLimits(body_bytes_max=config.body_bytes_max)
     try:
-        sessions, limits = _sessions(config), HttpLimits(body_bytes_max=config.body_bytes_max)
+        sessions = _sessions(config, bus, topics)
         calls = ShellCalls(sessions, audit := Audit(replica), measurements, _join_tokens(config))
         api = Api(sessions, calls, metrics=metrics)
         hosts = bus.hosts = PoolHosts(partial(_host_uuids, api.leader))
@@ -348,9 +349,10 @@ def _candidacy(
     return leadership, master_registry
 
 
-def _sessions(config: MasterConfig) -> Sessions:
+def _sessions(config: MasterConfig, bus: NatsBus, topics: Topics) -> Sessions:
     directory, provider = _directory(config), _provider(config)
-    return Sessions(_users(config), directory=directory, provider=provider)
+    secrets = LoginSecrets(totp=_key(bus, topics, "totp"), directory=_key(bus, topics, "directory"))
+    return Sessions(_users(config), directory=directory, provider=provider, secrets=secrets)
 
 
 def _users(config: MasterConfig) -> dict[str, User]:
@@ -365,9 +367,10 @@ def _users(config: MasterConfig) -> dict[str, User]:
 def _directory(config: MasterConfig) -> LdapDirectory | None:
     if not config.ldap_url:
         return None
-    if importlib.util.find_spec("bonsai") is None:
-        raise ConfigError(f"ldap_url: needs another package: {how_to_get('bonsai', 'ldap')}")
-    return LdapDirectory(url=config.ldap_url, user=config.ldap_user, base=config.ldap_base)
+    urls = tuple(config.ldap_url.split())
+    return LdapDirectory(
+        DirectoryConfig(urls=urls, user_dn=config.ldap_user, group_base=config.ldap_base)
+    )
 
 
 def _provider(config: MasterConfig) -> OidcProvider | None:

@@ -60,7 +60,7 @@ class MasterConfig:
         "", "file with the password, or lines user:role:password; required"
     )
     ldap_url: str = setting(
-        "", "ldaps:// address of a directory whose users may log in; empty: none"
+        "", "ldaps:// address of a directory, used while the pool has none; empty: none"
     )
     ldap_user: str = setting("", "DN of a user of the directory, with {} for its name")
     ldap_base: str = setting("", "DN below which the directory has groups, with their members")

@@ -152,7 +152,7 @@ def passwd(
             ref = subject_called(client, name)[0]
             client.call("subject.set_password", ref, _new_password(name))
         else:
-            client.change_password(_new_password("yourself"))
+            client.call_with_password("session.change_password", _new_password("yourself"))
     Terminal().say("The password is changed; other sessions of this user have ended.")
 
 

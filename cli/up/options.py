@@ -57,8 +57,21 @@ def check(options: UpOptions) -> None:
         raise UpError(f"--listen {options.listen}: write it as ADDRESS:PORT")
     if options.password_file is not None and not password_of(options.password_file, options.user):
         raise UpError(f"--password-file {options.password_file} contains no password")
+    _refuse_weak_password(options)
     if options.ready_file is not None and not options.ready_file.absolute().parent.is_dir():
         raise UpError(f"--ready-file {options.ready_file}: there is no such folder")
+
+
+def _refuse_weak_password(options: UpOptions) -> None:
+    """Refuse a weak password for a new pool that other machines can reach."""
+    from pool_master.config import is_loopback
+    from pool_master.shell.sessions.password_strength import ADVICE, password_weakness
+
+    file, address = options.password_file, options.listen.rpartition(":")[0].strip("[]")
+    if file is None or is_of_up(options.data) or is_loopback(address):
+        return
+    if weakness := password_weakness(password_of(file, options.user), options.user):
+        raise UpError(f"--password-file {file}: the password is {weakness}. {ADVICE}")
 
 
 def _refuse_folder_of_others(data: Path) -> None:

@@ -15,7 +15,7 @@ _NO_CLUSTER: Final = "masters and hosts need nothing of the kind"
 _ORDER: Final = "order= and start-delay= of each VM say in which order they start"
 _BACKUPS: Final = "`vmpool backup run`, each night if you want, and `vmpool backup restore`"
 _RECORDED: Final = "everything is recorded; vm-get-data-sources and host-get-data-sources list it"
-_DIRECTORY: Final = "`vmpool user add-group`; the masters' configuration names the directory"
+_DIRECTORY: Final = "`vmpool directory enable`, then `vmpool user add-group`"
 
 INSTEAD: Final[dict[str, str]] = {
     "console": "`vmpool vm console VM`",

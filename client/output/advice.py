@@ -8,6 +8,7 @@ from typing import Final
 
 from client.errors import Refused
 from client.output.sizes import format_size
+from shared.xenapi.totp import ENROLMENT_REQUIRED
 
 ADVICE: Final[dict[str, str]] = {
     "BACKUP_FAILED": "{1}",
@@ -77,6 +78,7 @@ ADVICE: Final[dict[str, str]] = {
     "OPERATION_NOT_ALLOWED": "not allowed now: {1}.",
     "OTHER_OPERATION_IN_PROGRESS": "{2} is busy with {3}: wait for it, or `vmpool task cancel`.",
     "PROVISION_ONLY_ALLOWED_ON_TEMPLATE": "only a template can be provisioned.",
+    "POOL_AUTH_ENABLE_FAILED": "the leader cannot use the directory: {2}. Check address, CA and account.",
     "RBAC_PERMISSION_DENIED": "your role does not allow this ({1} {2}): a higher role is needed.",
     "ROLE_ALREADY_EXISTS": "the user has this role already.",
     "ROLE_NOT_FOUND": "there is no such role, or the user does not have it.",
@@ -221,6 +223,8 @@ def explain(refusal: Refused) -> str:
     known = of_one or ADVICE.get(refusal.code)
     if words[:2] == ["SR_BACKEND_FAILURE", "DISK_LOCKED"]:
         known = DISK_LOCKED_ADVICE
+    if refusal.description[2:] == [ENROLMENT_REQUIRED]:
+        known = "{2}."
     if known is not None:
         try:
             return _one_line(f"{refusal.code}: {known.format(*words)}")

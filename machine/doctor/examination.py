@@ -12,6 +12,7 @@ import socket
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from itertools import chain
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -44,6 +45,7 @@ from machine.doctor.own_master import (
     own_log,
 )
 from machine.doctor.own_pool import own_pool
+from machine.doctor.passwords import weak_passwords
 from machine.doctor.surroundings import guest_confinement, qemu_reaches
 from machine.joining.client import is_removed
 from machine.joining.front import API_PORT
@@ -101,10 +103,10 @@ def examine(folder: Path = FOLDER) -> list[Finding]:
             lambda: jobs(Path(held.data_dir), MASTER_UNIT),
             lambda: own_api(held.listen_address[1], MASTER_UNIT, has_tls=held.uses_tls),
             lambda: own_pool(folder),
+            lambda: weak_passwords(held.user, held.password_file),
         ]
     with ThreadPoolExecutor(len(checks)) as pool:
-        for findings in pool.map(lambda check: list(check()), checks):
-            found += findings
+        found += chain.from_iterable(pool.map(lambda check: list(check()), checks))
     return found
 
 

@@ -198,6 +198,10 @@ class SessionAuthenticationFailed(XenApiError):
     """SESSION_AUTHENTICATION_FAILED [user, text]."""
 
 
+class PoolAuthEnableFailed(XenApiError):
+    """POOL_AUTH_ENABLE_FAILED [host, text]."""
+
+
 class SessionNotRegistered(XenApiError):
     """SESSION_NOT_REGISTERED [session]: event.next before event.register."""
 

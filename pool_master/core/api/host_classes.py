@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Final
 
 from pool_master.core.api.accessors import class_model, linked
+from pool_master.core.api.external_auth import EXTERNAL_AUTH_FIELDS
 from pool_master.core.apply.control_domain import control_domain_of
 from pool_master.core.cross_pool import migrate_send
 from pool_master.core.hosts import adoption as adoption_messages
@@ -163,6 +164,7 @@ HOST_FIELDS: Final[tuple[Field, ...]] = (
         _certificates,
     ),
     derived("PIFs", tuple[PifRef, ...], "physical network interfaces", linked("host.PIFs")),
+    *EXTERNAL_AUTH_FIELDS,
     *INERT_HOST_FIELDS,
 )
 

@@ -88,9 +88,9 @@ MISSING: Final = (
     Missing(
         names={
             "host": "enable_external_auth disable_external_auth",
-            "pool": "enable_external_auth disable_external_auth detect_nonhomogeneous_external_auth",
+            "pool": "detect_nonhomogeneous_external_auth",
         },
-        why="masters are configured for a directory or provider",
+        why="a directory is configured once for the whole pool",
         instead="[users](../how-to/users.md)",
     ),
     Missing(

@@ -32,7 +32,8 @@ from shared.xenapi.vm_keys import IN_GROUP
 
 # Beside the getters and lists of all classes, and the setters of `_OWN`.
 _MESSAGES: Final = {
-    "session": "login_with_password logout change_password",
+    "session": """login_with_password logout change_password begin_totp_enrolment confirm_totp_enrolment
+        disable_totp""",
     "event": "from get_tables get_log inject register unregister next get_current_id",
     "pool": "get_masters has_extension get_license_state get_guest_secureboot_readiness",
     "host": """compute_free_memory get_server_certificate get_data_sources query_data_source get_servertime

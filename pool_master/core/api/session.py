@@ -2,8 +2,11 @@
 
 from dataclasses import dataclass, field
 from datetime import datetime
+from enum import Enum, auto
 from typing import Annotated, Any, Final
 
+from pool_master.core.api import totp
+from pool_master.core.rules.calls import calls_in
 from pool_master.core.schema.datamodel import (
     EMPTY_MAP,
     INT,
@@ -45,6 +48,15 @@ def _empty() -> dict[Any, Any]:
     return EMPTY_MAP
 
 
+class LoginMethod(Enum):
+    """How a session was authenticated, as far as a change of the pool's settings can end it."""
+
+    # A local account that `pool.totp_required` applies to, without a second factor.
+    PASSWORD_ONLY = auto()
+    DIRECTORY = auto()
+    OTHER = auto()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Session:
     """session: a client that has logged in; only the master that it logged in to knows it, in memory.
@@ -63,6 +75,7 @@ class Session:
     valid_until: datetime | None = None
     past_position: int = 0
     quota_owner: str = POOL
+    login_method: LoginMethod = LoginMethod.OTHER
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     this_host: Annotated[HostRef, runtime("currently connected host")] = NULL_HOST
     this_user: Annotated[UserRef, runtime("currently connected user")] = UserRef(NULL)
@@ -79,6 +92,9 @@ class Session:
     auth_user_name: Annotated[str, runtime("the name of the user that logged in")] = ""
     originator: Annotated[str, runtime("a key for the originator of the session")] = ""
     rbac_permissions: Annotated[tuple[str, ...], constructor("list with all permissions")] = ()
+    must_enrol_totp: Annotated[
+        bool, runtime("vmpool's own: the session can do nothing but enrol a second factor")
+    ] = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,7 +111,10 @@ class EventRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoginWithPassword:
-    """Attempt to authenticate the user, returning a session reference if successful."""
+    """Attempt to authenticate the user, returning a session reference if successful.
+
+    A user with a second factor appends a one-time code or a recovery code to `pwd`.
+    """
 
     uname: str
     pwd: str
@@ -105,7 +124,10 @@ class LoginWithPassword:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangePassword:
-    """Change the account password; the user's other sessions end."""
+    """Change the account password; the user's other sessions end.
+
+    A user with a second factor appends a code to `old_pwd`, as for a login.
+    """
 
     old_pwd: str
     new_pwd: str
@@ -250,6 +272,7 @@ SESSION_MODEL: Final = ClassModel(
             "change_password",
             errors=("SESSION_AUTHENTICATION_FAILED", "OPERATION_NOT_ALLOWED", "INVALID_VALUE"),
         ),
+        *calls_in(totp, of="session"),
         _session(GetAllSubjectIdentifiers, "get_all_subject_identifiers", set_of(STRING)),
         _session(LogoutSubjectIdentifier, "logout_subject_identifier", role=Role.POOL_OPERATOR),
         _session(OfSession, "get_record", record_of("session")),

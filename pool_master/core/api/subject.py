@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Annotated, Final
 
+from pool_master.core.api import totp
 from pool_master.core.api.accessors import class_model
 from pool_master.core.log import subject_events as sev
 from pool_master.core.log.context import Context
@@ -203,6 +204,18 @@ SUBJECT_FIELDS: Final = (
         lambda _pool, subject: is_group(subject),
     ),
     derived(
+        "has_password",
+        bool,
+        "vmpool's own: whether it is a local account, with a password in the pool",
+        lambda _pool, subject: bool(subject.credential) and not subject.is_token,
+    ),
+    derived(
+        "has_totp",
+        bool,
+        "vmpool's own: whether the user has enrolled a second factor",
+        lambda _pool, subject: bool(subject.totp_enrolment),
+    ),
+    derived(
         "valid_until",
         datetime,
         "vmpool's own: when an API token ends; 1970 for a user",
@@ -219,7 +232,11 @@ def subject_model(permissions: Callable[[Role], tuple[str, ...]]) -> ClassModel:
         role = highest(self.roles)
         return () if role is None else permissions(role)
 
-    messages = (*calls_in(sys.modules[__name__]), message_of(query, get_permissions_name_label))
+    messages = (
+        *calls_in(sys.modules[__name__]),
+        *calls_in(totp, of="subject"),
+        message_of(query, get_permissions_name_label),
+    )
     return class_model(
         "subject",
         "A user or group that can log in",

@@ -1,9 +1,10 @@
-"""Applies events about subjects; sign-ins change nothing."""
+"""Applies events about subjects and login settings; sign-ins change nothing."""
 
 from pool_master.core.apply.applies import applies, applies_shapeless
 from pool_master.core.log import subject_events as sev
 from pool_master.core.log.events import Recorded
 from pool_master.core.state.changed import changed
+from pool_master.core.state.directory import DirectoryConfig
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.subject import Subject
 from shared.protocol.fields import made_of
@@ -33,6 +34,42 @@ def _(pool: Pool, event: sev.SubjectScopeSet, _recorded: Recorded, subject: Subj
 @applies
 def _(pool: Pool, event: sev.SubjectPasswordSet, _recorded: Recorded, subject: Subject) -> Touched:
     return pool.put(changed(subject, credential=event.credential))
+
+
+@applies
+def _(pool: Pool, event: sev.SubjectTotpEnrolled, _recorded: Recorded, subject: Subject) -> Touched:
+    return pool.put(changed(subject, totp_enrolment=event.enrolment))
+
+
+@applies
+def _(pool: Pool, _event: sev.SubjectTotpReset, _recorded: Recorded, subject: Subject) -> Touched:
+    return pool.put(changed(subject, totp_enrolment=""))
+
+
+@applies
+def _(pool: Pool, event: sev.SubjectProgramSet, _recorded: Recorded, subject: Subject) -> Touched:
+    return pool.put(changed(subject, is_program=event.is_program))
+
+
+@applies
+def _(pool: Pool, event: sev.TotpPolicySet, _recorded: Recorded) -> Touched:
+    return pool.put(changed(pool.record, totp_required=event.is_required))
+
+
+@applies
+def _(pool: Pool, event: sev.DirectoryConfigured, _recorded: Recorded) -> Touched:
+    return _set_directory(pool, event.config)
+
+
+@applies
+def _(pool: Pool, _event: sev.DirectoryRemoved, _recorded: Recorded) -> Touched:
+    return _set_directory(pool, None)
+
+
+def _set_directory(pool: Pool, config: DirectoryConfig | None) -> Touched:
+    """Set the pool's directory, which the record of every host shows."""
+    touched = pool.put(changed(pool.record, directory=config))
+    return [*touched, *(("host", host) for host in pool.hosts)]
 
 
 @applies_shapeless

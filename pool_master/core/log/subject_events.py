@@ -5,6 +5,7 @@ A `credential` is the hash of a password or token. It is in the log, but never i
 """
 
 from pool_master.core.schema.event import Event
+from pool_master.core.state.directory import DirectoryConfig
 from pool_master.core.state.subject import SubjectConfig
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import SubjectRef
@@ -51,6 +52,49 @@ class SubjectPasswordSet(Event, frozen=True, kw_only=True):
     is_same: bool = False
 
 
+class SubjectTotpEnrolled(Event, frozen=True, kw_only=True):
+    """The user has a new second factor. `enrolment` is its ID in the masters' secret store."""
+
+    subject: SubjectRef
+    enrolment: str
+
+
+class SubjectTotpReset(Event, frozen=True, kw_only=True):
+    """The user's second factor was removed."""
+
+    subject: SubjectRef
+
+
+class SubjectRecoveryCodeUsed(Event, frozen=True, kw_only=True):
+    """The user has authenticated with a recovery code, and has `remaining` unused ones."""
+
+    subject: SubjectRef
+    remaining: int
+
+
+class SubjectProgramSet(Event, frozen=True, kw_only=True):
+    """The account was marked as used by a program, or the mark was removed."""
+
+    subject: SubjectRef
+    is_program: bool
+
+
+class TotpPolicySet(Event, frozen=True, kw_only=True):
+    """The pool now requires a second factor of local accounts, or no longer does."""
+
+    is_required: bool
+
+
+class DirectoryConfigured(Event, frozen=True, kw_only=True):
+    """The users of this directory may log in. It replaces the pool's previous directory."""
+
+    config: DirectoryConfig
+
+
+class DirectoryRemoved(Event, frozen=True, kw_only=True):
+    """The pool no longer has a directory."""
+
+
 class SignedIn(Event, frozen=True, kw_only=True):
     """The actor logged in, `count` times since the last such event for this user and address."""
 
@@ -63,4 +107,4 @@ class SignInRefused(Event, frozen=True, kw_only=True):
     count: int = 1
 
 
-SignInEvent = SignedIn | SignInRefused
+SignInEvent = SignedIn | SignInRefused | SubjectRecoveryCodeUsed

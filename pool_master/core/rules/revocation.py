@@ -8,7 +8,7 @@ from shared.xenapi.refs import SubjectRef
 
 
 def subject_digests(pool: Pool, refs: Iterable[SubjectRef]) -> dict[SubjectRef, str]:
-    """Return a digest of each subject's roles, scope and credential; "" for a removed subject."""
+    """Return a digest of each subject's roles, scope and credentials; "" for a removed subject."""
     return {ref: _digest(pool, ref) for ref in refs}
 
 
@@ -22,4 +22,6 @@ def _digest(pool: Pool, ref: SubjectRef) -> str:
     if subject is None:
         return ""
     parts = (",".join(subject.roles), subject.credential, *subject.scope)
+    if subject.totp_enrolment or subject.is_program:
+        parts += (subject.totp_enrolment, str(subject.is_program))
     return sha256("\n".join(parts).encode()).hexdigest()

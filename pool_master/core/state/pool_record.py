@@ -16,6 +16,7 @@ from pool_master.core.schema.datamodel import (
 )
 from pool_master.core.state.backup import Scheduled
 from pool_master.core.state.clock import ClockStatus
+from pool_master.core.state.directory import DirectoryConfig
 from shared.protocol.codec import EPOCH
 from shared.protocol.ranges import HOST_FAILURES_RANGE
 from shared.protocol.time_zones import UTC_NAME
@@ -54,6 +55,7 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     archived_record: int = 0
     clock: ClockStatus = ClockStatus()
     schedules: dict[str, Scheduled] = field(default_factory=dict)
+    directory: DirectoryConfig | None = None
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     name_label: Annotated[str, rw("short name")] = ""
     name_description: Annotated[str, rw("description")] = ""
@@ -126,6 +128,9 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     time_zone: Annotated[str, runtime("vmpool's own: the IANA time zone of new schedules")] = (
         UTC_NAME
     )
+    totp_required: Annotated[
+        bool, runtime("vmpool's own: whether local accounts of people must have a second factor")
+    ] = False
     coordinator_bias: Annotated[bool, rw("placement avoids the master's host")] = True
 
     @property

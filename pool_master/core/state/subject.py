@@ -46,15 +46,22 @@ class SubjectConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
 
 
 class Subject(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """A user, a group or a token. `credential` is the hash of its password or token; without one it cannot log in by it."""
+    """A user, a group or a token. `credential` is the hash of its password or token; without one it cannot log in by it.
+
+    `totp_enrolment` identifies the user's second factor in the masters' secret store; empty if there is none.
+    """
 
     ref: SubjectRef
     config: SubjectConfig
     roles: tuple[Role, ...] = ()
     credential: str = ""
     valid_until_us: int = 0
+    totp_enrolment: str = ""
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     is_token: Annotated[bool, runtime("vmpool's own: whether it is an API token")] = False
+    is_program: Annotated[
+        bool, runtime("vmpool's own: whether a program uses it, so that it needs no second factor")
+    ] = False
     scope: Annotated[
         tuple[str, ...],
         runtime(

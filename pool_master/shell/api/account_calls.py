@@ -19,19 +19,18 @@ from pool_master.core.api.subject import (
 )
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
+from pool_master.core.rules.lookup import found
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.caller import Caller
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.sessions.credentials import (
-    PASSWORD_CHARACTERS_MAX,
-    PASSWORD_CHARACTERS_MIN,
     hash_password,
     hash_token,
     new_token,
 )
+from pool_master.shell.sessions.password_strength import validate_new_password
 from pool_master.shell.sessions.sessions import Sessions
-from shared.xenapi.errors import InvalidValue, OperationNotAllowed
-from shared.xenapi.refs import NULL_SUBJECT, SubjectRef, derive
+from shared.xenapi.refs import SubjectRef, derive
 
 Request = (
     SetPassword | CreateToken | ChangePassword | GetAllSubjectIdentifiers | LogoutSubjectIdentifier
@@ -45,10 +44,14 @@ async def answer_account_call(
     """Return the result of one of REQUESTS."""
     match request:
         case SetPassword():
+            subject = found(writer.pool.subjects, "subject", request.self)
+            await validate_new_password(request.password, subject.config.subject_identifier)
             await _set_password(caller, request.self, request.password, writer)
         case ChangePassword():
-            subject = await _own_subject(sessions, caller, request.old_pwd, writer)
-            await _set_password(caller, subject, request.new_pwd, writer)
+            # First, so that a weak password does not use up a one-time code.
+            await validate_new_password(request.new_pwd, caller.session.auth_user_name)
+            subject = await sessions.reauthenticate(caller.session, request.old_pwd, writer)
+            await _set_password(caller, subject.ref, request.new_pwd, writer)
         case GetAllSubjectIdentifiers():
             return sessions.subject_identifiers()
         case LogoutSubjectIdentifier():
@@ -59,33 +62,12 @@ async def answer_account_call(
 
 
 async def _set_password(caller: Caller, subject: SubjectRef, password: str, writer: Writer) -> None:
-    if not PASSWORD_CHARACTERS_MIN <= len(password) <= PASSWORD_CHARACTERS_MAX:
-        raise InvalidValue("password", f"shorter than {PASSWORD_CHARACTERS_MIN} characters")
     hashed = await asyncio.to_thread(hash_password, password)
 
     def decide(pool: Pool) -> list[Event]:
         return decide_set_password(pool, subject, hashed)
 
     await writer.submit(caller.proposal(decide))
-
-
-async def _own_subject(
-    sessions: Sessions, caller: Caller, password: str, writer: Writer
-) -> SubjectRef:
-    """Return the caller's subject, once it has proven to know its password.
-
-    Raises:
-        OperationNotAllowed: the caller is no subject, or logged in by an API token.
-        SessionAuthenticationFailed: the password is wrong.
-    """
-    session = caller.session
-    if session.subject == NULL_SUBJECT or session.valid_until is not None:
-        raise OperationNotAllowed("only users that `subject.create` made have a password here")
-    name, address = session.auth_user_name, session.address
-    who = await sessions.accounts.identify(name, password, address, writer.pool)
-    if who.subject != session.subject:
-        raise OperationNotAllowed("this is not the password of the session's own user")
-    return who.subject
 
 
 async def _create_token(

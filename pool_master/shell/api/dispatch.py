@@ -112,7 +112,8 @@ class Api:
 
     def is_session(self, ref: str) -> bool:
         """Return whether somebody is signed in with this session."""
-        return self.sessions.get(ref) is not None
+        session = self.sessions.get(ref)
+        return session is not None and not session.must_enrol_totp
 
     def quota_owner(self, ref: str) -> str | None:
         """Return the owner of the slots that a session uses; None if the session is unknown."""
@@ -208,7 +209,7 @@ class Api:
         reference, *values = call.parameters
         if not isinstance(reference, str):
             raise SessionInvalid(str(reference)[:100])
-        session = self.sessions.use(reference)
+        session = self.sessions.use(reference, name)
         assert_role(session.role, message.least_role, name)
         assert_granted(session.grants, message.least_role, name)
         command_id = call.command_id or self._sources.new_id()

@@ -48,6 +48,8 @@ from pool_master.shell.api.data_sources import answer_measurement_call, server_c
 from pool_master.shell.api.disk_calls import NbdExports, answer_about_vtpm, answer_changed_blocks
 from pool_master.shell.api.event_calls import EventCalls, event_batch
 from pool_master.shell.api.findings import answer_about_findings
+from pool_master.shell.api.login_calls import REQUESTS as LOGIN_REQUESTS
+from pool_master.shell.api.login_calls import LoginCalls
 from pool_master.shell.api.machine_orders import pass_on
 from pool_master.shell.api.move_checks import answer_move_check
 from pool_master.shell.api.probes import answer_probe
@@ -96,6 +98,7 @@ class ShellCalls:
         self._audit = audit
         self._measurements = measurements
         self._events = EventCalls(sessions, audit)
+        self._logins = LoginCalls(sessions)
         self.nbd = NbdExports(measurements, sessions)
         # The periodic jobs that the leader runs for sessions.
         self.jobs = (self.nbd.renew, sessions.end_expired)
@@ -124,6 +127,8 @@ class ShellCalls:
             return await answer_account_call(
                 self._sessions, caller, request, context, services.writer
             )
+        if isinstance(request, LOGIN_REQUESTS):
+            return await self._logins.answer(caller, request, services)
         if isinstance(request, ConfirmTime):
             return await _confirm_time(caller, services)
         match caller.model.name:

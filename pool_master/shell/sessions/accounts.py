@@ -5,6 +5,9 @@ or one of its groups.
 A password of a subject is hashed in a thread, in turn (turns.py); one that was right is recognised without that the next
 time, so that clients which log in for each call cost nothing. Guesses are limited (guess_limits.py), and a refusal does not
 reveal whether the user exists: whoever is refused has waited for a hash, be it of nobody's password, and for a fixed time.
+
+`Accounts.identify` is the only place that accepts a password, and it also verifies the second factor (totp.py). XenAPI has
+no parameter for a code, so the code is appended to the password.
 """
 
 import asyncio
@@ -13,14 +16,18 @@ import hmac
 import os
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final
 
+from pool_master.core.api.external_auth import directory_of
+from pool_master.core.api.session import LoginMethod
 from pool_master.core.api.subject import is_group, subject_named
+from pool_master.core.api.totp import is_exempt, is_totp_required
 from pool_master.core.rules.rights import limiting
 from pool_master.core.rules.roles import highest
+from pool_master.core.state.directory import DirectoryConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.subject import Grant, Subject
 from pool_master.shell.process.sources import Sources
@@ -30,16 +37,21 @@ from pool_master.shell.sessions.credentials import (
     is_outdated,
     is_password,
     is_token,
+    read_password_file,
     subject_uuid_in,
 )
-from pool_master.shell.sessions.directory import DirectoryUnavailable, LdapDirectory
+from pool_master.shell.sessions.directory import DirectoryUnavailable, LdapDirectory, account_name
 from pool_master.shell.sessions.guess_limits import GuessLimits
 from pool_master.shell.sessions.oidc import OidcProvider, ProviderUnavailable, is_signed_token
+from pool_master.shell.sessions.secret_store import SecretMap, SecretStoreUnavailable
+from pool_master.shell.sessions.totp import CodeRejected, TotpStore, is_recovery_code, split_code
 from pool_master.shell.sessions.turns import TooMany, Turns
+from shared.messaging.bus import KeyValue
 from shared.protocol.codec import moment_from_us
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import SessionAuthenticationFailed
 from shared.xenapi.refs import NULL_SUBJECT, SubjectRef
+from shared.xenapi.totp import CODE_REQUIRED, ENROLMENT_REQUIRED
 
 REFUSAL_S: Final = 1.0
 REFUSALS_AT_ONCE_MAX: Final = 100
@@ -75,19 +87,17 @@ def read_users(name: str, password_file: Path) -> dict[str, User]:
     Raises:
         ValueError: the file is not UTF-8 text.
     """
-    users: dict[str, User] = {}
-    for line in password_file.read_text().splitlines():
-        parts = line.split(":", 2)
-        if len(parts) == 3 and parts[1] in set(Role):
-            users[parts[0]] = User.with_password(parts[0], parts[2], Role(parts[1]))
-        elif line:
-            users[name] = User.with_password(name, line)
-    return users
+    accounts = read_password_file(name, password_file).items()
+    return {user: User.with_password(user, password, role) for user, (role, password) in accounts}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """Who somebody is, and what the session that it gets is like; the fields are those of `Session`."""
+    """Who somebody is, and what the session that it gets is like; most fields are those of `Session`.
+
+    `account` is the local account as it was when its password was verified, and `code` the code that followed the
+    password. `recovery_codes_left` is set if that was a recovery code.
+    """
 
     name: str
     role: Role
@@ -96,6 +106,22 @@ class Identity:
     subject: SubjectRef = NULL_SUBJECT
     valid_until: datetime | None = None
     has_outdated_hash: bool = False
+    login_method: LoginMethod = LoginMethod.OTHER
+    account: Subject | None = field(default=None, repr=False)
+    code: str = field(default="", repr=False)
+    recovery_codes_left: int | None = None
+
+    def must_enrol(self, pool: Pool) -> bool:
+        """Return whether the pool requires a second factor that this user does not have."""
+        return self.login_method is LoginMethod.PASSWORD_ONLY and is_totp_required(pool)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoginSecrets:
+    """The keys of the masters' secret store that logins use; simulations have none."""
+
+    totp: KeyValue | None = None
+    directory: KeyValue | None = None
 
 
 class Accounts:
@@ -107,8 +133,12 @@ class Accounts:
         sources: Sources,
         directory: LdapDirectory | None = None,
         provider: OidcProvider | None = None,
+        *,
+        secrets: LoginSecrets = LoginSecrets(),
     ) -> None:
         self.provider = provider
+        self.totp = TotpStore(secrets.totp, sources.now)
+        self.bind_passwords = SecretMap(secrets.directory, str)
         self._users = users
         self._directory = directory
         self._now = sources.now
@@ -126,11 +156,16 @@ class Accounts:
         """Return whether somebody with this name may log in."""
         return name in self._users or subject_named(pool, name) is not None
 
-    async def identify(self, name: str, password: str, address: str, pool: Pool) -> Identity:
+    async def identify(
+        self, name: str, password: str, address: str, pool: Pool, *, for_session: bool = False
+    ) -> Identity:
         """Return who this is; a token is accepted with any name.
 
+        Only with `for_session` does it accept a recovery code, whose use the caller must log, or a user who has yet to
+        enrol, whom the caller must restrict.
+
         Raises:
-            SessionAuthenticationFailed: wrong user, password or token; or too many such attempts.
+            SessionAuthenticationFailed: wrong user, password, code or token; or too many such attempts.
         """
         loop = asyncio.get_running_loop()
         refusal_at = loop.time() + REFUSAL_S
@@ -140,14 +175,36 @@ class Accounts:
         found = self._recognised(name, password, pool)
         if found is None and self.provider is not None and is_signed_token(password):
             found = await self._of_provider(self.provider, password, pool)
-        elif found is None and len(password) <= PASSWORD_CHARACTERS_MAX:
+        elif found is None and len(_readings(password)[0][0]) <= PASSWORD_CHARACTERS_MAX:
             found = await self._checked(name, password, address, pool)
         if found is None:
             self._limits.failed(guessed, address, loop.time())
             await self._delay(refusal_at)
             raise SessionAuthenticationFailed(name, "wrong user or password")
+        try:
+            found = await self._verify_second_factor(found, for_session=for_session)
+        except CodeRejected as error:
+            self._limits.failed(guessed, address, loop.time())
+            await self._delay(refusal_at)
+            raise SessionAuthenticationFailed(name, str(error)) from error
+        if found.must_enrol(pool) and not for_session:
+            raise SessionAuthenticationFailed(name, ENROLMENT_REQUIRED)
         self._limits.succeeded(found.name, address)
         return found
+
+    async def _verify_second_factor(self, who: Identity, *, for_session: bool) -> Identity:
+        if who.account is None or not who.account.totp_enrolment:
+            return who
+        if not who.code:
+            raise SessionAuthenticationFailed(who.name, CODE_REQUIRED)
+        is_recovery = is_recovery_code(who.code)
+        if is_recovery and not for_session:
+            raise CodeRejected("a recovery code is not accepted here: log in with it instead")
+        try:
+            remaining = await self.totp.consume(who.account.totp_enrolment, who.code)
+        except SecretStoreUnavailable as error:
+            raise SessionAuthenticationFailed(who.name, *error.parameters) from error
+        return replace(who, recovery_codes_left=remaining) if is_recovery else who
 
     def _assert_may_try(self, name: str, address: str) -> None:
         wait_s = self._limits.wait_s(name, address, asyncio.get_running_loop().time())
@@ -176,8 +233,10 @@ class Accounts:
         subject = None if user is not None else subject_named(pool, name)
         if subject is None or subject.credential not in self._remembered:
             return None
-        is_right = hmac.compare_digest(self._remembered[subject.credential], _digest(password))
-        return _identity(subject) if is_right else None
+        for candidate, code in _readings(password):
+            if hmac.compare_digest(self._remembered[subject.credential], _digest(candidate)):
+                return _password_identity(subject, code)
+        return None
 
     def _of_token(self, token: Subject | None, password: str) -> Identity | None:
         if token is None or not token.is_token or not is_token(password, token.credential):
@@ -192,8 +251,8 @@ class Accounts:
         is_known = self._limits.is_proven(name, address)
         try:
             async with self._turns.at(address, is_known=is_known) as checking:
-                if self._directory and not (has_password or self.is_configured(name)):
-                    found = await self._of_directory(self._directory, name, password, pool)
+                if not (has_password or self.is_configured(name)):
+                    found = await self._of_directory(name, password, pool)
                     if found is not None:
                         return found
                 async with checking:
@@ -209,23 +268,42 @@ class Accounts:
     async def _hashed(self, subject: Subject | None, password: str) -> Identity | None:
         has_password = subject is not None and subject.credential and not subject.is_token
         credential = subject.credential if subject is not None and has_password else OF_NOBODY
-        is_right = await asyncio.to_thread(is_password, password, credential)
-        if subject is None or not has_password or not is_right:
-            return None
-        self._remembered[subject.credential] = _digest(password)
-        while len(self._remembered) > REMEMBERED_MAX:
-            self._remembered.popitem(last=False)
-        return _identity(subject)
+        # Every reading is hashed for every name, so that the time does not reveal who has enrolled.
+        for candidate, code in _readings(password):
+            is_right = await asyncio.to_thread(is_password, candidate, credential)
+            if subject is not None and has_password and is_right:
+                self._remembered[subject.credential] = _digest(candidate)
+                while len(self._remembered) > REMEMBERED_MAX:
+                    self._remembered.popitem(last=False)
+                return _password_identity(subject, code)
+        return None
 
-    async def _of_directory(
-        self, directory: LdapDirectory, name: str, password: str, pool: Pool
-    ) -> Identity | None:
+    async def _of_directory(self, name: str, password: str, pool: Pool) -> Identity | None:
+        """Ask the pool's directory; if the pool has none, that of this master's configuration."""
+        config = directory_of(pool)
         try:
-            groups = await directory.groups_of(name, password)
-        except DirectoryUnavailable as error:
+            directory = await self._pool_directory(config, name) if config else self._directory
+            name = account_name(config, name) if config else name
+            groups = await directory.groups_of(name, password) if directory else None
+        except (DirectoryUnavailable, SecretStoreUnavailable) as error:
             text = "the directory does not respond: try again"
             raise SessionAuthenticationFailed(name, text) from error
-        return None if groups is None else self._with_roles(name, groups, pool, _as_directories)
+        if groups is None or config != directory_of(pool):
+            return None
+        who = self._with_roles(name, groups, pool, _as_directories)
+        return replace(who, login_method=LoginMethod.DIRECTORY)
+
+    async def _pool_directory(self, config: DirectoryConfig, name: str) -> LdapDirectory:
+        if not config.bind_password_id:
+            return LdapDirectory(config)
+        password = (await self.bind_passwords.read()).get(config.bind_password_id)
+        if password is None:
+            raise SessionAuthenticationFailed(
+                name,
+                "the pool's password for the directory is lost, for example by a restore of the"
+                " pool: ask an administrator to run `vmpool directory enable` again",
+            )
+        return LdapDirectory(config, password)
 
     async def _of_provider(self, provider: OidcProvider, token: str, pool: Pool) -> Identity | None:
         try:
@@ -271,6 +349,21 @@ class Accounts:
             subject=next(subject.ref for role, subject in found if role is highest_role),
             valid_until=self._now() + DIRECTORY_MAX,
         )
+
+
+def _readings(text: str) -> list[tuple[str, str]]:
+    """Return each way to read the text as (password, code): a password may itself end in six digits."""
+    split = split_code(text)
+    return [split, (text, "")] if split else [(text, "")]
+
+
+def _password_identity(subject: Subject, code: str) -> Identity | None:
+    """Return the identity of a local account whose password was correct; the code is not verified yet."""
+    if code and not subject.totp_enrolment:
+        return None
+    is_password_only = not subject.totp_enrolment and not is_exempt(subject)
+    method = LoginMethod.PASSWORD_ONLY if is_password_only else LoginMethod.OTHER
+    return replace(_identity(subject), login_method=method, account=subject, code=code)
 
 
 def _as_directories(name: str) -> str:

@@ -10,7 +10,10 @@ import hmac
 import os
 import re
 import secrets
+from pathlib import Path
 from typing import Final
+
+from shared.xenapi.enums import Role
 
 # OWASP's recommendation with the least memory: 16 MiB, which no more than one check at a time needs.
 COST_LOG2: Final = 14
@@ -66,6 +69,18 @@ def _scrypt(password: str, salt: bytes, cost_log2: int, blocks: int, passes: int
         maxmem=MEMORY_BYTES_MAX,
         dklen=32,
     )
+
+
+def read_password_file(name: str, file: Path) -> dict[str, tuple[Role, str]]:
+    """Return (role, password) by user. A line that is not `user:role:password` is the password of `name`."""
+    accounts: dict[str, tuple[Role, str]] = {}
+    for line in file.read_text().splitlines():
+        parts = line.split(":", 2)
+        if len(parts) == 3 and parts[1] in set(Role):
+            accounts[parts[0]] = Role(parts[1]), parts[2]
+        elif line:
+            accounts[name] = Role.POOL_ADMIN, line
+    return accounts
 
 
 def new_token(subject_uuid: str) -> str:

@@ -1,59 +1,256 @@
-"""Asks an LDAP directory whether a password is right, and for the user's groups. Needs the extra `ldap`."""
+"""Asks an LDAP directory or Active Directory whether a password is correct, and for the user's groups.
+
+Every connection uses TLS with a verified certificate before it carries a password: ldaps://
+directly, ldap:// by StartTLS. Referrals are not followed, as they would send passwords elsewhere.
+ldap3 blocks, so it runs in threads of its own: a directory that hangs delays no local login.
+"""
 
 import asyncio
-from dataclasses import dataclass
-from typing import Any, Final
+import os
+import socket
+import ssl
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final, TypeVar
+from urllib.parse import urlsplit
 
 import structlog
 
+from pool_master.core.state.directory import DirectoryConfig, DirectoryType
+
 log = structlog.get_logger(__name__)
 
-ANSWER_S_MAX: Final = 5.0
+# For all requests of one login at one server. A whole number, as ldap3 requires.
+SERVER_TIMEOUT_S: Final = 5
 GROUPS_MAX: Final = 1_000
+NAME_CHARACTERS_MAX: Final = 256
+OPENLDAP_CONFIG: Final = Path("/etc/ldap/ldap.conf")
+_EXECUTOR: Final = ThreadPoolExecutor(8, thread_name_prefix="directory")
+# Result codes of RFC 4511.
+_SUCCESS: Final = 0
+_SIZE_LIMIT_EXCEEDED: Final = 4
+_BUSY_OR_UNAVAILABLE: Final = (51, 52)
+
+Result = TypeVar("Result")
 
 
 class DirectoryUnavailable(Exception):
-    """The directory cannot be asked now."""
+    """The directory cannot be queried now. The message is meant for administrators."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class LdapDirectory:
-    """A directory at `url`; `user` is the DN of a user, with {} for the name; `base` is where groups are."""
+    """A directory. Its methods raise DirectoryUnavailable if no server gives a usable response."""
 
-    url: str
-    user: str
-    base: str
+    config: DirectoryConfig
+    bind_password: str = field(default="", repr=False)
 
     async def groups_of(self, name: str, password: str) -> tuple[str, ...] | None:
-        """Return the names of the user's groups, None if user or password is wrong.
-
-        Raises:
-            DirectoryUnavailable: it does not answer.
-        """
-        # With an empty password LDAP logs in nobody, which it calls a success.
-        if not password or not name.strip() or not name.isprintable():
+        """Return the names of the user's groups, or None if the user or the password is wrong."""
+        # LDAP treats a bind with an empty password as anonymous, and reports success. Some
+        # servers cut a password at a NUL character.
+        if not password or "\0" in password:
             return None
-        return await asyncio.to_thread(self._groups_of, name, password)
+        if not name.strip() or not name.isprintable() or len(name) > NAME_CHARACTERS_MAX:
+            return None
+        return await self._query(lambda connection: connection.groups_of(name, password))
 
-    def _groups_of(self, name: str, password: str) -> tuple[str, ...] | None:
-        import bonsai  # noqa: PLC0415 - an optional package
+    async def check(self) -> None:
+        """Test the certificate, the bind account and the search settings."""
+        await self._query(_Connection.check)
 
-        dn = self.user.replace("{}", bonsai.escape_attribute_value(name))
-        client = bonsai.LDAPClient(self.url)
-        client.set_credentials("SIMPLE", user=dn, password=password)
+    async def _query(self, query: Callable[["_Connection"], Result]) -> Result:
+        failures, loop = [], asyncio.get_running_loop()
+        for url in self.config.urls:
+            connection = _Connection(self, url)
+            try:
+                async with asyncio.timeout(SERVER_TIMEOUT_S):
+                    return await loop.run_in_executor(_EXECUTOR, connection.run, query)
+            except (TimeoutError, DirectoryUnavailable) as error:
+                why = str(error) or f"no response within {SERVER_TIMEOUT_S} s"
+                log.warning("directory.unavailable", url=url, why=why)
+                failures.append(f"{url}: {why}")
+            finally:
+                connection.abort()
+        raise DirectoryUnavailable("; ".join(failures))
+
+
+def account_name(config: DirectoryConfig, name: str) -> str:
+    r"""Return a login name without its Active Directory domain: DOMAIN\anna and anna@domain are anna."""
+    if config.auth_type is not DirectoryType.AD:
+        return name
+    domain = config.service_name.lower()
+    prefix, _, rest = name.partition("\\")
+    if rest and prefix.lower() in {domain, domain.partition(".")[0]}:
+        return rest
+    user, _, suffix = name.rpartition("@")
+    return user if user and suffix.lower() == domain else name
+
+
+class _Connection:
+    """One connection to one server. All methods but `abort` block."""
+
+    def __init__(self, directory: LdapDirectory, url: str) -> None:
+        self._config = directory.config
+        self._bind_password = directory.bind_password
+        self._url = urlsplit(url)
+        self._ldap: Any = None
+        self._socket: ssl.SSLSocket | None = None
+        self._is_aborted = False
+
+    def run(self, query: Callable[["_Connection"], Result]) -> Result:
+        """Connect, return the result of the query, and disconnect."""
+        import ldap3  # noqa: PLC0415 - slow to import, and most pools have no directory
+        from ldap3.core.exceptions import LDAPException  # noqa: PLC0415
+        from pyasn1.error import PyAsn1Error  # noqa: PLC0415
+
         try:
-            with client.connect(timeout=ANSWER_S_MAX) as connection:
-                groups: list[dict[str, Any]] = connection.search(
-                    self.base,
-                    bonsai.LDAPSearchScope.SUBTREE,
-                    f"(member={bonsai.escape_filter_exp(dn)})",
-                    ["cn"],
-                    timeout=ANSWER_S_MAX,
-                    sizelimit=GROUPS_MAX,
-                )
-        except bonsai.AuthenticationError:
+            self._open(ldap3)
+            return query(self)
+        # ldap3 raises the last two for a response that is not LDAP.
+        except (LDAPException, PyAsn1Error, OSError, ValueError, LookupError) as error:
+            raise DirectoryUnavailable(str(error) or type(error).__name__) from error
+        finally:
+            if self._ldap is not None and self._ldap.socket is not None:
+                self._ldap.socket.close()
+
+    def abort(self) -> None:
+        """Make the thread's next socket operation fail; a slow server could keep it for ever."""
+        self._is_aborted = True
+        if stream := self._socket or (self._ldap and self._ldap.socket):
+            with suppress(OSError):
+                # Not SSLSocket.shutdown, which would switch the socket back to plain text.
+                socket.socket.shutdown(stream, socket.SHUT_RDWR)
+
+    def _open(self, ldap3: Any) -> None:
+        is_ldaps = self._url.scheme == "ldaps"
+        tls = ldap3.Tls(validate=ssl.CERT_REQUIRED)
+        # ldap3 matches host names itself, and cannot match IP addresses from Python 3.12 on.
+        tls.wrap_socket = self._wrap_socket
+        server = ldap3.Server(
+            self._url.hostname,
+            port=self._url.port or (636 if is_ldaps else 389),
+            use_ssl=is_ldaps,
+            tls=tls,
+            get_info=ldap3.NONE,
+            connect_timeout=SERVER_TIMEOUT_S / 2,  # leaves time for a second address of the name
+        )
+        self._ldap = ldap3.Connection(
+            server,
+            auto_referrals=False,
+            auto_range=False,
+            check_names=False,
+            read_only=True,
+            receive_timeout=SERVER_TIMEOUT_S,
+        )
+        self._ldap.open(read_server_info=False)
+        if not is_ldaps and not self._ldap.start_tls(read_server_info=False):
+            raise DirectoryUnavailable("the server refuses StartTLS")
+
+    def _wrap_socket(self, connection: Any, **_options: bool) -> None:
+        connection.socket = self._socket = _tls_context(self._config.ca_certificate).wrap_socket(
+            connection.socket, server_hostname=self._url.hostname, do_handshake_on_connect=False
+        )
+        try:
+            if self._is_aborted:
+                raise TimeoutError
+            self._socket.do_handshake()
+        except OSError:
+            self._socket.close()
+            raise
+
+    def groups_of(self, name: str, password: str) -> tuple[str, ...] | None:
+        """Implement `LdapDirectory.groups_of`."""
+        dn = self._find_user(name)
+        if dn is None or not self._bind(dn, password):
             return None
-        except bonsai.LDAPError as error:
-            log.warning("directory.unavailable", url=self.url, why=str(error))
-            raise DirectoryUnavailable(str(error)) from error
-        return tuple(str(cn) for group in groups for cn in group["cn"])
+        self._bind_service_account()
+        config = self._config
+        groups = self._search(config.group_base, config.group_filter, dn, limit=GROUPS_MAX)
+        values = (group["raw_attributes"].get(config.group_attribute) or () for group in groups)
+        return tuple(value.decode() for names in values for value in names)
+
+    def check(self) -> None:
+        """Implement `LdapDirectory.check`."""
+        from ldap3.operation.search import parse_filter  # noqa: PLC0415
+
+        config = self._config
+        parse_filter(config.group_filter, None, False, False, None, False)
+        # Without a bind account, only a user may be allowed to search for groups.
+        if config.bind_dn or not config.user_dn:
+            self._bind_service_account()
+            self._search(config.user_base, config.user_filter, "vmpool", limit=1)
+        if config.bind_dn:
+            self._search(config.group_base, config.group_filter, config.user_base, limit=1)
+
+    def _find_user(self, name: str) -> str | None:
+        from ldap3.utils.dn import escape_rdn  # noqa: PLC0415
+
+        if self._config.user_dn:
+            return self._config.user_dn.replace("{}", escape_rdn(name))
+        self._bind_service_account()
+        users = self._search(self._config.user_base, self._config.user_filter, name, limit=2)
+        return users[0]["dn"] if len(users) == 1 and users[0]["dn"] else None
+
+    def _bind_service_account(self) -> None:
+        dn = self._config.bind_dn
+        if dn and not self._bind(dn, self._bind_password):
+            raise DirectoryUnavailable(f"the server rejects the account {dn} or its password")
+
+    def _bind(self, dn: str, password: str) -> bool:
+        ldap = self._ldap
+        # As bytes, because ldap3 would normalize a text, or reduce it to an empty password.
+        ldap.authentication, ldap.user = "SIMPLE", dn
+        ldap.password = password.encode(errors="replace")
+        ldap.bind(read_server_info=False)
+        if ldap.result["result"] in _BUSY_OR_UNAVAILABLE:
+            raise DirectoryUnavailable(ldap.result["description"])
+        return bool(ldap.result["result"] == _SUCCESS)
+
+    def _search(self, base: str, template: str, value: str, *, limit: int) -> list[Any]:
+        # Every byte is escaped: ldap3's parser also finds operators such as >= inside a value.
+        escaped = "".join(f"\\{byte:02x}" for byte in value.encode())
+        self._ldap.search(
+            base,
+            template.replace("{}", escaped),
+            attributes=[self._config.group_attribute],
+            size_limit=limit,
+            time_limit=SERVER_TIMEOUT_S,
+        )
+        if self._ldap.result["result"] not in {_SUCCESS, _SIZE_LIMIT_EXCEEDED}:
+            why = self._ldap.result["description"]
+            raise DirectoryUnavailable(f"the search below {base} failed: {why}")
+        return [entry for entry in self._ldap.response if entry["type"] == "searchResEntry"]
+
+
+def _tls_context(ca_certificate: str) -> ssl.SSLContext:
+    """Return a context that trusts these certificates; if there are none, those of the machine."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # Lets an administrator pin an intermediate CA or the server's own certificate.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    if ca_certificate:
+        context.load_verify_locations(cadata=ca_certificate.encode("ascii", "ignore").decode())
+        return context
+    file, directory = _openldap_setting("TLS_CACERT"), _openldap_setting("TLS_CACERTDIR")
+    files = [Path(file)] if file else []
+    files += sorted(Path(directory).glob("*")) if directory else []
+    for path in files:
+        with suppress(OSError):  # A certificate that is not loaded is not trusted.
+            context.load_verify_locations(cafile=path)
+    if not (file or directory):
+        context.load_default_certs()
+    return context
+
+
+def _openldap_setting(name: str) -> str:
+    """Return a setting of OpenLDAP's client library, which existing installations rely on."""
+    value = ""
+    with suppress(OSError):
+        for line in OPENLDAP_CONFIG.read_text(errors="replace").splitlines():
+            words = line.split(maxsplit=1)
+            if len(words) == 2 and words[0].upper() == name:
+                value = words[1].strip()
+    return os.environ.get(f"LDAP{name}", value)

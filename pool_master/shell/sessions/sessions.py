@@ -1,7 +1,10 @@
 """Sessions (XenAPI reference 4.4).
 
 They are in the memory of one master; after a change of leader clients log in again. They expire and their number is limited,
-because some clients never log out. The sessions of a subject end when its password, roles or scope change.
+because some clients never log out. The sessions of a subject end when its password, roles, scope or second factor change.
+
+While the pool requires a second factor, a user without one gets a session that `Sessions.use` refuses for everything but
+enrolment. Every call and HTTP request obtains its session there.
 """
 
 import asyncio
@@ -14,35 +17,43 @@ from typing import Final
 
 from pool_master.config import is_loopback
 from pool_master.core.api.classes import needed_roles, role_permissions
+from pool_master.core.api.external_auth import directory_of
 from pool_master.core.api.reach import assert_granted, permissions_granted
-from pool_master.core.api.session import Session
+from pool_master.core.api.session import LoginMethod, Session
 from pool_master.core.api.subject import decide_set_password
+from pool_master.core.api.totp import ENROLMENT_CALLS, is_totp_required
 from pool_master.core.log import subject_events as sev
 from pool_master.core.log.clock_events import ClockStepped
-from pool_master.core.log.events import Actor, ActorKind
+from pool_master.core.log.events import Actor, ActorKind, Event
 from pool_master.core.rules.revocation import changed_subjects, subject_digests
 from pool_master.core.rules.roles import assert_role
+from pool_master.core.state.changed import changed
+from pool_master.core.state.directory import DirectoryConfig
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.subject import Subject
 from pool_master.shell.http.credentials import HttpCredentials
 from pool_master.shell.http.peers import LocalRoot, Peer, Remote
 from pool_master.shell.log.writer import Commit, Proposal, Writer
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
-from pool_master.shell.sessions.accounts import Accounts, Identity, User
+from pool_master.shell.sessions.accounts import Accounts, Identity, LoginSecrets, User
 from pool_master.shell.sessions.credentials import hash_password
 from pool_master.shell.sessions.directory import LdapDirectory
 from pool_master.shell.sessions.oidc import OidcProvider
-from pool_master.shell.sessions.sign_in_log import SignInLog
+from pool_master.shell.sessions.sign_in_log import METHOD, SignInLog
 from shared.process.gate import network_of
 from shared.process.jobs import periodic
 from shared.protocol.quotas import POOL, SESSIONS, owner_of
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     EventsLost,
+    OperationNotAllowed,
+    PermissionDenied,
     SessionAuthenticationFailed,
     SessionInvalid,
     XenApiError,
 )
 from shared.xenapi.refs import NULL_SUBJECT, REF_PREFIX, SessionRef, SubjectRef
+from shared.xenapi.totp import CODE_REQUIRED, ENROLMENT_REQUIRED
 
 EXPIRY_INTERVAL_S: Final = 15.0
 IDLE_MAX: Final = timedelta(hours=24)
@@ -53,6 +64,7 @@ ENDING: Final = (
     sev.SubjectRolesSet,
     sev.SubjectScopeSet,
     sev.SubjectPasswordSet,
+    sev.SubjectTotpEnrolled,
 )
 
 
@@ -80,16 +92,19 @@ class Sessions:
         *,
         directory: LdapDirectory | None = None,
         provider: OidcProvider | None = None,
+        secrets: LoginSecrets = LoginSecrets(),
         sources: Sources = REAL_SOURCES,
     ) -> None:
-        self.accounts = Accounts(users, sources, directory, provider)
+        self.accounts = Accounts(users, sources, directory, provider, secrets=secrets)
         self._sign_ins = SignInLog(sources.new_id)
+        self.sources = sources
         self._now = sources.now
         self._new_id = sources.new_id
         self._held: OrderedDict[SessionRef, _Held] = OrderedDict()
         # Called with a predicate for the affected sessions when a user's access is revoked.
         self.revocation_listeners: list[Callable[[Callable[[Session], bool]], None]] = []
         self._subjects_at_step_down: dict[SubjectRef, str] = {}
+        self._directory_at_step_down: DirectoryConfig | None = None
 
     def __len__(self) -> int:
         return len(self._held)
@@ -107,6 +122,7 @@ class Sessions:
         else:
             address = peer.address
             who = await self._identified(name, password, peer, writer)
+            _assert_unchanged(who, writer.pool)
         session = Session(
             ref=SessionRef(REF_PREFIX + self._new_id()),
             uuid=self._new_id(),
@@ -124,6 +140,8 @@ class Sessions:
             subject=who.subject,
             auth_user_name=who.name,
             originator=originator,
+            login_method=who.login_method,
+            must_enrol_totp=who.must_enrol(writer.pool),
         )
         self._make_room(session)
         self._held[session.ref] = _Held(session)
@@ -139,6 +157,23 @@ class Sessions:
             return POOL
         return owner_of(who.name)
 
+    async def reauthenticate(self, session: Session, password: str, writer: Writer) -> Subject:
+        """Return the session's local account, once its password and second factor are verified.
+
+        Raises:
+            OperationNotAllowed: the session is not that of a local account.
+            SessionAuthenticationFailed: the password or the code is wrong.
+        """
+        if session.subject == NULL_SUBJECT or session.valid_until is not None:
+            raise OperationNotAllowed(
+                "only a local account, as created by `vmpool user add`, has a password in the pool"
+            )
+        peer = Remote(address=session.address)
+        who = await self._identified(session.auth_user_name, password, peer, writer)
+        if who.account is None or who.subject != session.subject:
+            raise OperationNotAllowed("this is not the password of the session's own user")
+        return writer.pool.subjects.get(who.subject, who.account)
+
     def look_back(self, session: Session, position: int) -> SessionRef:
         """Create a session like this one, in which the pool is as it was at a position of the log."""
         ref = SessionRef(REF_PREFIX + self._new_id())
@@ -150,8 +185,12 @@ class Sessions:
     async def _identified(self, name: str, password: str, peer: Remote, writer: Writer) -> Identity:
         """Return who logs in, and record it in the log, as well as a refusal."""
         try:
-            who = await self.accounts.identify(name, password, peer.counted_as, writer.pool)
-        except SessionAuthenticationFailed:
+            who = await self.accounts.identify(
+                name, password, peer.counted_as, writer.pool, for_session=True
+            )
+        except SessionAuthenticationFailed as error:
+            if CODE_REQUIRED in error.parameters[1:]:  # the first half of a normal login
+                raise
             # An unknown name may be a password that was typed in the wrong place.
             known = name if self.accounts.exists(name, writer.pool) else ""
             victim = Actor(ActorKind.USER, known, address=peer.address)
@@ -159,8 +198,13 @@ class Sessions:
             raise
         actor = Actor(ActorKind.USER, who.name, role=who.role, address=peer.address)
         self._sign_ins.note(writer, sev.SignedIn, actor)
+        if who.recovery_codes_left is not None:
+            used = sev.SubjectRecoveryCodeUsed(
+                subject=who.subject, remaining=who.recovery_codes_left
+            )
+            await writer.submit(Proposal(lambda _: [used], actor, self._new_id(), METHOD))
         if who.has_outdated_hash:
-            await self._hash_again(who.subject, password, actor, writer)
+            await self._hash_again(who.subject, password.removesuffix(who.code), actor, writer)
         return who
 
     async def _hash_again(
@@ -229,6 +273,31 @@ class Sessions:
                 self._set_back(timedelta(microseconds=-event.by_us))
             if isinstance(event, ENDING):
                 self._end_of(event.subject, but=recorded.actor.session)
+            self._apply_login_settings(event)
+
+    def _apply_login_settings(self, event: Event) -> None:
+        """End or update the sessions that a change of a second factor or of the directory affects."""
+        match event:
+            case sev.SubjectTotpEnrolled():
+                # Only the session that has confirmed the enrolment is left.
+                for held in self._held.values():
+                    if event.subject in held.session.subjects:
+                        held.session = replace(
+                            held.session, login_method=LoginMethod.OTHER, must_enrol_totp=False
+                        )
+            case sev.SubjectTotpReset() | sev.SubjectProgramSet():
+                self._end(lambda session: event.subject in session.subjects)
+            case sev.TotpPolicySet():
+                self._end(
+                    lambda session: (
+                        session.login_method is LoginMethod.PASSWORD_ONLY
+                        and session.must_enrol_totp != event.is_required
+                    )
+                )
+            case sev.DirectoryConfigured() | sev.DirectoryRemoved():
+                self._end(lambda session: session.login_method is LoginMethod.DIRECTORY)
+            case _:
+                pass
 
     def _set_back(self, step: timedelta) -> None:
         """Keep a step of the clock backwards from extending the sessions that began before it."""
@@ -246,12 +315,16 @@ class Sessions:
     def record_subjects(self, pool: Pool) -> None:
         """Record the subjects when this master stops leading, and so stops seeing their changes."""
         self._subjects_at_step_down = subject_digests(pool, pool.subjects)
+        self._directory_at_step_down = directory_of(pool)
 
     def end_outdated(self, pool: Pool) -> None:
-        """End the sessions of the subjects that were changed while another master was the leader."""
+        """End the sessions whose subjects or login settings were changed while another master was the leader."""
         for subject in changed_subjects(pool, self._subjects_at_step_down):
             self._end_of(subject, but="")
         self._subjects_at_step_down = {}
+        self._apply_login_settings(sev.TotpPolicySet(is_required=is_totp_required(pool)))
+        if directory_of(pool) != self._directory_at_step_down:
+            self._apply_login_settings(sev.DirectoryRemoved())
 
     def _end_of(self, subject: SubjectRef, *, but: str) -> None:
         self._end(lambda session: subject in session.subjects and session.uuid != but)
@@ -289,11 +362,12 @@ class Sessions:
                 break
             self.logout(ref)
 
-    def use(self, ref: str) -> Session:
-        """Return the session and mark it as used now.
+    def use(self, ref: str, method: str = "http") -> Session:
+        """Return the session for a call of `method`, and mark it as used now.
 
         Raises:
             SessionInvalid: it does not exist or has expired.
+            PermissionDenied: its user must enrol a second factor first.
         """
         held = self._held.get(SessionRef(ref))
         now = self._now()
@@ -303,6 +377,8 @@ class Sessions:
         if valid_until is not None and now >= valid_until:
             self.logout(held.session.ref)
             raise SessionInvalid(ref)
+        if held.session.must_enrol_totp and method not in ENROLMENT_CALLS:
+            raise PermissionDenied(method, ENROLMENT_REQUIRED)
         held.session = replace(held.session, last_active=now)
         self._held.move_to_end(held.session.ref)
         return held.session
@@ -348,6 +424,17 @@ class Sessions:
         """Return a session without marking it as used."""
         held = self._held.get(SessionRef(ref))
         return held.session if held else None
+
+
+def _assert_unchanged(who: Identity, pool: Pool) -> None:
+    """Refuse a login if its account changed meanwhile: that change could not end this session."""
+    if who.account is None:
+        return
+    current = pool.subjects.get(who.subject)
+    if current is not None and who.has_outdated_hash:  # This login has replaced the hash.
+        current = changed(current, credential=who.account.credential)
+    if current != who.account:
+        raise SessionAuthenticationFailed(who.name, "the account has just changed: try again")
 
 
 def _permissions(who: Identity) -> tuple[str, ...]:

@@ -1,16 +1,22 @@
 """Users, roles and tokens of a running pool, and what its log says of them."""
 
 import json
+import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import pyotp
 import pytest
 import XenAPI
 
+from client.pool_client import logged_in as client_for
+from client.second_factor import SecondFactor
+from client.settings import GlobalOptions, target_of
 from shared.xenapi.refs import role_ref
 from tests.e2e.conftest import MakeVm
-from tests.support.cli import vmpool
+from tests.support.cli import argv, environment, told, vmpool
 from tests.support.pool import RunningPool, refusal
 
 PASSWORD = "correct horse"
@@ -109,3 +115,44 @@ def test_users_are_managed_from_the_command_line(pool: RunningPool, xenapi: Any)
     assert ["bert", "vm-admin", "user", "whole", "pool"] in [line.split() for line in listed]
     vmpool(pool, "user", "remove", "bert")
     assert "bert" not in users(xenapi)
+
+
+def test_a_second_factor_works_with_the_command_line_and_the_sdk(
+    pool: RunningPool, xenapi: Any, anna: str
+) -> None:
+    as_anna = ("--user", "anna", "--password", PASSWORD)
+    with subprocess.Popen(
+        argv(*as_anna, "totp", "enrol"),
+        env=environment(pool.data),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as enrol:
+        assert enrol.stdout is not None
+        secret = next(line for line in enrol.stdout if line.startswith("Secret:")).split()[1]
+        first, second, third = enrol.communicate(pyotp.TOTP(secret).now())[0].split()[-3:]
+    assert told(pool, "totp", "status")["required"] is False
+    assert xenapi.subject.get_has_totp(anna)
+
+    assert "--otp" in vmpool(pool, *as_anna, "vm", "list", code=2).stderr
+    code = pyotp.TOTP(secret).at(int(time.time()) + 30)
+    with logged_in(pool, "anna", PASSWORD + code) as hers:
+        assert hers.VM.get_all()
+    assert "already used" in vmpool(pool, *as_anna, "--otp", code, "vm", "list", code=1).stderr
+    vmpool(pool, *as_anna, "--otp", first, "--otp", second, "user", "passwd", given=f"{PASSWORD}\n")
+
+    # A command that logs in several times needs only one code.
+    factor = SecondFactor([third])
+    options = GlobalOptions(
+        user="anna", password=PASSWORD, data=str(pool.data), second_factor=factor
+    )
+    for _ in range(2):
+        with client_for(target_of(options)) as client:
+            assert client.call("VM.get_all")
+    (session,) = factor.sessions.values()
+    factor.close()
+    assert refusal(pool.call, "VM.get_all", session)[0] == "SESSION_INVALID"
+
+    vmpool(pool, "totp", "reset", "anna")
+    assert not xenapi.subject.get_has_totp(anna)
+    assert secret not in json.dumps(events_of(xenapi, ref=anna))

@@ -1,38 +1,42 @@
 """A real OpenLDAP says who may log in, and the pool with which role."""
 
+import asyncio
 import os
 import shutil
+import socket
 import subprocess
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+import msgspec
 import pytest
 
 from machine.config.certificates import Authority
 from machine.config.machine_files import Identity
+from pool_master.core.api.external_auth import EnableExternalAuth, directory_config
 from pool_master.core.log import subject_events as sev
+from pool_master.core.state.changed import changed
+from pool_master.core.state.directory import DirectoryConfig
 from pool_master.core.state.subject import SubjectConfig
 from pool_master.shell.process.sources import REAL_SOURCES
 from pool_master.shell.sessions import accounts as accounts_module
+from pool_master.shell.sessions import directory as directory_module
 from pool_master.shell.sessions.accounts import Accounts
-from pool_master.shell.sessions.directory import DirectoryUnavailable, LdapDirectory
+from pool_master.shell.sessions.directory import DirectoryUnavailable, LdapDirectory, account_name
 from shared.xenapi.enums import Role
-from shared.xenapi.errors import SessionAuthenticationFailed
-from shared.xenapi.refs import SubjectRef
+from shared.xenapi.errors import SessionAuthenticationFailed, XenApiError
+from shared.xenapi.refs import PoolRef, SubjectRef
+from tests.support.logins import LoginPool, empty_store
 from tests.support.parallel import free_port
 from tests.support.pool import until
 from tests.support.spec import given
+from tests.unit.pool_master.shell.sessions.test_accounts import OLD_HASH, subject
 
 SLAPD: Final = shutil.which("slapd", path=f"{os.environ['PATH']}:/usr/sbin")
 SLAPADD: Final = shutil.which("slapadd", path=f"{os.environ['PATH']}:/usr/sbin")
 SCHEMA: Final = Path("/etc/ldap/schema")
 SUFFIX: Final = "dc=example,dc=org"
-pytestmark = [
-    pytest.mark.nightly,
-    pytest.mark.skipif(SLAPD is None or SLAPADD is None, reason="needs Debian's slapd"),
-]
 
 CONFIG: Final = """
 include {schema}/core.schema
@@ -42,9 +46,11 @@ modulepath /usr/lib/ldap
 moduleload back_mdb
 TLSCertificateFile {folder}/certificate.pem
 TLSCertificateKeyFile {folder}/key.pem
+allow bind_anon_dn
 database mdb
 suffix "dc=example,dc=org"
 directory {folder}/data
+access to * by users read by anonymous auth
 """
 PEOPLE: Final = """
 dn: dc=example,dc=org
@@ -67,47 +73,76 @@ cn: Bert
 sn: B
 userPassword: battery staple
 
+dn: cn=Kim (ops)\\, Jürgen,dc=example,dc=org
+objectClass: inetOrgPerson
+uid: kim
+cn: Kim (ops), Jürgen
+sn: K
+userPassword: grüne Äpfel
+
+dn: cn=reader,dc=example,dc=org
+objectClass: person
+cn: reader
+sn: R
+userPassword: only for searches
+
 dn: cn=Operations,dc=example,dc=org
 objectClass: groupOfNames
 cn: Operations
 member: uid=anna,dc=example,dc=org
+member: cn=Kim (ops)\\, Jürgen,dc=example,dc=org
 """
 
 
 @pytest.fixture(scope="module")
-def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LdapDirectory]:
-    pytest.importorskip("bonsai")
-    assert SLAPD is not None
-    assert SLAPADD is not None
+def settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
+    """The `config` of pool.enable_external_auth for a running slapd, by ldaps:// and StartTLS."""
+    if SLAPD is None or SLAPADD is None:
+        pytest.skip("needs Debian's slapd")
     folder, port = tmp_path_factory.mktemp("ldap"), free_port()
     (folder / "data").mkdir()
     authority = Authority.make("test")
     own = Identity.new()
     (folder / "certificate.pem").write_text(authority.sign(["127.0.0.1"], own.public_tls))
     (folder / "key.pem").write_bytes(own.tls)
-    (folder / "ca.pem").write_text(authority.certificate)
     config = folder / "slapd.conf"
     config.write_text(CONFIG.format(schema=SCHEMA, folder=folder))
     subprocess.run([SLAPADD, "-f", config], input=PEOPLE, text=True, check=True)
-    url = f"ldaps://127.0.0.1:{port}"
-    server = subprocess.Popen([SLAPD, "-f", config, "-h", url, "-d", "0"])
-    # Read by OpenLDAP's library, which is loaded with the first question.
-    os.environ["LDAPTLS_CACERT"] = str(folder / "ca.pem")
-    found = LdapDirectory(url=url, user=f"uid={{}},{SUFFIX}", base=SUFFIX)
+    urls = f"ldaps://127.0.0.1:{port} ldap://127.0.0.1:{free_port()}"
+    server = subprocess.Popen([SLAPD, "-f", config, "-h", urls, "-d", "0"])
 
     def answers() -> bool:
-        try:
-            return found._groups_of("anna", "correct horse") is not None
-        except DirectoryUnavailable:
-            return False
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
 
     try:
         until(answers, what="slapd answers")
-        yield found
+        account = {"user": f"cn=reader,{SUFFIX}", "pass": "only for searches"}
+        yield {"url": urls, "ca-certificate": authority.certificate, "base": SUFFIX, **account}
     finally:
         server.terminate()
         server.wait()
-        del os.environ["LDAPTLS_CACERT"]
+
+
+@pytest.fixture(autouse=True)
+def _no_delays(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(accounts_module, "REFUSAL_S", 0.0)
+    monkeypatch.setattr(accounts_module, "OF_NOBODY", OLD_HASH)
+    monkeypatch.setattr(directory_module, "SERVER_TIMEOUT_S", 120)  # for a busy machine
+
+
+@pytest.fixture
+def directory(
+    settings: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> LdapDirectory:
+    """The directory as a master.toml configures it, with the CA in OpenLDAP's ldap.conf."""
+    (tmp_path / "ca.pem").write_text(settings["ca-certificate"])
+    (tmp_path / "ldap.conf").write_text(f"# A comment\nTLS_CACERT\t{tmp_path}/ca.pem\n")
+    monkeypatch.setattr(directory_module, "OPENLDAP_CONFIG", tmp_path / "ldap.conf")
+    urls = (settings["url"].split()[0],)
+    return LdapDirectory(
+        DirectoryConfig(urls=urls, user_dn=f"uid={{}},{SUFFIX}", group_base=SUFFIX)
+    )
 
 
 async def test_a_directory_knows_its_users_and_their_groups(directory: LdapDirectory) -> None:
@@ -125,9 +160,8 @@ async def test_a_directory_knows_its_users_and_their_groups(directory: LdapDirec
 
 
 async def test_members_of_a_group_have_its_role_whose_case_does_not_matter(
-    directory: LdapDirectory, monkeypatch: pytest.MonkeyPatch
+    directory: LdapDirectory,
 ) -> None:
-    monkeypatch.setattr(accounts_module, "REFUSAL_S", 0.0)
     config = SubjectConfig(subject_identifier="operations")
     group = SubjectRef("OpaqueRef:operations")
     roles = (Role.VM_OPERATOR, Role.POOL_OPERATOR)
@@ -143,6 +177,111 @@ async def test_members_of_a_group_have_its_role_whose_case_does_not_matter(
     with pytest.raises(SessionAuthenticationFailed, match="wrong"):
         await accounts.identify("anna", "wrong", "192.0.2.7", pool)
 
-    away = Accounts({}, REAL_SOURCES, replace(directory, url="ldaps://127.0.0.1:1"))
+    away = Accounts(
+        {}, REAL_SOURCES, LdapDirectory(changed(directory.config, urls=("ldaps://127.0.0.1:1",)))
+    )
     with pytest.raises(SessionAuthenticationFailed, match="does not respond"):
         await away.identify("anna", "correct horse", "192.0.2.7", pool)
+
+
+def request(config: dict[str, str], domain: str = "") -> EnableExternalAuth:
+    auth_type = "AD" if domain else "LDAP"
+    return EnableExternalAuth(
+        pool=PoolRef(""), config=config, service_name=domain, auth_type=auth_type
+    )
+
+
+async def enable(pool: LoginPool, config: dict[str, str]) -> None:
+    await pool.call(
+        "pool.enable_external_auth", pool.root, pool.pool.record.ref, config, "", "LDAP"
+    )
+
+
+@pytest.mark.parametrize("url", [0, 1], ids=["ldaps", "StartTLS"])
+async def test_a_search_finds_only_the_named_user(settings: dict[str, str], url: int) -> None:
+    # The first server is down.
+    config = settings | {"url": f"ldaps://127.0.0.1:1 {settings['url'].split()[url]}"}
+    directory = LdapDirectory(directory_config(request(config), "id"), settings["pass"])
+    assert await directory.groups_of("kim", "grüne Äpfel") == ("Operations",)
+    assert await directory.groups_of("bert", "battery staple") == ()
+    # This slapd, like Active Directory, reports success for a bind with an empty password.
+    for password in ("", "\0", "\N{SOFT HYPHEN}", "wrong"):
+        assert await directory.groups_of("anna", password) is None
+    for name in ("ann*", "anna)(uid=anna", "\\61nna", "a>=a", "anna\0", "{}", "a" * 10_000):
+        assert await directory.groups_of(name, "correct horse") is None
+
+
+async def test_the_directory_is_configured_once_for_all_masters(settings: dict[str, str]) -> None:
+    pool = await LoginPool(subject("operations")).start_leader()
+    await enable(pool, settings)
+    await pool.start_leader()
+    session = await pool.log_in("anna", "correct horse")
+    (host,) = (await pool.call("host.get_all_records", session)).values()
+    assert host["external_auth_type"] == "LDAP"
+    assert settings["pass"] not in f"{host} {msgspec.json.encode([x.event for x in pool.log])!r}"
+
+    await pool.call("pool.disable_external_auth", pool.root, pool.pool.record.ref, {})
+
+    assert "SESSION_INVALID" in await pool.refusal("VM.get_all", session)
+    assert "wrong user" in await pool.refused_login("anna", "correct horse")
+    assert await pool.sessions.accounts.bind_passwords.read() == {}
+
+
+async def test_a_restored_pool_asks_for_the_bind_password_again(settings: dict[str, str]) -> None:
+    pool = await LoginPool(subject("operations")).start_leader()
+    await enable(pool, settings)
+    pool.store = empty_store()
+    await pool.start_leader()
+    assert "vmpool directory enable" in await pool.refused_login("anna", "correct horse")
+    await enable(pool, settings)
+    await pool.log_in("anna", "correct horse")
+
+
+async def test_wrong_settings_leave_the_working_ones_in_place(settings: dict[str, str]) -> None:
+    pool = await LoginPool(subject("operations")).start_leader()
+    await enable(pool, settings)
+    for change, reason in (
+        ({"ca-certificate": Authority.make("other").certificate}, "CERTIFICATE_VERIFY_FAILED"),
+        ({"ca-certificate": ""}, "CERTIFICATE_VERIFY_FAILED"),
+        ({"ca-certificate": "no PEM"}, "POOL_AUTH_ENABLE_FAILED"),
+        ({"url": settings["url"].replace("127.0.0.1", "localhost")}, "Hostname mismatch"),
+        ({"pass": "wrong"}, "rejects the account"),
+        ({"pass": ""}, "both user and pass"),
+        ({"base": "dc=other"}, "noSuchObject"),
+        ({"user-filter": "(uid={}"}, "POOL_AUTH_ENABLE_FAILED"),
+        ({"user-filter": "(uid=anna)"}, "must contain"),
+        ({"url": "ldaps://user:password@host"}, "VALUE_NOT_SUPPORTED"),
+        ({"password": "x"}, "the keys are"),
+    ):
+        with pytest.raises(XenApiError, match=reason):
+            await enable(pool, settings | change)
+    await pool.log_in("anna", "correct horse")
+
+
+@pytest.mark.parametrize("scheme", ["ldaps", "ldap"])
+async def test_a_server_that_stalls_gets_no_password_and_is_disconnected(
+    scheme: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(directory_module, "SERVER_TIMEOUT_S", 1)
+    received = bytearray()
+
+    async def stall(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        received.extend(await reader.read())
+        writer.close()
+
+    async with await asyncio.start_server(stall, "127.0.0.1") as server:
+        urls = (f"{scheme}://127.0.0.1:{server.sockets[0].getsockname()[1]}",)
+        directory = LdapDirectory(DirectoryConfig(urls=urls, user_dn="uid={}", group_base=SUFFIX))
+        with pytest.raises(DirectoryUnavailable):
+            await directory.groups_of("anna", "correct horse")
+        await asyncio.sleep(0.05)
+    assert b"correct horse" not in received
+
+
+def test_active_directory_needs_only_its_domain_and_an_account() -> None:
+    config = directory_config(request({"user": "vmpool", "pass": "x"}, "corp.example"), "id")
+    assert (config.urls, config.bind_dn) == (("ldaps://corp.example",), "vmpool@corp.example")
+    assert config.user_base == config.group_base == "dc=corp,dc=example"
+    for name in ("anna", "CORP\\anna", "corp.example\\anna", "anna@Corp.Example"):
+        assert account_name(config, name) == "anna"
+    assert account_name(config, "anna@other.example") == "anna@other.example"

@@ -52,8 +52,13 @@ const TEXTS: Record<string, string> = {
   VM_SHUTDOWN_TIMEOUT: "{0} did not shut down within {1} seconds. Power off does not wait for the guest.",
 };
 
+const WRONG_PASSWORD = "wrong user or password";
+
 export function explain(error: unknown): string {
   if (error instanceof Unreachable) return "The pool does not answer. It is not known whether this was done.";
+  if (error instanceof Failure && error.code === "SESSION_AUTHENTICATION_FAILED" && error.parameters[1] !== WRONG_PASSWORD) {
+    return `Authentication failed: ${error.parameters[1]}.`;
+  }
   if (error instanceof Failure) return explainCode(error.code, error.parameters);
   throw error;
 }

@@ -71,19 +71,43 @@ const share = () => session.peek() && tell({ has: session.peek(), at: server.pee
 if (session.peek()) share();
 else tell({ lacks: "" });
 
+/** How the reasons in shared/xenapi/totp.py begin. */
+export const CODE_REQUIRED = "a one-time code is required";
+export const ENROLMENT_REQUIRED = "this pool requires a second factor";
+
+export const hasReason = (error: unknown, reason: string): boolean => error instanceof Failure && !!error.parameters[1]?.startsWith(reason);
+
+/** The password was correct, but the session can do nothing until its user has enrolled a second factor. */
+export class MustEnrol extends Failure {
+  constructor(readonly ref: string) {
+    super("RBAC_PERMISSION_DENIED", ["", ENROLMENT_REQUIRED]);
+  }
+}
+
 /** Sign in; from then on, waiting calls go on. */
-export async function signIn(user: string, password: string): Promise<void> {
+export async function signIn(user: string, password: string, code = ""): Promise<void> {
   let ref: string;
   try {
-    ref = await logIn(user, password);
+    ref = await logIn(user, password + code);
   } catch (error) {
     if (!(error instanceof Failure && error.code === "HOST_IS_SLAVE")) throw error;
     server.value = originOf(error.parameters[0] ?? "");
-    ref = await logIn(user, password);
+    ref = await logIn(user, password + code);
   }
-  credentials = [user, password];
+  // A master of an earlier version does not have this message.
+  if (await post("session.get_must_enrol_totp", [ref, ref]).catch(() => false)) throw new MustEnrol(ref);
+  credentials = code ? null : [user, password]; // a code works only once
+  adoptSession(ref);
+}
+
+export function adoptSession(ref: string): void {
   keep(ref);
   share();
+}
+
+/** Stop signing in again automatically. */
+export function forgetPassword(): void {
+  credentials = null;
 }
 
 /** Learn which masters there are, whenever a session begins: one of them may lead next. */

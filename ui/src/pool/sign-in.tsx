@@ -2,8 +2,9 @@
 
 import { useSignal } from "@preact/signals";
 import { useEffect, useRef } from "preact/hooks";
-import { connection, originOf, server, session, signIn, Unreachable } from "../api/xenapi";
+import { adoptSession, callAs, connection, MustEnrol, originOf, server, session, signIn, Unreachable } from "../api/xenapi";
 import { Field, Form, useWork, type Values } from "../form";
+import { codeIn, EnrolSteps, useCodePrompt, type Secret } from "./enrol";
 
 /** Where the browser comes back to after it has been at the sign-in service; /sign-in/done reads it. */
 const STORED_PLACE = "vmpool.place";
@@ -12,6 +13,8 @@ export function SignIn() {
   const { carryOut, isBusy, problem } = useWork();
   const hasService = useSignal(false);
   const isLeaving = useSignal(false);
+  const prompt = useCodePrompt();
+  const enrolment = useSignal<{ ref: string; secret: Secret } | null>(null);
   const dialog = useRef<HTMLDialogElement>(null);
 
   useEffect(() => {
@@ -34,22 +37,29 @@ export function SignIn() {
 
   async function enter(values: Values) {
     try {
-      await signIn(values.text("user"), values.text("password"));
+      await prompt.attempt(signIn(values.text("user"), values.text("password"), codeIn(values)));
     } catch (error) {
+      if (error instanceof MustEnrol) {
+        enrolment.value = { ref: error.ref, secret: await callAs<Secret>(error.ref, "session.begin_totp_enrolment", values.text("password")) };
+        return;
+      }
       // A browser that does not trust the leader's certificate yet asks for that only on its page.
       if (error instanceof Unreachable && server.peek() !== location.origin && connection.peek() === "") leaveFor(server.peek());
       else throw error;
     }
   }
 
+  const begun = enrolment.value;
   return (
     // Chromium closes it at the second Escape all the same, but for `closedby`, which other browsers do not know yet.
-    <dialog ref={dialog} class="sign-in" closedby="none" onCancel={(event) => event.preventDefault()} aria-labelledby="sign-in-title">
-      <Form onSend={(values) => carryOut(enter(values))}>
+    <dialog ref={dialog} class="sign-in" closedby="none" onCancel={(event) => event.preventDefault()} aria-labelledby={begun ? "enrol-title" : "sign-in-title"}>
+      {begun && <EnrolSteps sessionRef={begun.ref} begun={begun.secret} onEnd={() => adoptSession(begun.ref)} onCancel={() => (enrolment.value = null)} />}
+      {!begun && <Form onSend={(values) => carryOut(enter(values))}>
         <h1 id="sign-in-title">vmpool</h1>
         {connection.value !== "" && <p>Your session has ended. Sign in again to go on where you were.</p>}
         <Field label="User" name="user" autocomplete="username" required autofocus disabled={isLeaving.value} />
         <Field label="Password" name="password" type="password" autocomplete="current-password" required disabled={isLeaving.value} />
+        {prompt.field}
         {problem}
         <button class="primary" disabled={isBusy}>Sign in</button>
         {hasService.value && (
@@ -57,7 +67,7 @@ export function SignIn() {
             Use single sign-on
           </a>
         )}
-      </Form>
+      </Form>}
     </dialog>
   );
 }

@@ -11,9 +11,10 @@ import { call, changePassword } from "../api/xenapi";
 import { Allowed } from "../allowed";
 import { Changeable } from "../changeable";
 import { ask } from "../ask";
-import { Field, Form, Options, Select, type Option, type Values } from "../form";
+import { Choice, Field, Form, Options, Select, type Option, type Values } from "../form";
 import { opensFirst } from "../opens-first";
 import { formatMoment } from "../time";
+import { EnrolDialog, isEnrolling, useCodePrompt, withCode } from "./enrol";
 import { SCOPED_ROLES, ScopeFields, scopeIn, scopeText } from "./scope";
 import { timeOf } from "./view";
 
@@ -55,14 +56,33 @@ export function Users() {
           <Changeable label="Add a user, group or token" to="subject.create">{(end, cancel) => <NewUser roles={roles.value} end={end} cancel={cancel} />}</Changeable>
         )}
         <Changeable label="Change your password" to="session.change_password">{(end, cancel) => <OwnPassword end={end} cancel={cancel} />}</Changeable>
+        <button disabled={!!past.value} onClick={() => (isEnrolling.value = true)}>Two-factor authentication…</button>
       </div>
+      {may("pool.set_totp_required") && <TotpPolicy />}
+      {isEnrolling.value && <EnrolDialog />}
     </section>
+  );
+}
+
+function TotpPolicy() {
+  const [pool] = records.pool.value.values();
+  if (!pool) return null;
+
+  async function change(ref: Ref, isRequired: boolean) {
+    const detail = "Users without a second factor are signed out, and must enrol at their next sign-in. First mark the accounts that programs use.";
+    if (!isRequired || (await ask({ title: "Require two-factor authentication?", detail, verb: "Require" }))) await call("pool.set_totp_required", ref, isRequired);
+  }
+
+  return (
+    <Choice checked={pool.totp_required} disabled={!!past.value} onClick={(event) => (event.preventDefault(), attempt("Two-factor policy", change(pool.ref, !pool.totp_required)))}>
+      Require two-factor authentication
+    </Choice>
   );
 }
 
 function kindOf(subject: Subject): string {
   if (subject.is_token) return `token, until ${formatMoment(timeOf(subject.valid_until))}`;
-  return subject.is_group ? "group" : "";
+  return [subject.is_group && "group", subject.is_program && "program", subject.has_totp && "two-factor"].filter(Boolean).join(", ");
 }
 
 function Row({ subject, roles }: { subject: Subject; roles: Roles }) {
@@ -83,6 +103,11 @@ function Row({ subject, roles }: { subject: Subject; roles: Roles }) {
     const text = { label: "Password", value: "", isSecret: true };
     const answer = await ask({ title: `New password for ${name}`, detail: "The user's sessions end.", verb: "Set", text });
     if (answer) await call("subject.set_password", subject.ref, answer.text);
+  }
+
+  async function resetTotp() {
+    const question = { title: `Reset the second factor of ${name}?`, detail: "The user's sessions end. The password alone then allows a new enrolment.", verb: "Reset", isHarsh: true };
+    if (await ask(question)) await call("subject.reset_totp", subject.ref);
   }
 
   async function remove() {
@@ -109,6 +134,19 @@ function Row({ subject, roles }: { subject: Subject; roles: Roles }) {
         )}
         {!subject.is_token && !subject.is_group && (
           <button disabled={isPast} aria-label={`New password for ${name}`} onClick={() => attempt(`New password for ${name}`, setPassword())}>New password</button>
+        )}
+        {subject.has_totp && (
+          <button disabled={isPast} aria-label={`Reset second factor of ${name}`} onClick={() => attempt(`Reset second factor of ${name}`, resetTotp())}>Reset second factor</button>
+        )}
+        {subject.has_password && !subject.has_totp && (
+          <Choice
+            checked={subject.is_program}
+            disabled={isPast}
+            aria-label={`Program account: ${name}`}
+            onClick={(event) => (event.preventDefault(), attempt(`Program account: ${name}`, call("subject.set_is_program", subject.ref, !subject.is_program)))}
+          >
+            Program account
+          </Choice>
         )}
         <button class="harsh" disabled={isPast} aria-label={`Remove ${name}`} onClick={() => attempt(`Remove ${name}`, remove())}>Remove</button>
       </div>
@@ -153,11 +191,13 @@ interface Ending {
 }
 
 function OwnPassword({ end, cancel }: Ending) {
-  const submit = (values: Values) => attempt("Change your password", changePassword(values.text("old"), values.text("next")).then(end));
+  const prompt = useCodePrompt();
+  const submit = (values: Values) => attempt("Change your password", prompt.attempt(changePassword(withCode(values, "old"), values.text("next")).then(end)));
   return (
     <Form class="fields" aria-label="Change your password" onSend={submit}>
       <Field label="Your password" name="old" type="password" required autocomplete="current-password" />
       <Field label="New one" name="next" type="password" required minLength={8} autocomplete="new-password" />
+      {prompt.field}
       <button class="primary">Change</button>
       {cancel}
     </Form>

@@ -85,6 +85,7 @@ SECRETS = {
     *("VDI.get_nbd_info", "host.migrate_receive", "pool.set_alert_secrets"),
     *("pool.set_backup_secrets", "pool.get_backup_secrets"),
     *("pool.set_site_account", "pool.get_site_account", "pool.create_join_token"),
+    *("pool.enable_external_auth", "pool.disable_external_auth"),
 }
 
 
@@ -96,7 +97,12 @@ def test_every_message_has_an_async_form_but_for_those_that_follow_from_fields()
     }
     names = {*method_names()}
     for name, (_, message) in message_table().items():
-        is_there = name not in {*without, *SECRETS, "pool.step_down_master"}
+        is_there = name not in {
+            *without,
+            *SECRETS,
+            "pool.step_down_master",
+            "pool.set_totp_required",
+        }
         assert message.has_async == is_there, name
         assert (f"Async.{name}" in names) == (is_there and not message.is_hidden), name
     assert {"VDI.list_changed_blocks", "host.call_plugin", "VM.start"}.isdisjoint(without)
@@ -125,6 +131,7 @@ def test_only_what_reads_or_concerns_the_caller_alone_needs_no_role() -> None:
         *("host.query_data_source", "VM.query_data_source"),
         *("session.change_password", "session.login_with_password", "session.logout"),
         *("session.look_back", "pool.ha_compute_quorum_loss"),
+        *("session.begin_totp_enrolment", "session.confirm_totp_enrolment", "session.disable_totp"),
     }
 
 

@@ -1,0 +1,49 @@
+"""Supplies one-time codes for the logins of one command.
+
+A code is valid for one login, but many commands log in several times. So a session that took a
+code is reused, and is logged out only when the command ends.
+"""
+
+import getpass
+import sys
+from collections.abc import Callable, Iterable
+
+from client.errors import Misused, Refused
+from shared.xenapi.totp import CODE_REQUIRED
+
+
+class SecondFactor:
+    """The unused codes of the command line, and the sessions by (server, user) that took one."""
+
+    def __init__(self, codes: Iterable[str] = ()) -> None:
+        self._codes = list(codes)
+        self.sessions: dict[tuple[str, str], str] = {}
+        self.logouts: list[Callable[[], None]] = []
+
+    def next_code(self, user: str) -> str:
+        """Return the next code of the command line; if there is none, prompt for one.
+
+        Raises:
+            Misused: standard input is not a terminal.
+        """
+        if self._codes:
+            return "".join(self._codes.pop(0).split())
+        if sys.stdin is None or not sys.stdin.isatty():
+            raise Misused(
+                f"{user} needs {'another' if self.sessions else 'a'} one-time code: add"
+                " --otp CODE, or use an API token in scripts (`vmpool token create`)"
+            )
+        kind = "Next one-time code" if self.sessions else "One-time code"
+        typed = getpass.getpass(f"{kind} or recovery code of {user}: ", stream=sys.stderr)
+        return "".join(typed.split())
+
+    def close(self) -> None:
+        """Log out of all sessions."""
+        while self.logouts:
+            self.logouts.pop()()
+        self.sessions.clear()
+
+
+def needs_code(refusal: Refused) -> bool:
+    """Return whether the password was correct, and a code must be appended to it."""
+    return refusal.description[2:] == [CODE_REQUIRED]

@@ -1,0 +1,160 @@
+"""Messages about the second factor of local accounts (ADR 73).
+
+The shell answers most of them, because they need the masters' secret store or the registry of masters.
+"""
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from pool_master.core.log import subject_events as sev
+from pool_master.core.log.events import Event
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.lookup import found
+from pool_master.core.schema.datamodel import (
+    STRING,
+    command,
+    map_of,
+    secret_call,
+    set_of,
+    shell_call,
+)
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.subject import Subject
+from shared.xenapi.enums import Role
+from shared.xenapi.errors import OperationNotAllowed
+from shared.xenapi.refs import PoolRef, SubjectRef
+
+# The only calls of a user who has not enrolled, while the pool requires a second factor.
+ENROLMENT_CALLS: Final = frozenset(
+    {
+        "session.begin_totp_enrolment",
+        "session.confirm_totp_enrolment",
+        "session.get_must_enrol_totp",
+        "session.logout",
+    }
+)
+_ERRORS: Final = ("OPERATION_NOT_ALLOWED", "SESSION_AUTHENTICATION_FAILED")
+
+
+@call(
+    secret_call,
+    of="session",
+    name="begin_totp_enrolment",
+    role=Role.READ_ONLY,
+    returns=map_of(STRING, STRING),
+    errors=_ERRORS,
+)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BeginTotpEnrolment:
+    """vmpool's own: create a TOTP secret for the caller, and return it as secret, uri and qr_code (a data: URI).
+
+    The secret takes effect with `confirm_totp_enrolment`. A user who has enrolled before appends a
+    code to `password`, as for a login.
+    """
+
+    password: str = field(repr=False)
+
+
+@call(
+    secret_call,
+    of="session",
+    name="confirm_totp_enrolment",
+    role=Role.READ_ONLY,
+    returns=set_of(STRING),
+    errors=("HANDLE_INVALID", "INVALID_VALUE", "OPERATION_NOT_ALLOWED"),
+)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConfirmTotpEnrolment:
+    """vmpool's own: complete the enrolment with a code from the new secret, and return the recovery codes.
+
+    The previous secret, the previous recovery codes and the user's other sessions become invalid.
+    """
+
+    code: str = field(repr=False)
+
+
+@call(secret_call, of="session", name="disable_totp", role=Role.READ_ONLY, errors=_ERRORS)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DisableTotp:
+    """vmpool's own: remove the caller's second factor, unless the pool requires it. The user's sessions end.
+
+    `password` has a code appended, as for a login.
+    """
+
+    password: str = field(repr=False)
+
+
+@call(
+    shell_call,
+    of="subject",
+    name="reset_totp",
+    role=Role.POOL_ADMIN,
+    errors=("HANDLE_INVALID",),
+)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResetTotp:
+    """vmpool's own: remove a user's second factor and recovery codes. The user's sessions end."""
+
+    self: SubjectRef
+
+
+@call(
+    shell_call,
+    of="pool",
+    has_async=False,  # The answer depends on how the caller logged in, which a task does not record.
+    name="set_totp_required",
+    role=Role.POOL_ADMIN,
+    errors=("HANDLE_INVALID", "OPERATION_NOT_ALLOWED"),
+)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SetTotpRequired:
+    """vmpool's own: require a second factor of all local accounts that are not marked for programs.
+
+    Users without one lose their sessions, and can then only enrol. API tokens, the users of the
+    masters' password files, and users of a directory or provider are exempt.
+    """
+
+    self: PoolRef
+    value: bool
+
+
+@call(command, of="subject", role=Role.POOL_ADMIN)
+def set_is_program(self: Subject, value: bool) -> list[Event]:
+    """vmpool's own: mark an account as used by a program, which exempts it from `pool.totp_required`.
+
+    Its sessions end. A second factor that the account already has stays in effect.
+    """
+    if value == self.is_program:
+        return []
+    return [sev.SubjectProgramSet(subject=self.ref, is_program=value)]
+
+
+def is_totp_required(pool: Pool) -> bool:
+    """Return the pool's policy. The state of a master that has not read the log has no pool record."""
+    return bool(pool.pools) and pool.record.totp_required
+
+
+def is_exempt(subject: Subject) -> bool:
+    """Return whether the pool's policy ignores a local account: a program or another pool uses it."""
+    return subject.is_program or subject.roles == (Role.REPLICATOR,)
+
+
+def decide_enrolment(pool: Pool, before: Subject, enrolment: str) -> list[Event]:
+    """Return the events that complete an enrolment; `before` is the subject that began it."""
+    subject = found(pool.subjects, "subject", before.ref)
+    if (subject.credential, subject.totp_enrolment) != (before.credential, before.totp_enrolment):
+        raise OperationNotAllowed("the account has changed since the enrolment began: start again")
+    return [sev.SubjectTotpEnrolled(subject=subject.ref, enrolment=enrolment)]
+
+
+def decide_reset(pool: Pool, ref: SubjectRef) -> list[Event]:
+    """Return the events that remove a user's second factor."""
+    subject = found(pool.subjects, "subject", ref)
+    return [sev.SubjectTotpReset(subject=ref)] if subject.totp_enrolment else []
+
+
+def decide_policy(pool: Pool, request: SetTotpRequired) -> list[Event]:
+    """Return the events that change whether the pool requires a second factor."""
+    record = found(pool.pools, "pool", request.self)
+    is_same = record.totp_required == request.value
+    return [] if is_same else [sev.TotpPolicySet(is_required=request.value)]

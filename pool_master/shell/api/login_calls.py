@@ -1,0 +1,200 @@
+"""Answers the messages about the second factor and the pool's directory (ADR 73).
+
+A secret is stored before the event that refers to it, and deleted after the event that ends its
+use. A crash in between leaves an unused secret, never an account without its secret.
+"""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from typing import Any, Final, get_args
+
+from pool_master.core.api import totp
+from pool_master.core.api.external_auth import (
+    BIND_PASSWORD,
+    DisableExternalAuth,
+    EnableExternalAuth,
+    directory_config,
+)
+from pool_master.core.api.session import LoginMethod
+from pool_master.core.log import subject_events as sev
+from pool_master.core.log.hash_chain import LOG_FORMAT
+from pool_master.core.rules.lookup import found
+from pool_master.core.state.subject import Subject
+from pool_master.shell.api.caller import Caller, LeaderServices
+from pool_master.shell.log.writer import Writer
+from pool_master.shell.sessions.directory import DirectoryUnavailable, LdapDirectory
+from pool_master.shell.sessions.secret_store import SecretStoreUnavailable
+from pool_master.shell.sessions.sessions import Sessions
+from pool_master.shell.sessions.totp import clock_advice, matching_step, new_secret
+from shared.xenapi.errors import InvalidValue, OperationNotAllowed, PoolAuthEnableFailed
+from shared.xenapi.refs import SubjectRef
+
+Request = (
+    totp.BeginTotpEnrolment
+    | totp.ConfirmTotpEnrolment
+    | totp.DisableTotp
+    | totp.ResetTotp
+    | totp.SetTotpRequired
+    | EnableExternalAuth
+    | DisableExternalAuth
+)
+REQUESTS: Final = get_args(Request)
+ENROLMENT_TIMEOUT: Final = timedelta(minutes=15)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _PendingEnrolment:
+    subject: Subject
+    session_uuid: str
+    secret: str = field(repr=False)
+    expires: datetime
+
+
+class LoginCalls:
+    """Answers REQUESTS. An unconfirmed enrolment, at most one per user, exists only in memory."""
+
+    def __init__(self, sessions: Sessions) -> None:
+        self._sessions = sessions
+        self._pending: dict[SubjectRef, _PendingEnrolment] = {}
+        self._directory_lock = asyncio.Lock()
+
+    async def answer(self, caller: Caller, request: Request, services: LeaderServices) -> Any:
+        """Return the result of one message."""
+        match request:
+            case totp.BeginTotpEnrolment():
+                return await self._begin_enrolment(caller, request.password, services)
+            case totp.ConfirmTotpEnrolment():
+                return await self._confirm_enrolment(caller, request.code, services.writer)
+            case totp.DisableTotp():
+                await self._disable_totp(caller, request.password, services.writer)
+            case totp.ResetTotp():
+                await self._reset_totp(caller, request.self, services.writer)
+            case totp.SetTotpRequired():
+                await _set_policy(caller, request, services)
+            case EnableExternalAuth():
+                await self._enable_directory(caller, request, services.writer)
+            case DisableExternalAuth():
+                await self._disable_directory(caller, request, services.writer)
+        return None
+
+    async def _begin_enrolment(
+        self, caller: Caller, password: str, services: LeaderServices
+    ) -> dict[str, str]:
+        await _assert_masters_updated(services)
+        writer = services.writer
+        subject = await self._sessions.reauthenticate(caller.session, password, writer)
+        issuer = f"vmpool {writer.pool.record.name_label}".removesuffix(" vmpool").strip()
+        secret = await asyncio.to_thread(new_secret, subject.config.subject_identifier, issuer)
+        now = self._sessions.sources.now()
+        self._pending = {ref: each for ref, each in self._pending.items() if each.expires > now}
+        self._pending[subject.ref] = _PendingEnrolment(
+            subject=subject,
+            session_uuid=caller.session.uuid,
+            secret=secret["secret"],
+            expires=now + ENROLMENT_TIMEOUT,
+        )
+        return secret
+
+    async def _confirm_enrolment(self, caller: Caller, code: str, writer: Writer) -> list[str]:
+        pending, now = self._pending.get(caller.session.subject), self._sessions.sources.now()
+        if pending is None or pending.session_uuid != caller.session.uuid or now >= pending.expires:
+            raise OperationNotAllowed("this session has no enrolment in progress: start again")
+        step = matching_step(pending.secret, code, now)
+        if step is None:
+            raise InvalidValue("code", f"verified. {clock_advice(now)}")
+        subject, store = pending.subject, self._sessions.accounts.totp
+        del self._pending[subject.ref]
+        # Not the command's ID, which a client can choose.
+        enrolment = self._sessions.sources.new_id()
+        codes = await store.add(enrolment, pending.secret, step=step, pool=writer.pool)
+        await writer.submit(
+            caller.proposal(lambda pool: totp.decide_enrolment(pool, subject, enrolment))
+        )
+        await store.discard(subject.totp_enrolment)
+        return codes
+
+    async def _disable_totp(self, caller: Caller, password: str, writer: Writer) -> None:
+        own = writer.pool.subjects.get(caller.session.subject)
+        if own and own.totp_enrolment and writer.pool.record.totp_required and not own.is_program:
+            raise OperationNotAllowed(
+                "this pool requires a second factor: to replace yours, enrol again"
+            )
+        subject = await self._sessions.reauthenticate(caller.session, password, writer)
+        await self._reset_totp(caller, subject.ref, writer)
+
+    async def _reset_totp(self, caller: Caller, ref: SubjectRef, writer: Writer) -> None:
+        """Remove a second factor. This needs only the log, so it also works without the store."""
+        enrolment = found(writer.pool.subjects, "subject", ref).totp_enrolment
+        await writer.submit(caller.proposal(lambda pool: totp.decide_reset(pool, ref)))
+        await self._sessions.accounts.totp.discard(enrolment)
+
+    async def _enable_directory(
+        self, caller: Caller, request: EnableExternalAuth, writer: Writer
+    ) -> None:
+        record = found(writer.pool.pools, "pool", request.pool)
+        # Each configuration has its own password entry, so a password is only ever sent to the
+        # servers for which it was given.
+        config = directory_config(request, self._sessions.sources.new_id())
+        password = request.config.get(BIND_PASSWORD, "")
+        try:
+            await LdapDirectory(config, password).check()
+        except DirectoryUnavailable as error:
+            raise PoolAuthEnableFailed(record.master, str(error)) from error
+        async with self._directory_lock:
+            if password:
+                entry = {config.bind_password_id: password}
+                await self._sessions.accounts.bind_passwords.update(lambda x: x.update(entry))
+            await writer.submit(caller.proposal(lambda _: [sev.DirectoryConfigured(config=config)]))
+            await self._discard_bind_passwords(keep=config.bind_password_id)
+
+    async def _disable_directory(
+        self, caller: Caller, request: DisableExternalAuth, writer: Writer
+    ) -> None:
+        found(writer.pool.pools, "pool", request.pool)
+        async with self._directory_lock:
+            await writer.submit(
+                caller.proposal(
+                    lambda pool: [sev.DirectoryRemoved()] if pool.record.directory else []
+                )
+            )
+            await self._discard_bind_passwords(keep="")
+
+    async def _discard_bind_passwords(self, *, keep: str) -> None:
+        def discard(entries: dict[str, str]) -> None:
+            for id_ in entries.keys() - {keep}:
+                del entries[id_]
+
+        with suppress(SecretStoreUnavailable):  # The next change of the directory deletes them.
+            await self._sessions.accounts.bind_passwords.update(discard)
+
+
+async def _set_policy(
+    caller: Caller, request: totp.SetTotpRequired, services: LeaderServices
+) -> None:
+    if request.value:
+        if caller.session.login_method is LoginMethod.PASSWORD_ONLY:
+            raise OperationNotAllowed(
+                "your own account has no second factor: enrol first, with `vmpool totp enrol`"
+            )
+        await _assert_masters_updated(services)
+    await services.writer.submit(caller.proposal(lambda pool: totp.decide_policy(pool, request)))
+
+
+async def _assert_masters_updated(services: LeaderServices) -> None:
+    """Raise OperationNotAllowed while the pool has a master that would ignore second factors."""
+    masters = await services.leadership_transfer.masters()
+    # Where masters hold the copies of the log, an unreachable one without a copy has left the pool.
+    hold_copies = any(each["log_copy"] == "complete" for each in masters.values())
+    outdated = [
+        name
+        for name, each in masters.items()
+        if int(each["log_format"] or LOG_FORMAT) < LOG_FORMAT
+        and not (hold_copies and (each["state"], each["log_copy"]) == ("unreachable", "none"))
+    ]
+    if outdated:
+        raise OperationNotAllowed(
+            f"these masters run a version without second factors: {', '.join(outdated)}."
+            " Update or remove them first"
+        )

@@ -1,0 +1,81 @@
+"""A map in the masters' secret store: one key on the message bus, which only masters can read."""
+
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
+
+import msgspec
+import structlog
+
+from shared.messaging.bus import BusUnavailable, KeyValue, WrongLastSequence
+from shared.xenapi.errors import OperationNotAllowed
+
+log = structlog.get_logger(__name__)
+
+STORE_TIMEOUT_S: Final = 5.0
+ATTEMPTS_MAX: Final = 10
+
+Entry = TypeVar("Entry")
+Result = TypeVar("Result")
+
+
+class SecretStoreUnavailable(OperationNotAllowed):
+    """The secret store cannot be read or written now."""
+
+    def __init__(self) -> None:
+        super().__init__("the masters' secret store does not respond: try again")
+
+
+class SecretMap(Generic[Entry]):
+    """Entries by their IDs. Without a `key`, as in simulations, the store is always unavailable."""
+
+    def __init__(self, key: KeyValue | None, entry_type: type[Entry]) -> None:
+        self._key = key
+        self._entry_type = entry_type
+
+    async def read(self) -> dict[str, Entry]:
+        """Return all entries.
+
+        Raises:
+            SecretStoreUnavailable: the store does not respond.
+        """
+        return (await self._read())[1]
+
+    async def update(self, change: Callable[[dict[str, Entry]], Result]) -> Result:
+        """Let `change` modify the entries, store them by compare-and-set, and return its result.
+
+        If another writer was faster, `change` is called again with the new entries.
+
+        Raises:
+            SecretStoreUnavailable: the store does not respond; the change may have been stored.
+        """
+        for _ in range(ATTEMPTS_MAX):
+            revision, stored = await self._read()
+            entries = dict(stored)
+            result = change(entries)
+            if entries == stored:
+                return result
+            assert self._key is not None
+            try:
+                value = msgspec.json.encode(entries)
+                await self._key.put(value, revision=revision, timeout_s=STORE_TIMEOUT_S)
+            except WrongLastSequence:
+                continue
+            except BusUnavailable as error:
+                raise SecretStoreUnavailable from error
+            return result
+        raise SecretStoreUnavailable
+
+    async def _read(self) -> tuple[int, dict[str, Entry]]:
+        if self._key is None:
+            raise SecretStoreUnavailable
+        try:
+            revision, value = await self._key.get(timeout_s=STORE_TIMEOUT_S) or (0, b"{}")
+        except BusUnavailable as error:
+            raise SecretStoreUnavailable from error
+        try:
+            plain = msgspec.json.decode(value, type=dict[str, object])
+            return revision, {id_: msgspec.convert(x, self._entry_type) for id_, x in plain.items()}
+        except msgspec.DecodeError:
+            # Treated as lost: logins that need an entry fail, and new entries can be stored.
+            log.warning("secret_store.damaged", revision=revision)
+            return revision, {}

@@ -1,1 +1,0 @@
-import{d as n}from"./chunk-36ITV5UM.js";import{G as o}from"./chunk-64OVL6HR.js";function d({to:t,children:l}){let e=n(t);return o("fieldset",{class:"allowed",disabled:e!=="",title:e||void 0,children:l})}export{d as a};

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-LQQLRKTN.js";import"./chunk-2BEZ6BS6.js";import"./chunk-TYI2O5R7.js";import"./chunk-GAZI6476.js";import"./chunk-CXGRRDFK.js";import"./chunk-SZWPOOOH.js";import"./chunk-36ITV5UM.js";import"./chunk-PTDVKJNH.js";import"./chunk-64OVL6HR.js";export{a as CreateVm,c as images,b as isos};

@@ -1,0 +1,101 @@
+"""The API of a master with only what logins need: a pool's state, a secret store and a clock."""
+
+import random
+from dataclasses import replace
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from typing import Any, Final, cast
+
+from pool_master.core.apply.record import apply
+from pool_master.core.log.events import Event, Recorded
+from pool_master.core.log.hash_chain import LOG_FORMAT
+from pool_master.shell.api.dispatch import Api
+from pool_master.shell.api.shell_calls import ShellCalls
+from pool_master.shell.http.calls import Call, Failure
+from pool_master.shell.http.peers import Remote
+from pool_master.shell.log.writer import Proposal
+from pool_master.shell.process.sources import REAL_SOURCES
+from pool_master.shell.sessions.accounts import LoginSecrets, User
+from pool_master.shell.sessions.directory import LdapDirectory
+from pool_master.shell.sessions.sessions import Sessions
+from shared.xenapi.errors import ReportedError
+from simulator.memory.broker import MemoryBroker
+from simulator.memory.bus import MemoryBus, MemoryKeyValue
+from tests.support.facts import a_pool
+from tests.support.spec import given
+
+PEER: Final = Remote(address="192.0.2.9")
+
+
+def empty_store() -> LoginSecrets:
+    bus = MemoryBus(MemoryBroker(random.Random(0)), "master")
+    totp, directory = (MemoryKeyValue(bus, "leader", key) for key in ("totp", "directory"))
+    return LoginSecrets(totp=totp, directory=directory)
+
+
+class LoginPool:
+    """A leader, which is also its own writer. `root` is a session of the password file's user."""
+
+    is_open = True
+
+    def __init__(self, *facts: Event, directory: LdapDirectory | None = None) -> None:
+        self.pool = given(*a_pool(1), *facts).pool
+        self.now = datetime(2030, 1, 1, tzinfo=UTC)
+        self.log: list[Recorded] = []
+        self.store = empty_store()
+        self.masters = {"a": {"log_format": str(LOG_FORMAT), "log_copy": "complete", "state": ""}}
+        self.root = ""
+        self._directory = directory
+
+    async def start_leader(self) -> "LoginPool":
+        """Replace the leader by another master, which shares only the log and the secret store."""
+        self.sessions = Sessions(
+            {"root": User.with_password("root", "secret")},
+            directory=self._directory,
+            secrets=self.store,
+            sources=replace(REAL_SOURCES, now=lambda: self.now),
+        )
+        nothing = cast("Any", None)
+        self.api = Api(self.sessions, ShellCalls(self.sessions, nothing, nothing))
+        self.api.leader.followed = lambda: self.pool
+        transfer = SimpleNamespace(masters=self._masters)
+        services = SimpleNamespace(
+            writer=self, is_current=lambda: True, now=self.now, leadership_transfer=transfer
+        )
+        self.api.leader.services = cast("Any", services)
+        self.root = await self.log_in("root", "secret")
+        return self
+
+    async def _masters(self) -> dict[str, dict[str, str]]:
+        return self.masters
+
+    async def submit(self, proposal: Proposal) -> list[Recorded]:
+        return self.enqueue(proposal)
+
+    def enqueue(self, proposal: Proposal) -> list[Recorded]:
+        first = len(self.log)
+        for event in proposal.decide(self.pool):
+            sequence, time_us = self.pool.sequence + 1, self.pool.time_us
+            self.log.append(Recorded(sequence, 1, time_us, proposal.actor, "id", "", event))
+            apply(self.pool, self.log[-1])
+        self.sessions.committed(cast("Any", SimpleNamespace(events=self.log[first:])))
+        return self.log[first:]
+
+    async def call(self, method: str, *parameters: Any) -> Any:
+        """Return the result of a call, or raise its error as a ReportedError."""
+        answer = await self.api.call(Call(method=method, parameters=list(parameters)), PEER)
+        if isinstance(answer, Failure):
+            raise ReportedError(*answer.description)
+        return answer.value
+
+    async def refusal(self, method: str, *parameters: Any) -> str:
+        """Return the code and parameters of the error that a call must fail with."""
+        answer = await self.api.call(Call(method=method, parameters=list(parameters)), PEER)
+        assert isinstance(answer, Failure), f"{method} succeeded"
+        return " ".join(answer.description)
+
+    async def log_in(self, name: str, password: str) -> str:
+        return str(await self.call("session.login_with_password", name, password))
+
+    async def refused_login(self, name: str, password: str) -> str:
+        return await self.refusal("session.login_with_password", name, password)

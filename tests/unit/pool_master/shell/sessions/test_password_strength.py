@@ -1,0 +1,56 @@
+"""Trivially weak passwords are refused when they are set; short passphrases are not."""
+
+from pathlib import Path
+
+import pytest
+
+from cli.up.options import UpError, UpOptions, check
+from machine.doctor.passwords import weak_passwords
+from pool_master.shell.sessions.credentials import hash_password
+from pool_master.shell.sessions.password_strength import ADVICE, password_weakness
+from tests.support.logins import LoginPool
+from tests.unit.pool_master.shell.sessions.test_accounts import subject
+
+WEAK = [
+    *("password", "Password1!", "P@ssw0rd", "qwertyuiop", "12345678", "abcdefghijkl", "x7#kQ9z"),
+    *("a" * 900, "password123" * 9, "1 2 3 4 5", "password password", " " * 8, "vmpool123"),
+    *("kowalczyk.zofia", "Kowalczyk1", "aifoz.kyzclawok", "several words " * 100),
+]
+ACCEPTABLE = [
+    *("correct horse", "battery staple", "a long passphrase", "a long password", "long enough"),
+    *("only looks on", "my secret word", "x7#kQ9zp", "grüne Äpfel fallen", "let me in now"),
+]
+
+
+def test_only_trivially_weak_passwords_are_refused() -> None:
+    assert [x for x in WEAK if not password_weakness(x, "kowalczyk.zofia")] == []
+    assert [x for x in ACCEPTABLE if password_weakness(x, "kowalczyk.zofia")] == []
+
+
+async def test_a_weak_password_keeps_working_but_cannot_be_set() -> None:
+    pool = await LoginPool(subject("anna", credential=hash_password("password"))).start_leader()
+    session = await pool.log_in("anna", "password")
+    for refusal in (
+        await pool.refusal("subject.set_password", pool.root, "OpaqueRef:anna", "password"),
+        await pool.refusal("session.change_password", session, "password", "anna1234"),
+    ):
+        assert refusal.startswith("INVALID_VALUE password")
+        assert ADVICE in refusal
+
+
+def test_weak_passwords_in_a_password_file_are_reported(tmp_path: Path) -> None:
+    file = tmp_path / "password"
+    file.write_text("password\nanna:read-only:correct horse\n")
+    (finding,) = weak_passwords("root", str(file))
+    assert "of root" in finding.text
+    options = UpOptions(
+        hosts=1,
+        hypervisor="simulated",
+        data=tmp_path / "pool",
+        listen="0.0.0.0:0",
+        user="root",
+        password_file=file,
+        ready_file=None,
+    )
+    with pytest.raises(UpError, match="easy to guess"):
+        check(options)

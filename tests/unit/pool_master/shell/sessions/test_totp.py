@@ -1,0 +1,322 @@
+"""The second factor: every entry point asks for it, codes work once, and the pool can require it."""
+
+import ast
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Final, cast
+
+import msgspec
+import pyotp
+import pytest
+
+import pool_master
+from pool_master.core.api.classes import message_table
+from pool_master.core.api.totp import ENROLMENT_CALLS
+from pool_master.core.log import subject_events as sev
+from pool_master.shell.http.credentials import HttpCredentials
+from pool_master.shell.log.writer import Proposal
+from pool_master.shell.sessions import accounts, credentials
+from pool_master.shell.sessions.totp import FAILURE_BURST, FAILURE_INTERVAL_S, STEP_S, TotpStore
+from shared.xenapi.enums import Role
+from shared.xenapi.errors import XenApiError
+from shared.xenapi.totp import CODE_REQUIRED, ENROLMENT_REQUIRED
+from tests.support.logins import PEER, LoginPool, empty_store
+from tests.unit.pool_master.shell.sessions.test_accounts import OLD_HASH, TOKEN, UUID, subject
+
+PASSWORD: Final = "correct horse"
+ANNA: Final = "OpaqueRef:anna"
+
+
+@pytest.fixture(autouse=True)
+def _fast_hashes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(accounts, "REFUSAL_S", 0.0)
+    monkeypatch.setattr(accounts, "OF_NOBODY", OLD_HASH)
+    monkeypatch.setattr(credentials, "COST_LOG2", 4)
+    monkeypatch.setattr(credentials, "_CURRENT", "$scrypt$ln=4,r=8,p=5$")
+
+
+class Example(LoginPool):
+    """A pool with the pool-admin anna and other accounts, none of which has enrolled."""
+
+    def __init__(self) -> None:
+        token = {"credential": credentials.hash_token(TOKEN), "is_token": True}
+        super().__init__(
+            subject("anna", credential=OLD_HASH, roles=(Role.POOL_ADMIN,)),
+            subject("xo", credential=OLD_HASH),
+            subject("site", credential=OLD_HASH, roles=(Role.REPLICATOR,)),
+            subject("scoped", credential=OLD_HASH, scope=("tag:web",)),
+            subject("ci", uuid=UUID, valid_until_us=2**52, **token),
+        )
+        self.secret, self.session = "", ""
+        self.recovery_codes: list[str] = []
+
+    def code(self, steps: int = 0) -> str:
+        return pyotp.TOTP(self.secret).at(self.now + timedelta(seconds=steps * STEP_S))
+
+    def next_code(self) -> str:
+        self.now += timedelta(seconds=STEP_S)
+        return self.code()
+
+    async def enrol(self, name: str = "anna") -> None:
+        self.session = await self.log_in(name, PASSWORD)
+        begun = await self.call("session.begin_totp_enrolment", self.session, PASSWORD)
+        self.secret = begun["secret"]
+        confirm = "session.confirm_totp_enrolment"
+        self.recovery_codes = list(await self.call(confirm, self.session, self.code()))
+
+    async def require(self, is_required: bool = True) -> None:
+        await self.call("pool.set_totp_required", self.root, self.pool.record.ref, is_required)
+
+
+@pytest.fixture
+async def pool() -> Example:
+    await (example := Example()).start_leader()
+    return example
+
+
+@pytest.fixture
+async def enrolled(pool: Example) -> Example:
+    await pool.enrol()
+    return pool
+
+
+async def http_request(pool: Example, given: HttpCredentials) -> None:
+    """Authenticate as consoles, transfers and all other HTTP paths do."""
+    async with pool.sessions.of_request(given, "http", peer=PEER, writer=cast("Any", pool)):
+        pass
+
+
+def basic(password: str) -> HttpCredentials:
+    return HttpCredentials(user="anna", password=password)
+
+
+ENTRY_POINTS: Final[dict[str, Callable[[Example, str], Awaitable[object]]]] = {
+    "session.login_with_password": lambda pool, text: pool.log_in("anna", text),
+    "session.change_password": lambda pool, text: pool.call(
+        "session.change_password", pool.session, text, "battery staple"
+    ),
+    "session.begin_totp_enrolment": lambda pool, text: pool.call(
+        "session.begin_totp_enrolment", pool.session, text
+    ),
+    "session.disable_totp": lambda pool, text: pool.call(
+        "session.disable_totp", pool.session, text
+    ),
+    "HTTP Basic": lambda pool, text: http_request(pool, basic(text)),
+    "/metrics": lambda pool, text: pool.api.check_reader(basic(text), PEER),
+}
+
+
+@pytest.mark.parametrize("entry_point", ENTRY_POINTS)
+async def test_every_entry_point_needs_password_and_code(
+    enrolled: Example, entry_point: str
+) -> None:
+    enter, code = ENTRY_POINTS[entry_point], enrolled.next_code()
+    for text, reason in (
+        (PASSWORD, CODE_REQUIRED),
+        (code, "wrong user or password"),
+        (f"wrong{code}", "wrong user or password"),
+        (PASSWORD + enrolled.code(5), "code is wrong"),
+        (PASSWORD + enrolled.code(-1), "already used"),
+    ):
+        with pytest.raises(XenApiError, match=reason):
+            await enter(enrolled, text)
+    await enter(enrolled, PASSWORD + code)
+
+
+def test_the_list_of_entry_points_is_complete() -> None:
+    """A new message that takes a password, or a new caller of a password check, belongs in ENTRY_POINTS."""
+    taking_passwords = {
+        name
+        for name, (_, message) in message_table().items()
+        if any("pwd" in x.name or "password" in x.name for x in message.parameters)
+    }
+    assert taking_passwords - ENTRY_POINTS.keys() == {"subject.set_password"}
+    checks = {"is_password", "identify", "_identified"}
+    callers = {
+        f"{path.stem}.{function.name}"
+        for path in Path(pool_master.__file__).parent.glob("shell/**/*.py")
+        if any(check in path.read_text() for check in checks)
+        for function in ast.walk(ast.parse(path.read_text()))
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
+        for node in ast.walk(function)
+        if getattr(node, "attr", getattr(node, "id", "")) in checks
+    }
+    assert callers == {
+        *("accounts._hashed", "sessions._identified"),
+        *("sessions.login", "sessions.reauthenticate", "sessions.check_reader"),
+    }
+
+
+async def test_an_enrolment_needs_the_password_and_a_confirmation(pool: Example) -> None:
+    own, other = await pool.log_in("anna", PASSWORD), await pool.log_in("anna", PASSWORD)
+    assert "wrong" in await pool.refusal("session.begin_totp_enrolment", own, "guess")
+    pool.secret = (await pool.call("session.begin_totp_enrolment", own, PASSWORD))["secret"]
+    confirm = "session.confirm_totp_enrolment"
+    assert "INVALID_VALUE" in await pool.refusal(confirm, own, pool.code(5))
+    assert "no enrolment" in await pool.refusal(confirm, other, pool.code())
+    await pool.log_in("anna", PASSWORD)
+    assert "wrong user" in await pool.refused_login("anna", PASSWORD + pool.code())
+
+    await pool.call(confirm, own, pool.code())
+
+    assert await pool.call("subject.get_has_totp", own, ANNA)
+    assert "SESSION_INVALID" in await pool.refusal("VM.get_all", other)
+
+
+async def test_codes_work_once_also_after_a_leader_change(enrolled: Example) -> None:
+    for code in (enrolled.next_code(), enrolled.recovery_codes[0].upper()):
+        await enrolled.log_in("anna", PASSWORD + code)
+        await enrolled.start_leader()
+        assert "already used" in await enrolled.refused_login("anna", PASSWORD + code)
+    await enrolled.log_in("anna", PASSWORD + enrolled.recovery_codes[1])
+
+
+async def test_only_one_of_several_masters_accepts_the_same_code(enrolled: Example) -> None:
+    enrolment = next(filter(None, (x.totp_enrolment for x in enrolled.pool.subjects.values())))
+    for code in (enrolled.next_code(), enrolled.recovery_codes[0]):
+        masters = [TotpStore(enrolled.store.totp, lambda: enrolled.now) for _ in range(3)]
+        attempts = (master.consume(enrolment, code) for master in masters)
+        results = await asyncio.gather(*attempts, return_exceptions=True)
+        assert sum(isinstance(result, int) for result in results) == 1
+
+
+async def test_the_clocks_may_differ_by_one_step(enrolled: Example) -> None:
+    enrolled.now += timedelta(minutes=10)
+    for steps in (-2, 2):
+        refusal = await enrolled.refused_login("anna", PASSWORD + enrolled.code(steps))
+        assert "the master's is 2030-01-01 00:10:00 UTC" in refusal
+    for steps in (-1, 0, 1):
+        await enrolled.log_in("anna", PASSWORD + enrolled.code(steps))
+
+
+async def test_guessing_stays_limited_across_leaders_and_clock_steps(enrolled: Example) -> None:
+    for _ in range(FAILURE_BURST):
+        assert "is wrong" in await enrolled.refused_login("anna", PASSWORD + enrolled.code(9))
+        await enrolled.start_leader()
+    assert "too many" in await enrolled.refused_login("anna", PASSWORD + enrolled.next_code())
+    await enrolled.log_in("anna", PASSWORD + enrolled.recovery_codes[0])
+    enrolled.now += timedelta(seconds=FAILURE_INTERVAL_S)
+    await enrolled.log_in("anna", PASSWORD + enrolled.code())
+    enrolled.now -= timedelta(days=365)
+    refusal = await enrolled.refused_login("anna", PASSWORD + enrolled.code())
+    assert f"in {FAILURE_INTERVAL_S} s" in refusal
+
+
+async def test_a_password_may_end_in_six_digits(pool: Example) -> None:
+    password = "battery staple 204816"
+    await pool.call("subject.set_password", pool.root, ANNA, password)
+    session = await pool.log_in("anna", password)
+    pool.secret = (await pool.call("session.begin_totp_enrolment", session, password))["secret"]
+    await pool.call("session.confirm_totp_enrolment", session, pool.code())
+    await pool.start_leader()
+    assert CODE_REQUIRED in await pool.refused_login("anna", password)
+    await pool.log_in("anna", password + pool.next_code())
+
+
+async def test_the_log_has_the_actors_but_no_secret(enrolled: Example) -> None:
+    await enrolled.log_in("anna", PASSWORD + enrolled.recovery_codes[0])
+    await enrolled.require()
+    await enrolled.call("subject.reset_totp", enrolled.root, ANNA)
+    actors = {type(recorded.event): recorded.actor.name for recorded in enrolled.log}
+    assert actors[sev.SubjectTotpEnrolled] == actors[sev.SubjectRecoveryCodeUsed] == "anna"
+    assert actors[sev.TotpPolicySet] == actors[sev.SubjectTotpReset] == "root"
+    assert enrolled.store.totp is not None
+    stored = await enrolled.store.totp.get(timeout_s=1)
+    for text in (str(msgspec.json.encode([x.event for x in enrolled.log])), str(stored)):
+        assert not [x for x in (enrolled.secret, *enrolled.recovery_codes) if x in text]
+
+
+@pytest.mark.parametrize("store", ["lost", "damaged", "unavailable"])
+async def test_without_its_secret_an_account_is_locked_until_root_resets_it(
+    enrolled: Example, store: str
+) -> None:
+    enrolled.store = empty_store()
+    if store == "damaged" and enrolled.store.totp:
+        await enrolled.store.totp.put(b"\xff{", revision=0, timeout_s=1)
+    if store == "unavailable":
+        enrolled.store = replace(enrolled.store, totp=None)
+    await enrolled.start_leader()
+    advice = "try again" if store == "unavailable" else "vmpool totp reset"
+    assert CODE_REQUIRED in await enrolled.refused_login("anna", PASSWORD)
+    assert advice in await enrolled.refused_login("anna", PASSWORD + enrolled.next_code())
+    await enrolled.call("subject.reset_totp", enrolled.root, ANNA)
+    await enrolled.log_in("anna", PASSWORD)
+
+
+async def test_a_user_who_must_enrol_can_do_nothing_else(pool: Example) -> None:
+    earlier = await pool.log_in("anna", PASSWORD)
+    await pool.require()
+    assert "SESSION_INVALID" in await pool.refusal("VM.get_all", earlier)
+    session = await pool.log_in("anna", PASSWORD)
+    for name in message_table().keys() - ENROLMENT_CALLS - {"session.login_with_password"}:
+        assert ENROLMENT_REQUIRED in await pool.refusal(name, session), name
+    for given in (basic(PASSWORD), HttpCredentials(session=session)):
+        for request in (http_request(pool, given), pool.api.check_reader(given, PEER)):
+            with pytest.raises(XenApiError, match="requires a second factor"):
+                await request
+
+
+@pytest.mark.parametrize("name", ["anna", "scoped"])
+async def test_an_enrolment_lifts_the_restriction_and_cannot_be_undone(
+    pool: Example, name: str
+) -> None:
+    await pool.require()
+    await pool.enrol(name)
+    await pool.call("VM.get_all", pool.session)
+    refusal = await pool.refusal("session.disable_totp", pool.session, PASSWORD + pool.next_code())
+    assert "requires a second factor" in refusal
+    await pool.call("subject.reset_totp", pool.root, f"OpaqueRef:{name}")
+    assert "SESSION_INVALID" in await pool.refusal("VM.get_all", pool.session)
+
+
+async def test_tokens_the_password_file_and_programs_are_exempt(pool: Example) -> None:
+    await pool.call("subject.set_is_program", pool.root, "OpaqueRef:xo", True)
+    await pool.require()
+    exempt = {"root": "secret", "ci": TOKEN, "xo": PASSWORD, "site": PASSWORD}
+    sessions = {name: await pool.log_in(name, password) for name, password in exempt.items()}
+    assert not any(pool.sessions.use(ref).must_enrol_totp for ref in sessions.values())
+    await pool.call("subject.set_is_program", pool.root, "OpaqueRef:xo", False)
+    assert "SESSION_INVALID" in await pool.refusal("VM.get_all", sessions["xo"])
+
+
+async def test_an_administrator_enrols_before_requiring_it(pool: Example) -> None:
+    session = await pool.log_in("anna", PASSWORD)
+    refusal = await pool.refusal("pool.set_totp_required", session, pool.pool.record.ref, True)
+    assert "enrol first" in refusal
+    await pool.enrol()
+    await pool.call("pool.set_totp_required", pool.session, pool.pool.record.ref, True)
+    await pool.call("VM.get_all", pool.session)
+
+
+async def test_it_cannot_be_enabled_while_a_master_is_outdated(pool: Example) -> None:
+    pool.masters["old"] = {"log_format": "3", "log_copy": "behind", "state": "unreachable"}
+    session = await pool.log_in("anna", PASSWORD)
+    assert ": old." in await pool.refusal("session.begin_totp_enrolment", session, PASSWORD)
+    with pytest.raises(XenApiError, match="Update or remove"):
+        await pool.require()
+    pool.masters["old"]["log_copy"] = "none"
+    await pool.require()
+
+
+async def test_a_login_that_overlaps_an_enrolment_is_refused(pool: Example) -> None:
+    login = asyncio.ensure_future(pool.refused_login("anna", PASSWORD))
+    await asyncio.sleep(0)  # The password is being hashed.
+    event = sev.SubjectTotpEnrolled(subject=cast("Any", ANNA), enrolment="other")
+    actor = pool.log[0].actor
+    pool.enqueue(Proposal(lambda _: [event], actor, "id", ""))
+    assert "has just changed" in await login
+
+
+@pytest.mark.parametrize("change", ["require", "enrol"])
+async def test_a_master_that_leads_again_ends_sessions_without_the_factor(
+    pool: Example, change: str
+) -> None:
+    session, former_leader = await pool.log_in("xo", PASSWORD), pool.sessions
+    former_leader.record_subjects(pool.pool)
+    await pool.start_leader()
+    await (pool.require() if change == "require" else pool.enrol("xo"))
+    former_leader.end_outdated(pool.pool)
+    assert former_leader.get(session) is None

@@ -1,0 +1,117 @@
+// Enrolment of a second factor: the password, then the QR code and a confirmation, then the recovery codes.
+
+import { signal, useSignal } from "@preact/signals";
+import { useEffect, useRef } from "preact/hooks";
+import { CODE_REQUIRED, forgetPassword, hasReason, callAs, session, signOut } from "../api/xenapi";
+import { Field, Form, useWork, type Values } from "../form";
+
+/** Whether the user has opened the dialog. */
+export const isEnrolling = signal(false);
+
+function CodeField() {
+  const ref = useRef<HTMLInputElement>(null);
+  useEffect(() => ref.current?.focus(), []);
+  return <label>One-time code or recovery code<input ref={ref} name="code" autocomplete="one-time-code" autocapitalize="none" spellcheck={false} required /></label>;
+}
+
+export const codeIn = (values: Values): string => values.text("code").replace(/\s/g, "");
+
+/** The password of a form with its code appended, as the API expects it. */
+export const withCode = (values: Values, field: string): string => values.text(field) + codeIn(values);
+
+/** Tracks whether the pool has asked for a code. `attempt` resolves to undefined when it does so. */
+export function useCodePrompt() {
+  const isNeeded = useSignal(false);
+
+  async function attempt<T>(work: Promise<T>): Promise<T | undefined> {
+    try {
+      return await work;
+    } catch (error) {
+      if (isNeeded.peek() || !hasReason(error, CODE_REQUIRED)) throw error;
+      isNeeded.value = true;
+      return undefined;
+    }
+  }
+
+  return { attempt, field: isNeeded.value && <CodeField /> };
+}
+
+/** `sessionRef` is the session to enrol in. `begun` is given if the enrolment has already begun. */
+export function EnrolSteps({ sessionRef, begun, onEnd, onCancel }: { sessionRef: string; begun?: Secret; onEnd: () => void; onCancel: () => void }) {
+  const { carryOut, isBusy, problem } = useWork();
+  const prompt = useCodePrompt();
+  const secret = useSignal(begun);
+  const codes = useSignal<string[]>([]);
+
+  async function begin(values: Values) {
+    secret.value = await prompt.attempt(callAs<Secret>(sessionRef, "session.begin_totp_enrolment", withCode(values, "password")));
+  }
+
+  async function confirm(values: Values) {
+    codes.value = await callAs<string[]>(sessionRef, "session.confirm_totp_enrolment", values.text("confirmation").replace(/\s/g, ""));
+    forgetPassword();
+  }
+
+  async function disable(values: Values) {
+    const done = callAs(sessionRef, "session.disable_totp", withCode(values, "password")).then(() => true);
+    if (await prompt.attempt(done)) await signOut().then(() => location.reload());
+  }
+
+  const buttons = (verb: string) => (
+    <div class="buttons">
+      <button type="button" onClick={onCancel}>Cancel</button>
+      <button class="primary" disabled={isBusy}>{verb}</button>
+      {!secret.value && prompt.field && <button class="harsh" name="disable" value="yes" disabled={isBusy}>Disable</button>}
+    </div>
+  );
+  const title = <h2 id="enrol-title">Two-factor authentication</h2>;
+  if (codes.value.length > 0) {
+    return (
+      <Form key="codes" onSend={onEnd}>
+        {title}
+        <p>Store these recovery codes in a safe place. Each works once in place of a one-time code. They are shown only now.</p>
+        <pre aria-label="Recovery codes" role="group">{codes.value.join("\n")}</pre>
+        <button class="primary" autofocus>Done</button>
+      </Form>
+    );
+  }
+  if (secret.value) {
+    return (
+      <Form key="confirm" onSend={(values) => carryOut(confirm(values))}>
+        {title}
+        <p>{begun && "This pool requires a second factor. "}Scan the QR code with an authenticator app, or type the secret into it.</p>
+        <p><img src={secret.value.qr_code} alt="QR code of the secret" /></p>
+        <Field label="Secret" readOnly value={secret.value.secret} />
+        <Field label="Code from the app" name="confirmation" inputMode="numeric" autocomplete="one-time-code" required autofocus />
+        {problem}
+        {buttons("Confirm")}
+      </Form>
+    );
+  }
+  return (
+    <Form key="begin" onSend={(values) => carryOut(values.has("disable") ? disable(values) : begin(values))}>
+      {title}
+      <p>{prompt.field ? "You have a second factor. Continue to replace it, or disable it." : "Enter your password to set up an authenticator app."}</p>
+      <Field label="Your password" name="password" type="password" autocomplete="current-password" required autofocus />
+      {prompt.field}
+      {problem}
+      {buttons("Continue")}
+    </Form>
+  );
+}
+
+export interface Secret {
+  secret: string;
+  qr_code: string;
+}
+
+export function EnrolDialog() {
+  const dialog = useRef<HTMLDialogElement>(null);
+  const close = () => void (isEnrolling.value = false);
+  useEffect(() => dialog.current?.showModal(), []);
+  return (
+    <dialog ref={dialog} aria-labelledby="enrol-title" onClose={close}>
+      <EnrolSteps sessionRef={session.value} onEnd={close} onCancel={close} />
+    </dialog>
+  );
+}
