@@ -44,3 +44,16 @@ def default_sr(client: PoolClient) -> str:
     if sr == NULL:
         raise Refused(["DEFAULT_SR_NOT_FOUND", sr])
     return sr
+
+
+def snapshots_of(client: PoolClient, vm: str) -> list[dict[str, Any]]:
+    """Return the records of a VM's snapshots, the newest first, with their references as `ref`."""
+    found = []
+    for ref in client.call("VM.get_snapshots", vm):
+        try:
+            found.append({**client.call("VM.get_record", ref), "ref": ref})
+        except Refused as error:
+            # Retention may delete a snapshot between the two calls.
+            if error.code != "HANDLE_INVALID":
+                raise
+    return found[::-1]  # The pool lists them in order of creation; their dates may be wrong.

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
+from cli.disks.lookup import snapshots_of
 from client.errors import Failed, Refused
 from client.output.dates import iso_of
 from client.output.progress import carry_out
@@ -113,19 +114,6 @@ def described(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
         networks={x["network"]: client.call("network.get_record", x["network"]) for x in vifs},
         vtpm=next((client.call("VTPM.get_contents", ref) for ref in record["VTPMs"]), None),
     )
-
-
-def snapshots_of(client: PoolClient, vm: str) -> list[Record]:
-    """Return the records of a VM's snapshots, the newest first, with their references as `ref`."""
-    found = []
-    for ref in client.call("VM.get_snapshots", vm):
-        try:
-            found.append({**client.call("VM.get_record", ref), "ref": ref})
-        except Refused as error:
-            # Retention may delete a snapshot between the two calls.
-            if error.code != "HANDLE_INVALID":
-                raise
-    return found[::-1]  # The pool lists them in order of creation; their dates may be wrong.
 
 
 def named(client: PoolClient, vm: str, *labels: str) -> list[str]:

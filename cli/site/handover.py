@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from cli.disks.contents import destroy_with_disks
-from cli.engine.snapshots import snapshots_of
+from cli.disks.lookup import snapshots_of
 from cli.site.clocks import iso, time_of
 from cli.site.copying import SiteReplica, hold, replicas_of
 from cli.vm.site_orders import MOVES

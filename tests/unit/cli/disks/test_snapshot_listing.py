@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 from typing import Any, cast
 
-from cli.engine.snapshots import snapshots_of
+from cli.disks.lookup import snapshots_of
 from client.errors import Refused
 from client.pool_client import PoolClient
 
