@@ -22,6 +22,7 @@ ROUNDS: Final = 3
 ROUND_S: Final = 0.5
 _ALL, _ARP, _IPV6, _EXPERIMENTAL = 0x0003, 0x0806, 0x86DD, 0x88B5
 _ICMPV6, _SOLICITATION, _ADVERTISEMENT = 58, 135, 136
+_ARP_REPLY: Final = b"\0\2"
 _BROADCAST: Final = b"\xff" * 6
 _FRAME_BYTES_MAX: Final = 128
 _SO_ATTACH_FILTER: Final = 26
@@ -132,7 +133,7 @@ def _request(mac: bytes, address: Ip) -> bytes:
 
 def _claimed_address(frame: bytes) -> Ip | None:
     kind = int.from_bytes(frame[12:14], "big")
-    if kind == _ARP and len(frame) >= 32:
+    if kind == _ARP and len(frame) >= 32 and frame[20:22] == _ARP_REPLY:
         return IPv4Address(frame[28:32])
     if kind == _IPV6 and len(frame) >= 78 and frame[54] == _ADVERTISEMENT:
         return IPv6Address(frame[62:78])
