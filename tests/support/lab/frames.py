@@ -112,7 +112,7 @@ def passing(
     Each frame is recognized by a random multicast destination. A harmless last frame ends the wait.
     """
     marks = {b"\3" + secrets.token_bytes(5): name for name in frames}
-    last = frame(0x88B6, secrets.token_bytes(46))
+    last = frame(0x88B6, secrets.token_bytes(46), source="02:00:00:00:00:67")
     for mark, name in marks.items():
         send(mark + frames[name][6:])
     send(last)
