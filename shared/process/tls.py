@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import ssl
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -102,23 +103,31 @@ class TlsSettings:
         files = [Path(self.certificate)]
         if self.authority:
             files += [Path(self.authority), self._revoked]
-        seen = [_changed(file) for file in files]
+        seen: list[int] = []
+        # The files may have been replaced since the contexts were created.
+        with contextlib.suppress(OSError):
+            now = [_changed(file) for file in files]
+            self._load_into(contexts)
+            seen = now
         while True:
             await asyncio.sleep(look_s)
             if (now := [_changed(file) for file in files]) == seen:
                 continue
             try:
-                for context in contexts:
-                    context.load_cert_chain(self.certificate, self.key)
-                    if context.verify_mode is ssl.CERT_REQUIRED:
-                        context.load_verify_locations(self.authority)
-                        self._refuse_revoked(context)
+                self._load_into(contexts)
             except OSError as error:  # its key may not be there yet
                 log.warning("tls.not_renewed", certificate=self.certificate, error=str(error))
             else:
                 seen = now
                 log.info("tls.renewed", certificate=self.certificate)
                 self.warn()
+
+    def _load_into(self, contexts: Iterable[ssl.SSLContext]) -> None:
+        for context in contexts:
+            context.load_cert_chain(self.certificate, self.key)
+            if context.verify_mode is ssl.CERT_REQUIRED:
+                context.load_verify_locations(self.authority)
+                self._refuse_revoked(context)
 
 
 class _ReloadingContext(ssl.SSLContext):

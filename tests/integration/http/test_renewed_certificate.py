@@ -72,6 +72,24 @@ async def test_who_is_connected_stays_so_and_who_comes_sees_the_new_certificate(
         following.cancel()
 
 
+async def test_a_certificate_that_is_replaced_during_startup_is_loaded(tmp_path: Path) -> None:
+    """An update replaces the keys just after it has restarted the services."""
+    files, later = (kept_or_self_signed(tmp_path / name, ["x"]) for name in ("now", "later"))
+    tls = server_context(files)
+    settings = TlsSettings(certificate=str(files.certificate), key=str(files.key))
+    app = make_app(FakeApi(), LIMITS, registry=CollectorRegistry())
+    async with running_http(app, [TcpListener(host=LOOPBACK, tls=tls)], LIMITS) as server:
+        old = await asyncio.to_thread(shown_now, server.port)
+        shutil.copyfile(later.key, files.key)
+        shutil.copyfile(later.certificate, files.certificate)
+
+        following = asyncio.create_task(settings.follow(tls))
+        await asyncio.sleep(0)
+
+        assert await asyncio.to_thread(shown_now, server.port) != old
+        following.cancel()
+
+
 async def test_the_pool_shows_the_certificate_that_its_api_shows(tmp_path: Path) -> None:
     now, later = (kept_or_self_signed(tmp_path / name, ["x"]) for name in ("now", "later"))
     shown = [now]
