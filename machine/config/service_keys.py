@@ -103,13 +103,14 @@ def keys_to_certify(
 ) -> dict[Service, str]:
     """Return the private keys for the machine's next certificates; none if no certificate is due.
 
-    All certificates are renewed together. A key is kept unless its certificate is revoked, or
-    QEMU's user may have read it.
+    All certificates are renewed together. A key is kept unless its certificate is revoked, the
+    masters have no record of it, or QEMU's user may have read it.
     """
     services, revoked = services_of(plan, machine), revoked_in(plan.revocations)
+    is_usable = has_service_keys(held) and not _is_forgotten(held, plan, machine.uuid)
     kept = {
         service: pair
-        for service, pair in (held if has_service_keys(held) else {}).items()
+        for service, pair in (held if is_usable else {}).items()
         if serial_of(pair.certificate) not in revoked
     }
     if all(
@@ -119,6 +120,18 @@ def keys_to_certify(
     ):
         return {}
     return {each: kept[each].key if each in kept else new_key().decode() for each in services}
+
+
+def _is_forgotten(held: ServiceKeys, plan: Plan, uuid: str) -> bool:
+    """Return whether the masters were restored from a backup that predates the machine's keys.
+
+    They could not revoke these keys, and libvirt would accept QEMU's certificate. A master that has
+    only missed the latest renewal does not count, nor does a master of version 0.1.0.
+    """
+    machine = plan.member(uuid)
+    if machine is None or machine.qemu_serials or not plan.libvirt_revocations:
+        return False
+    return serial_of(held[Service.QEMU].certificate) not in machine.serials
 
 
 def new_keys(agent_key: bytes) -> dict[Service, str]:

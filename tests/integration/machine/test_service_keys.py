@@ -230,6 +230,24 @@ def test_a_key_that_qemu_gets_again_is_replaced_again(pool: OldPool, cause: str)
     assert revoked.isdisjoint(serial_of(each.certificate) for each in keys.values())
 
 
+def test_a_host_gets_revocable_keys_after_the_master_is_restored_from_before_the_update(
+    pool: OldPool,
+) -> None:
+    backup = pool.plan
+    pool.run("n1", "n2", "n1")
+    unknown = {each.key for each in read_keys(pool.folder / "n2").values()}
+
+    PlanStore(pool.folder / "n1").change(lambda _: backup)
+    pool.run("n1", "n2", "n1", "n2")
+
+    keys, plan = read_keys(pool.folder / "n2"), pool.plan
+    assert serial_of(keys[Service.QEMU].certificate) in revoked_in(plan.libvirt_revocations)
+    removed = revoked_in(revoke(plan, plan.machines[1]).revocations)
+    assert {serial_of(each.certificate) for each in keys.values()} <= removed
+    assert unknown.isdisjoint(each.key for each in keys.values())
+    assert len(plan.machines[1].qemu_serials) == 1
+
+
 def test_a_crash_at_any_write_leaves_usable_keys_without_a_master(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
