@@ -37,6 +37,11 @@ sed -i 's/^LOGIN_TIMEOUT.*/LOGIN_TIMEOUT 0/' /etc/login.defs
 useradd --create-home --shell /bin/sh ada
 echo ada:secret | chpasswd
 """
+IN_SANDBOX = """
+import os, sys
+from cli.backup.sandbox import sandboxed
+os.execvp("env", sandboxed(("sh", "-c", sys.argv[1]), {}))
+"""
 
 
 @pytest.fixture(scope="module")
@@ -191,6 +196,17 @@ def test_the_doctor_warns_of_unconfined_guests(machines: list[BootedMachine]) ->
     """libvirt cannot use AppArmor on these machines, which share one kernel."""
     found = json.loads(machines[0].run("doctor", "--json").stdout)
     assert [each["level"] for each in found if "guests run unconfined" in each["text"]] == ["open"]
+
+
+def test_the_sandbox_of_file_restore_cannot_read_the_key_of_the_ca(
+    machines: list[BootedMachine],
+) -> None:
+    master = machines[0]
+    master.install_packages("bubblewrap")
+    master.command("test", "-s", "/etc/vmpool/plan.json")
+    seen = master.command("/opt/vmpool/.venv/bin/python", "-c", IN_SANDBOX, "id -u; ls /etc /var")
+    user = master.command("id", "-u", "vmpool-restore")
+    assert seen.split() == [user.strip(), "/etc:", "ld.so.cache", "/var:", "tmp"]
 
 
 def test_a_machine_that_leaves_is_as_it_was_before(machines: list[BootedMachine]) -> None:
