@@ -31,6 +31,7 @@ STORAGE: Final = ("primary", "secondary", "backups")
 STORAGE_SIZE: Final = 1024 * MIB
 INITIAL_SIZE: Final = 4 * MIB
 DISK_SIZE_MAX: Final = 8 * MIB
+EVENTS_SHOWN: Final = 150
 SNAPSHOTS_KEPT: Final = 2
 BACKUPS_KEPT: Final = {"daily": 3, "weekly": 2, "monthly": 2}
 
@@ -194,7 +195,25 @@ class Workload:
                 and all(self._is_replicated(name, has_fault=has_fault) for name in REPLICATED)
             )
 
-        until(partial(self._poll, is_idle), what="the pool is idle")
+        try:
+            until(partial(self._poll, is_idle), what="the pool is idle")
+        except AssertionError as error:
+            error.add_note(self._describe_activity())
+            raise
+
+    def _describe_activity(self) -> str:
+        """Return the pending tasks, the state of replication, and the latest events."""
+        xenapi = self.xenapi
+        tasks = xenapi.task.get_all_records_where('field "status" = "pending"').values()
+        return "\n".join(
+            (
+                f"pending tasks: {[*tasks]}",
+                f"hosts live: {[x['live'] for x in xenapi.host_metrics.get_all_records().values()]}",
+                *(f"{x}: {xenapi.VM.get_replication(self.vms[x])}" for x in REPLICATED),
+                f"VMs: {[x['name_label'] for x in xenapi.VM.get_all_records().values()]}",
+                *self.cli("events", "--after=0", "--all", "--json").splitlines()[-EVENTS_SHOWN:],
+            )
+        )
 
     def _is_replicated(self, name: str, *, has_fault: bool) -> bool:
         xenapi, vm = self.xenapi, self.vms[name]
