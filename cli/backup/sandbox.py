@@ -24,12 +24,15 @@ from typing import Final
 from cli.backup import file_reader
 from client.errors import Failed
 from shared.process.confined import MEMORY_BYTES_MAX
+from shared.process.programs import failure_of
 
 # The installation creates the first user. The second serves machines without an installation.
 USERS: Final = ("vmpool-restore", "nobody")
 # Holds directory listings, and the blocks that the replay of a journal writes.
 SCRATCH_BYTES_MAX: Final = 1 << 30
 BUILD_TIMEOUT_S: Final = 900.0
+PROBE_TIMEOUT_S: Final = 60.0
+_NAMESPACES: Final = ("--unshare-pid", "--unshare-ipc", "--unshare-net", "--unshare-uts")
 _SYSTEM_PATHS: Final = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc/ld.so.cache")
 _SCRATCH: Final = "/tmp"  # noqa: S108 - inside the sandbox
 _KVM: Final = Path("/dev/kvm")
@@ -66,10 +69,9 @@ def sandboxed(command: Sequence[str], files: dict[str, Path]) -> list[str]:
         files: Additional read-only files, by their paths inside the sandbox.
 
     Raises:
-        Failed: bubblewrap is not installed.
+        Failed: bubblewrap is not installed, or does not work here.
     """
-    if (bubblewrap := shutil.which("bwrap")) is None:
-        raise Failed(f"cannot start the helper VM: there is no sandbox for it. {_INSTALL}")
+    bubblewrap = find_bubblewrap()
     return [
         # The environment may contain the keys of an S3 bucket.
         *("env", "--ignore-environment", *_environment()),
@@ -77,12 +79,29 @@ def sandboxed(command: Sequence[str], files: dict[str, Path]) -> list[str]:
         # The kernel's OOM killer must prefer the helper VM to the host's guests.
         *("choom", "--adjust", "500", "--"),
         *(bubblewrap, "--die-with-parent", "--new-session", "--chdir", "/"),
-        *("--unshare-pid", "--unshare-ipc", "--unshare-net", "--unshare-uts"),
+        *_NAMESPACES,
         *_mount_options(files),
         "--",
         *_drop_privileges(),
         *command,
     ]
+
+
+def find_bubblewrap() -> str:
+    """Return the path of bubblewrap, after checking that it may create namespaces.
+
+    Raises:
+        Failed: It is not installed, or the system does not permit its namespaces.
+    """
+    if (bubblewrap := shutil.which("bwrap")) is None:
+        raise Failed(f"cannot start the helper VM: there is no sandbox for it. {_INSTALL}")
+    probe = (bubblewrap, *_NAMESPACES, "--ro-bind", "/", "/", "--proc", "/proc", "/bin/true")
+    if reason := failure_of(probe, timeout_s=PROBE_TIMEOUT_S):
+        raise Failed(
+            f"cannot start the helper VM: its sandbox cannot be created ({reason})."
+            " Run the command as root, and not in an unprivileged container."
+        )
+    return bubblewrap
 
 
 def private_directory(directory: Path) -> Path:

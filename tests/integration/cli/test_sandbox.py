@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import socket
 import subprocess
 from pathlib import Path
@@ -12,6 +11,7 @@ import pytest
 
 from cli.backup.sandbox import SCRATCH_BYTES_MAX, sandboxed
 from client.errors import Failed
+from tests.support.linux.small_guest import require_sandbox
 
 ATTACKER: Final = """
 import json, os, socket, sys
@@ -40,8 +40,8 @@ json.dump({
 """
 
 
-@pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed")
 def test_the_sandbox_hides_files_networks_processes_and_secrets(tmp_path: Path) -> None:
+    require_sandbox()
     given = tmp_path / "given"
     given.touch()
     given.chmod(0o666)
@@ -67,4 +67,14 @@ def test_the_sandbox_hides_files_networks_processes_and_secrets(tmp_path: Path) 
 def test_no_helper_vm_starts_without_the_sandbox(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")
     with pytest.raises(Failed, match="Install the packages python3-guestfs and bubblewrap"):
+        sandboxed(("true",), {})
+
+
+def test_the_error_names_a_system_that_forbids_namespaces(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "bwrap").write_text("#!/bin/sh\necho bwrap: Operation not permitted >&2; exit 1")
+    (tmp_path / "bwrap").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(Failed, match=r"Operation not permitted.*unprivileged container"):
         sandboxed(("true",), {})

@@ -8,6 +8,8 @@ from typing import Final
 
 import pytest
 
+from cli.backup.sandbox import find_bubblewrap
+from client.errors import Failed
 from tests.support.linux.image import LinuxUnavailable, kernel_packages, unpack
 
 SPARSE_BYTES: Final = 12 << 20
@@ -29,11 +31,20 @@ set_inode_field huge size 0x10000000000
 """
 
 
+def require_sandbox() -> None:
+    """Skip the test where bubblewrap is missing or has no permission, as in most containers."""
+    try:
+        find_bubblewrap()
+    except Failed as error:
+        pytest.skip(str(error))
+
+
 def allow_small_guest(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Give it a kernel, as machines have one that are no containers; skip the test where that cannot be."""
     has_module = ["/usr/bin/python3", "-c", "import guestfs"]
     if subprocess.run(has_module, check=False, capture_output=True).returncode:
         pytest.skip("there is no libguestfs")
+    require_sandbox()
     # Tests run where KVM may be announced, and not work.
     monkeypatch.setenv("LIBGUESTFS_BACKEND_SETTINGS", "force_tcg")
     if [*Path("/boot").glob("vmlinuz-*")]:
