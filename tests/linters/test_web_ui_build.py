@@ -1,6 +1,7 @@
 """The committed web UI is exactly what its sources and its locked dependencies produce."""
 
 import os
+import re
 import shutil
 from pathlib import Path
 from typing import Final
@@ -11,6 +12,9 @@ from shared.process.programs import ran
 
 ROOT: Final = Path(__file__).parents[2]
 BUILD_TIMEOUT_S: Final = 600.0
+UNREACHABLE: Final = re.compile(
+    r"code (ECONN\w+|ENOTFOUND|EAI_AGAIN|ETIMEDOUT|E(NET|HOST)UNREACH|E40[137]|E50\d)\b"
+)
 
 
 def read_files(directory: Path) -> dict[Path, bytes]:
@@ -22,6 +26,8 @@ def read_files(directory: Path) -> dict[Path, bytes]:
 def test_a_new_build_of_the_web_ui_equals_the_committed_build(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "ui", tmp_path / "ui", ignore=shutil.ignore_patterns("node_modules"))
     done = ran([tmp_path / "ui/build.sh"], timeout_s=BUILD_TIMEOUT_S)
+    if done.returncode and not os.environ.get("CI") and (code := UNREACHABLE.search(done.stderr)):
+        pytest.skip(f"the npm registry is not reachable: {code[1]}")
     assert done.returncode == 0, done.stdout + done.stderr
 
     built, committed = (read_files(root / "pool_master/ui") for root in (tmp_path, ROOT))
