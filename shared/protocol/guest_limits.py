@@ -52,6 +52,9 @@ VARIABLE_REPORTS: Final = RateLimit(burst=16, interval_s=3_600.0)
 REBOOT_REPORTS: Final = RateLimit(burst=10, interval_s=600.0)
 # Automatic restarts after the guest has crashed or has ended its domain.
 RESTARTS: Final = RateLimit(burst=10, interval_s=600.0)
+# The reasons in the log for such a restart if it has to wait.
+RATE_LIMITED: Final = "its guest stops so often that its restarts are rate-limited"
+CRASHED: Final = "it crashed"
 
 
 def sanitize(sight: GuestSight) -> GuestSight:

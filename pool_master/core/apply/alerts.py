@@ -43,6 +43,7 @@ from pool_master.core.state.storage import StorageOperationRecord, StorageTask, 
 from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import moment_from_us
+from shared.protocol.guest_limits import CRASHED, RATE_LIMITED
 from shared.protocol.messages import VTPM_STATE
 from shared.protocol.time_zones import format_time
 from shared.xenapi.enums import MessageClass, PowerState
@@ -224,8 +225,14 @@ def _started(pool: Pool, event: ev.VmStarted) -> Raised:
     owed = pool.restarts.get(vm.ref)
     if owed is not None and owed.tries:
         text = f"was started again {where}: {owed.reason}"
-        return _of_vm(pool, vm.ref, "VM_STARTED", INFORMATION, text)
-    return _of_vm(pool, vm.ref, "VM_STARTED", INFORMATION, f"was started {where}")
+        is_by_guest = owed.reason.startswith((RATE_LIMITED, CRASHED))
+    else:
+        text = f"was started {where}"
+        # A host causes a start only by its report that the guest has stopped.
+        tasks = (pool.tasks.get(task) for task in vm.current_operations)
+        is_by_guest = any(task and task.owner.kind is ev.ActorKind.HOST for task in tasks)
+    told = _of_vm(pool, vm.ref, "VM_STARTED", INFORMATION, text)
+    return told._replace(about=GUEST, is_by_guest=True) if is_by_guest else told
 
 
 def _halted(pool: Pool, event: ev.VmHalted) -> Raised:
@@ -236,7 +243,9 @@ def _halted(pool: Pool, event: ev.VmHalted) -> Raised:
         return _of_guest(pool, vm.ref, "VM_CRASHED", 2, f"is halted: {event.reason}")
     # With its host, which is just coming back: nobody has wanted that.
     priority = INFORMATION if pool.is_reachable(vm.resident_on) else 4
-    return _of_vm(pool, vm.ref, "VM_SHUTDOWN", priority, f"is halted: {event.reason}")
+    told = _of_vm(pool, vm.ref, "VM_SHUTDOWN", priority, f"is halted: {event.reason}")
+    is_by_guest = priority == INFORMATION and event.incarnation_left and not vm.current_operations
+    return told._replace(about=GUEST, is_by_guest=True) if is_by_guest else told
 
 
 def _paused(pool: Pool, event: ev.VmPaused) -> Raised:

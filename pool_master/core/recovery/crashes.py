@@ -29,7 +29,7 @@ from pool_master.core.vm.operations import accept, advanced
 from pool_master.core.vm.saga import Answer, Saga, failed_with_host
 from pool_master.core.vm.shutdown import end_domain
 from shared.protocol.codec import moment_to_us
-from shared.protocol.guest_limits import RESTARTS
+from shared.protocol.guest_limits import CRASHED, RATE_LIMITED, RESTARTS
 from shared.protocol.messages import (
     CommandFailed,
     CommandSucceeded,
@@ -92,10 +92,13 @@ def _again(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
     permitted_us = _restart_permitted_us(vm)
     if permitted_us <= moment_to_us(context.now):
         return [start_again(vm, vm.resident_on, context)]
-    reason = "its guest stops so often that its restarts are rate-limited"
     return [
         ev.VmRestartDue(
-            vm=vm.ref, reason=reason, host=vm.resident_on, not_before_us=permitted_us, is_owed=True
+            vm=vm.ref,
+            reason=RATE_LIMITED,
+            host=vm.resident_on,
+            not_before_us=permitted_us,
+            is_owed=True,
         )
     ]
 
@@ -246,4 +249,4 @@ def crash_due(pool: Pool, vm: Vm) -> list[ev.Event]:
         return []
     again_us = moment_to_us(vm.booted_at + timedelta(seconds=CRASH_LOOP_S))
     again_us = max(again_us, _restart_permitted_us(vm))
-    return [ev.VmRestartDue(vm=vm.ref, reason="it crashed", not_before_us=again_us)]
+    return [ev.VmRestartDue(vm=vm.ref, reason=CRASHED, not_before_us=again_us)]

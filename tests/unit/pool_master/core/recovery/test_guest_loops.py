@@ -16,7 +16,7 @@ from shared.protocol.guest_limits import RESTARTS
 from shared.protocol.messages import DomainChange, DomainState
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit, PowerState
 from tests.support.controllers import alerts, settle
-from tests.support.facts import VM, VM_UUID, a_pool, elected, running, seen, vm_started
+from tests.support.facts import VM, VM_UUID, a_pool, elected, host_uuid, running, seen, vm_started
 from tests.support.spec import Example, given
 from tests.unit.pool_master.core.recovery.test_crash_dumps import (
     DESTROY,
@@ -60,7 +60,8 @@ def test_restarts_are_rate_limited_and_every_halt_is_recorded(
     for _ in range(30):
         ended = seen(DomainState.SHUTOFF, incarnation=example.vm().incarnation, domid=-1)
         example.after(uptime_s)
-        example.when_host_says(says.DomainChanged(change=change, observation=ended)).then_so()
+        outcome = example.when_host_says(says.DomainChanged(change=change, observation=ended))
+        example.record(outcome.events, actor=ev.Actor(ev.ActorKind.HOST, host_uuid(1)))
         assert example.vm().power_state is PowerState.HALTED
         for _ in range(25):
             settle(example, decide_restarts)
@@ -73,6 +74,9 @@ def test_restarts_are_rate_limited_and_every_halt_is_recorded(
         settle(example, decide_restarts)
     assert (example.now_us - began) / 1e6 >= (30 - RESTARTS.burst - 1) * RESTARTS.interval_s
     assert len(alerts(example, "VM_CRASHED")) <= GUEST_ALERTS_MAX
+    assert len(alerts(example, "VM_SHUTDOWN")) <= GUEST_ALERTS_MAX
+    # One more is from the first start, which a user has requested.
+    assert len(alerts(example, "VM_STARTED")) <= GUEST_ALERTS_MAX + 1
 
 
 @pytest.mark.parametrize(
