@@ -29,6 +29,7 @@ from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task
 from shared.protocol.codec import encode
+from shared.protocol.quotas import owner_of
 from shared.xenapi.errors import ValueNotSupported
 
 # A setting that is no longer, such as a name or a switch, takes another one's place, and adds nothing to speak of.
@@ -115,10 +116,11 @@ def _check_tasks(pool: Pool, user: str, *, is_clients_own: bool) -> None:
     most = CLIENTS_TASKS_MAX if is_clients_own else TASKS_MAX
     if len(pool.tasks) < most:
         return
+    owner = owner_of(user)
     own = sum(
         1
         for task in pool.tasks.values()
-        if task.owner.name == user and not task.is_finished
+        if not task.is_finished and owner_of(task.owner.name) == owner
         if task.is_clients_own or not is_clients_own
     )
     _check_count("tasks", own, most)

@@ -8,6 +8,7 @@ from typing import Final
 
 from pool_master.core.apply.begun_task import Accepted
 from pool_master.core.log.events import Actor, ActorKind, Event
+from shared.protocol.quotas import owner_of
 from shared.xenapi.errors import OperationNotAllowed
 
 # A busy pool writes 2.5 GB in a year. To import a VM takes 10 KB.
@@ -30,7 +31,7 @@ class Allowances:
         """
         if actor.kind is not ActorKind.USER or not actor.address or not events:
             return
-        key = actor.name, any(isinstance(event, Accepted) for event in events)
+        key = owner_of(actor.name), any(isinstance(event, Accepted) for event in events)
         left, then = self._left.pop(key, (AT_ONCE_BYTES, now))
         left = min(AT_ONCE_BYTES, left + (now - then) * BYTES_PER_S)
         is_allowed = size <= left

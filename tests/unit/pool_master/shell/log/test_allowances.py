@@ -34,6 +34,14 @@ def test_who_has_written_too_much_waits_and_can_still_stop_a_vm() -> None:
     allowances.take(BOB, made, half, 1_801.0)
 
 
+def test_all_spellings_of_a_directory_user_share_one_allowance() -> None:
+    allowances = Allowances()
+    allowances.take(BOB, [vm_created()], AT_ONCE_BYTES, 0.0)
+    respelled = ev.Actor(ev.ActorKind.USER, "Bob ", address=BOB.address)
+    with pytest.raises(OperationNotAllowed):
+        allowances.take(respelled, [vm_created()], 1, 0.0)
+
+
 def test_a_long_rest_gives_no_more_than_is_allowed_at_once() -> None:
     allowances = Allowances()
     allowances.take(BOB, [vm_created()], 1, 0.0)
