@@ -2,7 +2,7 @@
 
 An idle timeout does not detect that, because a single byte resets it. Instead, a transfer has a time
 budget. Waiting for the peer uses the budget up, and each byte adds to it, up to the grace period. A
-peer that averages BYTES_PER_S_MIN may therefore pause for the grace period, and a slower one runs
+peer that averages the minimum rate may therefore pause for the grace period, and a slower one runs
 out of time.
 """
 
@@ -10,16 +10,20 @@ from typing import Final
 
 # 8 kbit/s. At this rate, 1 GiB takes 12 days.
 BYTES_PER_S_MIN: Final = 1_024
+# For uploads, which can be a running export of XenServer. While that skips zeros in a disk, it sends
+# only an empty block with its checksum every 5 seconds, which is 1536 bytes.
+UPLOAD_BYTES_PER_S_MIN: Final = 128
 
 
 class ProgressBudget:
     """The time for which one transfer may still wait for its peer."""
 
-    def __init__(self, grace_period_s: float) -> None:
+    def __init__(self, grace_period_s: float, *, bytes_per_s_min: int = BYTES_PER_S_MIN) -> None:
+        self._bytes_per_s_min = bytes_per_s_min
         self._grace_period_s = grace_period_s
         self.remaining_s = grace_period_s
 
     def record(self, byte_count: int, *, waited_s: float) -> None:
         """Record that the peer took `waited_s` to move these bytes."""
-        earned_s = byte_count / BYTES_PER_S_MIN
+        earned_s = byte_count / self._bytes_per_s_min
         self.remaining_s = min(self._grace_period_s, self.remaining_s + earned_s - waited_s)

@@ -18,7 +18,7 @@ from starlette.types import Receive
 
 from pool_master.shell.http.responses import plain, refusal
 from shared.process.event_loop import loop_time
-from shared.process.progress import ProgressBudget
+from shared.process.progress import UPLOAD_BYTES_PER_S_MIN, ProgressBudget
 from shared.protocol.transfer import UNKNOWN_BYTES
 from shared.xenapi.errors import VdiIoError
 
@@ -42,7 +42,8 @@ async def body_of(receive: Receive) -> AsyncIterator[bytes]:
     Raises:
         ClientLeft: it has not arrived completely.
     """
-    has_more, budget = True, ProgressBudget(STALLED_S_MAX)
+    has_more = True
+    budget = ProgressBudget(STALLED_S_MAX, bytes_per_s_min=UPLOAD_BYTES_PER_S_MIN)
     while has_more:
         began = loop_time()
         try:

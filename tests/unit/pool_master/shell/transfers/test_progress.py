@@ -67,3 +67,10 @@ async def test_a_trickle_is_aborted_and_16_kbit_per_second_are_not(
     await asyncio.wait_for(transfer(1), 1_500.0)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(transfer(int(2_048 * PAUSE_S)), DURATION_S)
+
+
+@virtual
+async def test_an_upload_survives_while_xenserver_exports_an_empty_part_of_a_disk() -> None:
+    """XenServer then sends three tar blocks every 5 seconds."""
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(upload(int(3 * 512 * PAUSE_S / 5)), DURATION_S)
