@@ -24,6 +24,7 @@ from host_agent.shell.arrivals.foreign import NO_FOREIGN, ForeignAuthorities
 from host_agent.shell.commands.carries_out import Host, Leaving
 from host_agent.shell.commands.post_install import PostInstallScripts
 from host_agent.shell.commands.runner import CommandRunner
+from host_agent.shell.commands.start_slots import StartSlots
 from host_agent.shell.commands.vm_queues import VmQueues
 from host_agent.shell.images.image_map import QEMU_IMAGES
 from host_agent.shell.lease.loop import LeaseKeeper
@@ -283,7 +284,7 @@ class Agent:
             losses=self.lease.losses,
             lease_left_s=self.lease.write_time_left_s,
             on_progress=self._on_progress,
-            starts=anyio.CapacityLimiter(config.starts_max),
+            starts=StartSlots(config.starts_max),
             storage=storage,
             scripts=PostInstallScripts(config.postinstall_folder, s_max=config.postinstall_s_max),
             report_variables=self._report_efi_variables,

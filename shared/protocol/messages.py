@@ -42,6 +42,7 @@ from shared.protocol.migration import MoveDisk as MoveDisk
 from shared.protocol.migration import SettleMigration as SettleMigration
 from shared.protocol.power import MachineStops as MachineStops
 from shared.protocol.power import StopMachine as StopMachine
+from shared.protocol.quotas import POOL
 from shared.protocol.storage import (
     ConfiguredStorage,
     DiskConfig,
@@ -282,6 +283,7 @@ class HostCommand(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     `command_id` is derived from the task and its step, so it is the same at every delivery and under every leader.
     `host_epoch` counts how often the host was declared lost; the host must not run commands from before the last time.
+    `owner` is the user against whose quota the host counts the command (quotas.py).
     """
 
     command_id: str
@@ -291,6 +293,7 @@ class HostCommand(Struct, frozen=True, kw_only=True, omit_defaults=True):
     incarnation: int
     action: HostAction
     host_epoch: int = 0
+    owner: str = POOL
 
 
 class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -155,7 +155,10 @@ FINISHED_TASKS: Final = Quota(
     resource="finished tasks", total_max=1_000, per_user_max=1_000, reserved=0
 )
 
-# On each host.
+# On each host. A command above the limit is not refused: the leader sends it again later.
+HOST_COMMANDS: Final = Quota(
+    resource="commands on this host", total_max=9_000, per_user_max=2_000, reserved=1_000
+)
 HOST_STREAMS: Final = Quota(
     resource="uploads and downloads on this host", total_max=128, per_user_max=32, reserved=32
 )

@@ -24,6 +24,8 @@ from pool_master.shell.http.calls import Call, Failure, Success
 from pool_master.shell.leader.reconcile_loop import CONTROLLERS
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.protocol.codec import encode, moment_from_us
+from shared.protocol.messages import StartDomain
+from shared.protocol.quotas import POOL
 from shared.protocol.settings import SETTINGS
 from shared.xenapi import vm_keys
 from shared.xenapi.enums import Role
@@ -303,6 +305,22 @@ def test_protected_vms_restart_after_hostile_numbers_from_a_scoped_user() -> Non
         attack_with_every_message(attack, 1, calls_max=2)
         attack_with_old_values(attack, 1, values_max=1)
         attack.assert_failover()
+
+
+def test_a_users_start_has_that_owner_and_a_restart_belongs_to_the_pool() -> None:
+    with number_attack(1) as attack:
+        owners = list[str]()
+
+        def note_starts(_commit: object) -> None:
+            commands = (command for _, command in plan_all(attack.writer.pool))
+            owners.extend(x.owner for x in commands if isinstance(x.action, StartDomain))
+
+        attack.writer.listeners.append(note_starts)
+        start_and_stop(attack, "", {"VM": attack.teams.new_vm("own", tags=["web"], **SMALL)})
+        assert set(owners) == {"mallory"}
+        owners.clear()
+        attack.assert_failover()
+        assert set(owners) == {POOL}
 
 
 def test_a_scoped_user_cannot_take_the_memory_that_is_reserved_for_restarts() -> None:

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any, Final
 from xml.etree.ElementTree import ParseError
 
-import anyio
 import defusedxml.ElementTree
 from msgspec import Struct
 
@@ -28,6 +27,7 @@ from host_agent.shell.commands.carries_out import Host
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.commands.post_install import PostInstallScripts
 from host_agent.shell.commands.runner import CommandRunner
+from host_agent.shell.commands.start_slots import StartSlots
 from host_agent.shell.networks.bridges import make_bridges
 from host_agent.shell.networks.interfaces import connection_of
 from host_agent.shell.ports.notifier import Notifier
@@ -125,7 +125,7 @@ def _host(folder: Path) -> Host:
         losses=lambda: 0,
         lease_left_s=lambda: 60.0,
         on_progress=lambda *_: None,
-        starts=anyio.CapacityLimiter(1),
+        starts=StartSlots(1),
         storage=storage,
         scripts=PostInstallScripts(str(folder), s_max=1.0),
         report_variables=_nothing,

@@ -2,11 +2,10 @@
 
 from pathlib import Path
 
-import anyio
-
 from host_agent.shell.commands.carries_out import Host
 from host_agent.shell.commands.post_install import PostInstallScripts
 from host_agent.shell.commands.runner import CommandRunner
+from host_agent.shell.commands.start_slots import StartSlots
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import Storage
@@ -32,7 +31,7 @@ def runner_on(
         losses=lambda: 0,
         lease_left_s=lambda: 60.0,
         on_progress=lambda _command, _share: None,
-        starts=anyio.CapacityLimiter(1),
+        starts=StartSlots(1),
         storage=storage,
         scripts=scripts,
         report_variables=_nothing_to_report,

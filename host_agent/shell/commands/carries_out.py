@@ -15,6 +15,7 @@ from host_agent.core.control.admission import CommandOutcome
 from host_agent.shell.arrivals.foreign import NO_FOREIGN, ForeignAuthorities
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.commands.post_install import PostInstallScripts
+from host_agent.shell.commands.start_slots import StartSlots
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import Storage, Work
@@ -45,7 +46,7 @@ class Host:
     domains_changed: Notifier
     losses: Callable[[], int]
     on_progress: Callable[[HostCommand, float], None]
-    starts: anyio.CapacityLimiter
+    starts: StartSlots
     storage: Storage
     scripts: PostInstallScripts
     report_variables: Callable[[str, int], Awaitable[None]]

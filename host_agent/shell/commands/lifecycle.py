@@ -126,7 +126,7 @@ async def _start(
     if pending.was_let_run:
         return await _finish_start(host, pending, config)
     await _make_boot_images(host, pending, config)
-    async with host.starts:
+    async with host.starts.slot(pending.command.owner):
         observation = await host.hypervisor.start(config, paused=True)
     if host.has_lost_lease(pending) and not config.adopts:
         # The pool may have started the VM elsewhere. One that is being adopted it cannot.

@@ -106,7 +106,7 @@ async def _written(
 @carries_out
 async def _(host: Host, pending: PendingCommand, resume: ResumeDomain) -> Result:
     image = await _found(host, pending.command.vm_uuid, resume)
-    async with host.starts:
+    async with host.starts.slot(pending.command.owner):
         observation = await host.hypervisor.resume(*pending.domain, image, resume)
     if host.has_lost_lease(pending):
         await host.hypervisor.destroy(*pending.domain)

@@ -19,6 +19,7 @@ from typing import Protocol
 
 import structlog
 from anyio.abc import TaskGroup
+from msgspec import structs
 
 from host_agent.core.control.admission import (
     Admission,
@@ -46,6 +47,7 @@ from host_agent.shell.ports.journal import Journal
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.reports.reporter import Reporter
 from shared.protocol.messages import CancelCommand, CommandFailed, HostCommand
+from shared.protocol.quotas import HOST_COMMANDS, POOL, SlotPool
 from shared.xenapi.errors import InternalError, ReportedError, TaskCancelled
 
 log = structlog.get_logger(__name__)
@@ -86,6 +88,10 @@ class VmQueue:
         return self.waiting.popleft() if self.waiting else None
 
 
+def _uses_slot(command: HostCommand) -> bool:
+    return command.owner != POOL and not isinstance(command.action, CancelCommand)
+
+
 class VmQueues:
     """The queues of all VMs of one host; commands run in `tasks`."""
 
@@ -111,6 +117,7 @@ class VmQueues:
         self._lease_wait_s_max = lease_wait_s_max
         self._vm_queues: dict[str, VmQueue] = {}
         self._pending: dict[str, PendingCommand] = {}
+        self._slots = SlotPool(HOST_COMMANDS)
 
     @property
     def pending_count(self) -> int:
@@ -118,12 +125,21 @@ class VmQueues:
         return len(self._pending)
 
     def submit(self, command: HostCommand) -> None:
-        """Enqueue a command; one that is already pending keeps its place."""
+        """Enqueue a command; one that is already pending keeps its place.
+
+        A user's command above the quota is ignored, and the leader sends it again.
+        """
         known = self._pending.get(command.command_id)
         if known is not None:
             if command.term > known.command.term:
-                known.command = command
+                # An older leader names no owner, and the slot belongs to the first one.
+                known.command = structs.replace(command, owner=known.command.owner)
             return
+        if _uses_slot(command):
+            if self._slots.refusal(command.owner):
+                self._metrics.commands_skipped.labels("quota").inc()
+                return
+            self._slots.acquire(command.owner)
         pending = PendingCommand(command=command, arrived_at=self._clock())
         self._pending[command.command_id] = pending
         if isinstance(command.action, CancelCommand):
@@ -182,6 +198,8 @@ class VmQueues:
             await self._reporter.report_end(outcome)
         finally:
             del self._pending[pending.command.command_id]
+            if _uses_slot(pending.command):
+                self._slots.release(pending.command.owner)
 
     async def _admission(self, pending: PendingCommand) -> Admission:
         """Decide whether the command runs, waiting for a lease if it needs one."""

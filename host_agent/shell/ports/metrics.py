@@ -19,7 +19,7 @@ class Metrics:
         )
         self.commands_skipped = Counter(
             "vmpool_agent_commands_skipped",
-            "Commands that were not carried out, by reason: repeated (done before), stale (of a former leader)",
+            "Skipped commands, by reason: repeated (done before), stale (of a former leader), quota (postponed)",
             ["reason"],
             registry=registry,
         )

@@ -14,6 +14,8 @@ from pool_master.core.reconciler.reports import stale_command_id
 from pool_master.core.rules.defects import text_of
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import HostsOperation, Pool, StaleDomain
+from pool_master.core.state.subject import ActorKind
+from pool_master.core.state.task import NOBODY
 from shared.protocol.messages import (
     VTPM_STATE,
     CancelCommand,
@@ -24,6 +26,7 @@ from shared.protocol.messages import (
     HostCommand,
     image_name,
 )
+from shared.protocol.quotas import POOL, owner_of
 from shared.xenapi.refs import HostRef, TaskRef, derive
 
 GONE: Final = "what it is about is gone"
@@ -61,7 +64,18 @@ def _command(pool: Pool, operation: HostsOperation) -> HostCommand | None:
         incarnation=incarnation,
         host_epoch=pool.hosts[operation.host].lost_count,
         action=action,
+        owner=_owner(pool, operation),
     )
+
+
+def _owner(pool: Pool, operation: HostsOperation) -> str:
+    """Return the owner of an operation's commands.
+
+    A restart that a guest has caused follows from its host's report. It counts against that host's
+    name, so that guests cannot delay the pool's own restarts.
+    """
+    actor = task.owner if (task := pool.tasks.get(operation.task)) else NOBODY
+    return POOL if actor.kind is ActorKind.MASTER else owner_of(actor.name)
 
 
 def _action(pool: Pool, operation: HostsOperation) -> HostAction | None:

@@ -25,7 +25,6 @@ SOURCES = {
 LIMITER = re.compile(r"\b(?:Semaphore|CapacityLimiter|Gate|ServerBusy)\(")
 # Every module with a concurrency limit, and why one user cannot hold all of its slots.
 LIMITERS = {
-    "host_agent/shell/agent.py": "a start holds its slot for a limited time",
     "host_agent/shell/arrivals/proxy.py": "only hosts connect",
     "host_agent/shell/lease/peers.py": "only hosts connect",
     "host_agent/shell/measurements/endpoint.py": "every connection has a time limit",

@@ -1,0 +1,51 @@
+"""Shares a host's slots for starting guests among the pool and its users.
+
+With a single queue, a restart after a host failure would wait for all starts that one user has
+requested before it. A free slot therefore goes to the pool's own starts first, and otherwise to the
+waiting users in round-robin order.
+"""
+
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import anyio
+
+from shared.protocol.quotas import POOL
+
+
+class StartSlots:
+    """Limits the number of concurrent starts."""
+
+    def __init__(self, count: int) -> None:
+        self._free_count = count
+        # By owner. The first owner is the next one in the round-robin order.
+        self._waiting: dict[str, deque[anyio.Event]] = {}
+
+    @asynccontextmanager
+    async def slot(self, owner: str) -> AsyncIterator[None]:
+        """Wait for a slot, and hold it while the block runs."""
+        granted = anyio.Event()
+        self._waiting.setdefault(owner, deque()).append(granted)
+        self._grant()
+        try:
+            await granted.wait()
+            yield
+        finally:
+            if granted.is_set():
+                self._free_count += 1
+                self._grant()
+            else:
+                self._waiting[owner].remove(granted)
+                if not self._waiting[owner]:
+                    del self._waiting[owner]
+
+    def _grant(self) -> None:
+        if not (self._free_count and self._waiting):
+            return
+        owner = POOL if POOL in self._waiting else next(iter(self._waiting))
+        queue = self._waiting.pop(owner)
+        self._free_count -= 1
+        queue.popleft().set()
+        if queue:
+            self._waiting[owner] = queue
