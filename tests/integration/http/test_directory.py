@@ -1,8 +1,6 @@
 """A real OpenLDAP says who may log in, and the pool with which role."""
 
 import asyncio
-import os
-import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -12,6 +10,7 @@ from typing import Final
 import msgspec
 import pytest
 
+from deploy.lab.hosts import default_cache
 from machine.config.certificates import Authority
 from machine.config.machine_files import Identity
 from pool_master.core.api.external_auth import EnableExternalAuth, directory_config
@@ -27,22 +26,21 @@ from pool_master.shell.sessions.directory import DirectoryUnavailable, LdapDirec
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import SessionAuthenticationFailed, XenApiError
 from shared.xenapi.refs import PoolRef, SubjectRef
+from tests.support.linux.image import LinuxUnavailable
+from tests.support.linux.packages import library_environment, unpacked_package
 from tests.support.logins import LoginPool, empty_store
 from tests.support.parallel import free_port
 from tests.support.pool import until
 from tests.support.spec import given
 from tests.unit.pool_master.shell.sessions.test_accounts import OLD_HASH, subject
 
-SLAPD: Final = shutil.which("slapd", path=f"{os.environ['PATH']}:/usr/sbin")
-SLAPADD: Final = shutil.which("slapadd", path=f"{os.environ['PATH']}:/usr/sbin")
-SCHEMA: Final = Path("/etc/ldap/schema")
 SUFFIX: Final = "dc=example,dc=org"
 
 CONFIG: Final = """
 include {schema}/core.schema
 include {schema}/cosine.schema
 include {schema}/inetorgperson.schema
-modulepath /usr/lib/ldap
+modulepath {root}/usr/lib/ldap
 moduleload back_mdb
 TLSCertificateFile {folder}/certificate.pem
 TLSCertificateKeyFile {folder}/key.pem
@@ -97,8 +95,11 @@ member: cn=Kim (ops)\\, Jürgen,dc=example,dc=org
 @pytest.fixture(scope="module")
 def settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
     """The `config` of pool.enable_external_auth for a running slapd, by ldaps:// and StartTLS."""
-    if SLAPD is None or SLAPADD is None:
-        pytest.skip("needs Debian's slapd")
+    try:
+        root = unpacked_package("slapd", default_cache())
+    except LinuxUnavailable as error:
+        pytest.skip(str(error))
+    slapd, env = root / "usr/sbin/slapd", library_environment(root)
     folder, port = tmp_path_factory.mktemp("ldap"), free_port()
     (folder / "data").mkdir()
     authority = Authority.make("test")
@@ -106,10 +107,10 @@ def settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str
     (folder / "certificate.pem").write_text(authority.sign(["127.0.0.1"], own.public_tls))
     (folder / "key.pem").write_bytes(own.tls)
     config = folder / "slapd.conf"
-    config.write_text(CONFIG.format(schema=SCHEMA, folder=folder))
-    subprocess.run([SLAPADD, "-f", config], input=PEOPLE, text=True, check=True)
+    config.write_text(CONFIG.format(schema=root / "etc/ldap/schema", root=root, folder=folder))
+    subprocess.run([slapd, "-T", "add", "-f", config], env=env, input=PEOPLE, text=True, check=True)
     urls = f"ldaps://127.0.0.1:{port} ldap://127.0.0.1:{free_port()}"
-    server = subprocess.Popen([SLAPD, "-f", config, "-h", urls, "-d", "0"])
+    server = subprocess.Popen([slapd, "-f", config, "-h", urls, "-d", "0"], env=env)
 
     def answers() -> bool:
         with socket.socket() as probe:
