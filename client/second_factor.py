@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterable
 
 from client.errors import Misused, Refused
-from shared.xenapi.totp import CODE_REQUIRED
+from shared.xenapi.totp import CODE_PATTERN, CODE_REQUIRED
 
 
 class SecondFactor:
@@ -24,18 +24,25 @@ class SecondFactor:
         """Return the next code of the command line; if there is none, prompt for one.
 
         Raises:
-            Misused: standard input is not a terminal.
+            Misused: the code is malformed, or standard input is not a terminal.
         """
-        if self._codes:
-            return "".join(self._codes.pop(0).split())
+        code = "".join((self._codes.pop(0) if self._codes else self._prompt(user)).split())
+        # The pool would take a malformed code for a part of the password, and report that as wrong.
+        if not CODE_PATTERN.fullmatch(code):
+            raise Misused(
+                "the code is malformed: enter the six digits from your authenticator app, or a"
+                " recovery code with its hyphens"
+            )
+        return code
+
+    def _prompt(self, user: str) -> str:
         if sys.stdin is None or not sys.stdin.isatty():
             raise Misused(
                 f"{user} needs {'another' if self.sessions else 'a'} one-time code: add"
                 " --otp CODE, or use an API token in scripts (`vmpool token create`)"
             )
         kind = "Next one-time code" if self.sessions else "One-time code"
-        typed = getpass.getpass(f"{kind} or recovery code of {user}: ", stream=sys.stderr)
-        return "".join(typed.split())
+        return getpass.getpass(f"{kind} or recovery code of {user}: ", stream=sys.stderr)
 
     def close(self) -> None:
         """Log out of all sessions."""

@@ -1,7 +1,12 @@
 """What masters and clients agree on about the second factor. The web UI repeats these texts."""
 
+import re
 from typing import Final
 
+# A one-time code or a recovery code at the end of a text.
+CODE_PATTERN: Final = re.compile(
+    r"([0-9]{6}|[a-z2-7]{4}(-[a-z2-7]{4}){3})\Z", re.ASCII | re.IGNORECASE
+)
 # The reason in SESSION_AUTHENTICATION_FAILED when the password is correct but has no code.
 CODE_REQUIRED: Final = (
     "a one-time code is required: append the code from your authenticator app to the password"

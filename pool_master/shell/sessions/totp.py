@@ -13,7 +13,6 @@ import asyncio
 import base64
 import hashlib
 import hmac
-import re
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
@@ -28,6 +27,7 @@ from pool_master.shell.sessions.secret_store import SecretMap, SecretStoreUnavai
 from shared.messaging.bus import KeyValue
 from shared.protocol.time_zones import format_time
 from shared.xenapi.errors import OperationNotAllowed
+from shared.xenapi.totp import CODE_PATTERN
 
 STEP_S: Final = 30
 # The clocks of the master and the authenticator may differ by this many steps.
@@ -44,7 +44,6 @@ SECRET_LOST: Final = (
     "the secret of this account's second factor is lost, for example by a restore of the pool:"  # noqa: S105
     " ask an administrator to run `vmpool totp reset` for the account"
 )
-_CODE: Final = re.compile(r"([0-9]{6}|[a-z2-7]{4}(-[a-z2-7]{4}){3})\Z", re.ASCII | re.IGNORECASE)
 
 
 class CodeRejected(Exception):
@@ -66,7 +65,7 @@ class Enrolment(Struct, frozen=True, kw_only=True):
 
 def split_code(text: str) -> tuple[str, str] | None:
     """Return (password, code) if the text ends with something that has the form of a code."""
-    match = _CODE.search(text)
+    match = CODE_PATTERN.search(text)
     return (text[: match.start()], match[0]) if match and match.start() else None
 
 
