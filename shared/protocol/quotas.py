@@ -139,6 +139,10 @@ CALLS: Final = Quota(
 EVENT_WAITS: Final = Quota(
     resource="calls that wait for events", total_max=4_000, per_user_max=1_000, reserved=200
 )
+# Password strength is checked in one thread, so a long queue would delay every new password.
+PASSWORD_CHANGES: Final = Quota(
+    resource="password changes", total_max=32, per_user_max=2, reserved=2
+)
 TRANSFERS: Final = Quota(
     resource="uploads and downloads", total_max=128, per_user_max=32, reserved=32
 )

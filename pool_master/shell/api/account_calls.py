@@ -48,10 +48,11 @@ async def answer_account_call(
             await validate_new_password(request.password, subject.config.subject_identifier)
             await _set_password(caller, request.self, request.password, writer)
         case ChangePassword():
-            # First, so that a weak password does not use up a one-time code.
-            await validate_new_password(request.new_pwd, caller.session.auth_user_name)
-            subject = await sessions.reauthenticate(caller.session, request.old_pwd, writer)
-            await _set_password(caller, subject.ref, request.new_pwd, writer)
+            with sessions.password_changes.slot(caller.session.quota_owner):
+                # First, so that a weak password does not use up a one-time code.
+                await validate_new_password(request.new_pwd, caller.session.auth_user_name)
+                subject = await sessions.reauthenticate(caller.session, request.old_pwd, writer)
+                await _set_password(caller, subject.ref, request.new_pwd, writer)
         case GetAllSubjectIdentifiers():
             return sessions.subject_identifiers()
         case LogoutSubjectIdentifier():

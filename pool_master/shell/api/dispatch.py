@@ -70,6 +70,7 @@ class Api:
         self.sessions = sessions
         self.leader = Leader()
         self.master_addresses: Callable[[], Sequence[str]] = tuple
+        sessions.master_addresses = lambda: self.master_addresses()  # noqa: PLW0108 - set later
         # What no other leader could finish, as its content passes through this master, in words.
         self.transfers: dict[int, str] = {}
         self.call_slots = SlotPool(CALLS)

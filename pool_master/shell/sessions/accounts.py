@@ -14,6 +14,7 @@ import asyncio
 import hashlib
 import hmac
 import os
+import unicodedata
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -156,6 +157,11 @@ class Accounts:
         """Return whether somebody with this name may log in."""
         return name in self._users or subject_named(pool, name) is not None
 
+    def trust_address(self, name: str, address: str, pool: Pool) -> None:
+        """Keep failures at other addresses from locking out a user of the configuration at this one."""
+        if self.is_configured(name):
+            self._limits.succeeded(_limit_key(name, pool), address)
+
     async def identify(
         self, name: str, password: str, address: str, pool: Pool, *, for_session: bool = False
     ) -> Identity:
@@ -170,8 +176,10 @@ class Accounts:
         loop = asyncio.get_running_loop()
         refusal_at = loop.time() + REFUSAL_S
         # A token is accepted with any name, and cannot be guessed.
-        guessed = "" if subject_uuid_in(password) or is_signed_token(password) else name
-        self._assert_may_try(guessed, address)
+        guessed = (
+            "" if subject_uuid_in(password) or is_signed_token(password) else _limit_key(name, pool)
+        )
+        self._assert_may_try(guessed, address, name=name)
         found = self._recognised(name, password, pool)
         if found is None and self.provider is not None and is_signed_token(password):
             found = await self._of_provider(self.provider, password, pool)
@@ -189,7 +197,7 @@ class Accounts:
             raise SessionAuthenticationFailed(name, str(error)) from error
         if found.must_enrol(pool) and not for_session:
             raise SessionAuthenticationFailed(name, ENROLMENT_REQUIRED)
-        self._limits.succeeded(found.name, address)
+        self._limits.succeeded(_limit_key(found.name, pool), address)
         return found
 
     async def _verify_second_factor(self, who: Identity, *, for_session: bool) -> Identity:
@@ -206,8 +214,8 @@ class Accounts:
             raise SessionAuthenticationFailed(who.name, *error.parameters) from error
         return replace(who, recovery_codes_left=remaining) if is_recovery else who
 
-    def _assert_may_try(self, name: str, address: str) -> None:
-        wait_s = self._limits.wait_s(name, address, asyncio.get_running_loop().time())
+    def _assert_may_try(self, key: str, address: str, *, name: str) -> None:
+        wait_s = self._limits.wait_s(key, address, asyncio.get_running_loop().time())
         if wait_s > 0:
             raise SessionAuthenticationFailed(
                 name, f"too many failed attempts: try again in {wait_s:.0f} s"
@@ -248,16 +256,18 @@ class Accounts:
         """Return who this is if that takes time: a question to the directory, or a slow hash."""
         subject = None if self.is_configured(name) else subject_named(pool, name)
         has_password = subject is not None and bool(subject.credential)
-        is_known = self._limits.is_proven(name, address)
+        key = _limit_key(name, pool)
+        is_known = self._limits.is_proven(key, address)
         try:
             async with self._turns.at(address, is_known=is_known) as checking:
                 if not (has_password or self.is_configured(name)):
+                    self._assert_may_try(key, address, name=name)
                     found = await self._of_directory(name, password, pool)
                     if found is not None:
                         return found
                 async with checking:
                     # Whoever was checked before may have used up the attempts, or have had the same password.
-                    self._assert_may_try(name, address)
+                    self._assert_may_try(key, address, name=name)
                     return self._recognised(name, password, pool) or await self._hashed(
                         subject, password
                     )
@@ -283,7 +293,7 @@ class Accounts:
         config = directory_of(pool)
         try:
             directory = await self._pool_directory(config, name) if config else self._directory
-            name = account_name(config, name) if config else name
+            name = _directory_name(name, config)
             groups = await directory.groups_of(name, password) if directory else None
         except (DirectoryUnavailable, SecretStoreUnavailable) as error:
             text = "the directory does not respond: try again"
@@ -367,8 +377,22 @@ def _password_identity(subject: Subject, code: str) -> Identity | None:
 
 
 def _as_directories(name: str) -> str:
-    """Return what LDAP compares of a name: neither case nor how many spaces there are."""
-    return " ".join(name.split()).casefold()
+    """Return a name as LDAP compares it: without case, extra spaces and Unicode variants."""
+    return " ".join(unicodedata.normalize("NFKC", name).split()).casefold()
+
+
+def _directory_name(name: str, config: DirectoryConfig | None) -> str:
+    """Return the name for a directory user's sessions: without domain and Unicode variants."""
+    name = unicodedata.normalize("NFKC", name)
+    return account_name(config, name) if config else name
+
+
+def _limit_key(name: str, pool: Pool) -> str:
+    """Return the key under which a user's failures count, which is the same for every spelling.
+
+    Local accounts are treated alike, so that the limit does not reveal which names are local.
+    """
+    return _as_directories(_directory_name(name, directory_of(pool)))
 
 
 def _identity(subject: Subject, valid_until: datetime | None = None) -> Identity:

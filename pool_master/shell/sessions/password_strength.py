@@ -18,6 +18,9 @@ SCORE_MIN: Final = 2
 # zxcvbn needs 5 seconds for 72 crafted characters, and its cost grows faster than the length.
 ANALYSED_CHARACTERS_MAX: Final = 32
 PRODUCT_WORDS: Final = ("vmpool", "xenserver", "xenapi", "xen")
+# zxcvbn tries every combination of symbols that can stand for the same letter. Replacing the rare
+# ones reduces the worst case from 736 combinations to 46.
+_RARE_SYMBOLS: Final = str.maketrans("{[<|", "(((!")
 _MECHANICAL_PATTERNS: Final = ("repeat", "sequence", "spatial")
 _REPEATED: Final = re.compile(r"(.+?)\1+", re.DOTALL)
 # One thread, because zxcvbn keeps the user's name in a global variable. It is not the default
@@ -45,6 +48,9 @@ def password_weakness(password: str, user: str) -> str:
     from zxcvbn import zxcvbn  # noqa: PLC0415 - its dictionaries take 15 MB
 
     known = [user, *re.split(r"\W+", user), *PRODUCT_WORDS]
+    password = password.translate(_RARE_SYMBOLS)
+    if len(separators := set(password[1::2])) == 1 and separators <= set(" _.,-"):
+        password = password[::2]  # as in "p a s s w o r d"
     repeated = _REPEATED.fullmatch(password)
     estimate = zxcvbn((repeated[1] if repeated else password)[:ANALYSED_CHARACTERS_MAX], known)
     if estimate["score"] < SCORE_MIN:

@@ -9,11 +9,12 @@ enrolment. Every call and HTTP request obtains its session there.
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Final
+from urllib.parse import urlsplit
 
 from pool_master.config import is_loopback
 from pool_master.core.api.classes import needed_roles, role_permissions
@@ -31,6 +32,7 @@ from pool_master.core.state.changed import changed
 from pool_master.core.state.directory import DirectoryConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.subject import Subject
+from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.http.credentials import HttpCredentials
 from pool_master.shell.http.peers import LocalRoot, Peer, Remote
 from pool_master.shell.log.writer import Commit, Proposal, Writer
@@ -42,7 +44,7 @@ from pool_master.shell.sessions.oidc import OidcProvider
 from pool_master.shell.sessions.sign_in_log import METHOD, SignInLog
 from shared.process.gate import network_of
 from shared.process.jobs import periodic
-from shared.protocol.quotas import POOL, SESSIONS, owner_of
+from shared.protocol.quotas import PASSWORD_CHANGES, POOL, SESSIONS, SlotPool, owner_of
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     EventsLost,
@@ -97,12 +99,14 @@ class Sessions:
     ) -> None:
         self.accounts = Accounts(users, sources, directory, provider, secrets=secrets)
         self._sign_ins = SignInLog(sources.new_id)
+        self.password_changes = SlotPool(PASSWORD_CHANGES)
         self.sources = sources
         self._now = sources.now
         self._new_id = sources.new_id
         self._held: OrderedDict[SessionRef, _Held] = OrderedDict()
         # Called with a predicate for the affected sessions when a user's access is revoked.
         self.revocation_listeners: list[Callable[[Callable[[Session], bool]], None]] = []
+        self.master_addresses: Callable[[], Sequence[str]] = tuple
         self._subjects_at_step_down: dict[SubjectRef, str] = {}
         self._directory_at_step_down: DirectoryConfig | None = None
 
@@ -121,6 +125,8 @@ class Sessions:
             who, address = Identity(name=name or "root", role=Role.POOL_ADMIN), ""
         else:
             address = peer.address
+            if self._is_master_machine(peer):
+                self.accounts.trust_address(name, address, writer.pool)
             who = await self._identified(name, password, peer, writer)
             _assert_unchanged(who, writer.pool)
         session = Session(
@@ -146,6 +152,17 @@ class Sessions:
         self._make_room(session)
         self._held[session.ref] = _Held(session)
         return session.ref
+
+    def _is_master_machine(self, peer: Remote) -> bool:
+        """Return whether a program on a master connects, such as root's `vmpool` or a backup job."""
+        if peer.is_page:
+            return False
+        address = peer.address.removeprefix("::ffff:")
+        if is_loopback(address):
+            # Not all of 127.0.0.0/8: each trusted address has its own allowance of guesses.
+            return address in {"127.0.0.1", "::1"}
+        masters = (urlsplit(f"//{netloc_of(x, None)}").hostname for x in self.master_addresses())
+        return peer.is_same_machine or address in masters
 
     def _quota_owner(self, who: Identity, peer: Peer) -> str:
         """Return the owner of a session's slots.

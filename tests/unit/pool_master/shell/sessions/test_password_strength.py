@@ -1,20 +1,23 @@
 """Trivially weak passwords are refused when they are set; short passphrases are not."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
+import zxcvbn.matching
 
 from cli.up.options import UpError, UpOptions, check
 from machine.doctor.passwords import weak_passwords
 from pool_master.shell.sessions.credentials import hash_password
 from pool_master.shell.sessions.password_strength import ADVICE, password_weakness
 from tests.support.logins import LoginPool
-from tests.unit.pool_master.shell.sessions.test_accounts import subject
+from tests.unit.pool_master.shell.sessions.test_accounts import OLD_HASH, subject
 
 WEAK = [
     *("password", "Password1!", "P@ssw0rd", "qwertyuiop", "12345678", "abcdefghijkl", "x7#kQ9z"),
     *("a" * 900, "password123" * 9, "1 2 3 4 5", "password password", " " * 8, "vmpool123"),
     *("kowalczyk.zofia", "Kowalczyk1", "aifoz.kyzclawok", "several words " * 100),
+    *("p a s s w o r d", "p-a-s-s-w-o-r-d"),
 ]
 ACCEPTABLE = [
     *("correct horse", "battery staple", "a long passphrase", "a long password", "long enough"),
@@ -36,6 +39,26 @@ async def test_a_weak_password_keeps_working_but_cannot_be_set() -> None:
     ):
         assert refusal.startswith("INVALID_VALUE password")
         assert ADVICE in refusal
+
+
+async def test_one_user_cannot_queue_many_checks() -> None:
+    pool = await LoginPool(subject("anna", credential=OLD_HASH)).start_leader()
+    session = await pool.log_in("anna", "correct horse")
+    calls = (pool.refusal("session.change_password", session, "x", "password") for _ in range(9))
+    refusals = await asyncio.gather(*calls)
+    assert sum("too many password changes" in refusal for refusal in refusals) == 7
+
+
+def test_symbols_do_not_multiply_the_cost_of_a_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    variants: list[object] = []
+
+    def translate(text: str, table: object) -> str:
+        variants.append(table)
+        return text
+
+    monkeypatch.setattr(zxcvbn.matching, "translate", translate)
+    assert not password_weakness("4@8({[<3691!|70$5+%2", "anna")
+    assert 0 < len(variants) < 100
 
 
 def test_weak_passwords_in_a_password_file_are_reported(tmp_path: Path) -> None:
