@@ -1,6 +1,7 @@
 """`vmpool site`: replicas of VMs in another pool, and their way on there."""
 
 import time
+from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -10,8 +11,8 @@ import typer
 
 from cli.backup.verify import BOOT_S_MAX, Signs
 from cli.site.failover import ANSWER_S_MAX, Failover, failover_from
+from cli.site.start_order import run_in_start_order
 from cli.site.test_failover import boot_replica
-from cli.site.wanted import in_order_of_start
 from cli.site.work import LOOK_S, work_off
 from client.batch import Batch
 from client.errors import CliError, Misused, NotFound
@@ -62,7 +63,8 @@ def failover(
         attempts, started = Attempts(client, terminal, NOT_FAILED_OVER), []
         found = named(attempts, vms or [], tag or [], every_one=every_one)
         sources: dict[str, Failover | CliError] = {}
-        for ref, record in in_order_of_start(found):
+
+        def steps(ref: str, record: dict[str, Any]) -> Iterator[None]:
             name, source = record["name_label"], record["other_config"][REPLICA_OF]
             if source not in sources:
                 # A pool that does not respond is tried once, and fails only its own VMs.
@@ -74,11 +76,15 @@ def failover(
             with attempts.each(name, record["uuid"]):
                 if isinstance(connected := sources[source], CliError):
                     raise connected
-                moment = connected.of(ref, made)
+                progress = connected.steps(ref, made)
+                while (moment := next(progress)) is None:
+                    yield
                 terminal.remark(f"{name} goes on as of {moment}")
                 carry_out(client, terminal, "VM.start", ref, False, False, doing=f"Starting {name}")
                 started.append({"uuid": record["uuid"], "name_label": name, "moment": moment})
                 terminal.say(f"{name} runs here, as of {moment}")
+
+        run_in_start_order(client, terminal, found, steps)
         terminal.show(started)
         attempts.end("not started here")
 

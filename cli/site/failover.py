@@ -53,6 +53,16 @@ class Failover:
         Raises:
             CliError: it cannot; it runs where it did, or nowhere.
         """
+        steps = self.steps(vm, made)
+        while (moment := next(steps)) is None:
+            time.sleep(ASK_S)
+        return moment
+
+    def steps(self, vm: str, made: str = "") -> Iterator[str | None]:
+        """Fail over as `of` does. Yield None while the other pool works, and finally the replica's time.
+
+        The caller waits ASK_S after each None, and can advance other failovers in between.
+        """
         record = self.here.call("VM.get_record", vm)
         order = self.here.call("VM.get_site_replication", vm)
         # Chosen before there are later ones, of which none may then take its place.
@@ -62,7 +72,7 @@ class Failover:
             held = chosen["other_config"].get(KEPT_UNTIL, "")
             set_keys(self.here, chosen["ref"], {KEPT_UNTIL: max(until, held)})
         if self.there is not None:
-            self._ask_for(self.there, record)
+            yield from self._ask_for(self.there, record)
         replica = chosen or last_replica(self.here, vm)
         doing = f"Reverting to {replica['name_label']}"
         carry_out(self.here, self.terminal, "VM.revert", replica["ref"], doing=doing)
@@ -77,7 +87,7 @@ class Failover:
         report(
             self.here, FAILED_OVER, text, vm=record["uuid"], priority=ALERT if lost else INFORMATION
         )
-        return moment
+        yield moment
 
     def _wait_for_merges(self, vm: str) -> None:
         """Wait until no images below the VM's disks are merged any more: a guest cannot start on them meanwhile."""
@@ -91,8 +101,8 @@ class Failover:
             else:
                 layers[-1] = self.here.call("VDI.get_parent", vdi)
 
-    def _ask_for(self, there: PoolClient, record: dict[str, Any]) -> None:
-        """Ask the other pool to stop the VM and to send what it has written, and wait until that has the replica.
+    def _ask_for(self, there: PoolClient, record: dict[str, Any]) -> Iterator[None]:
+        """Ask the other pool to stop the VM and to send what it has written, and yield until that has the replica.
 
         Raises:
             Failed: it does not; it says why.
@@ -112,7 +122,7 @@ class Failover:
             elif time.monotonic() - heard_at > SILENCE_S_MAX:
                 raise Failed(f"{self.source} does not do it: does vmpool-machine run there?")
             there.call("VM.hand_over", vm)
-            time.sleep(ASK_S)
+            yield
 
 
 @contextmanager

@@ -5,7 +5,6 @@ it. Each request is carried out once, under a task. A failure raises an alert an
 """
 
 import time
-from collections.abc import Iterator
 from typing import Any, Final
 
 from cli.backup.verify import Signs
@@ -16,10 +15,8 @@ from client.errors import CliError, Failed, Interrupted
 from client.output.progress import carry_out
 from client.pool_client import PoolClient
 from client.reports import why
-from shared.protocol.ranges import DELAY_RANGE
 from shared.xenapi.vm_keys import REPLICA_OF, SITE_WANTED
 from shared.xenapi.work import (
-    FAILOVER_WAIT_S_MAX,
     PLANNED_FAILOVER,
     TEST_FAILOVER,
     UNPLANNED_FAILOVER,
@@ -30,22 +27,6 @@ FAILED: Final = "SITE_WORK_FAILED"
 STEPS: Final = 4
 
 Record = dict[str, Any]
-
-
-def in_order_of_start(found: list[tuple[str, Record]]) -> Iterator[tuple[str, Record]]:
-    """Yield VMs as after a power failure: lower numbers first, negative ones last, and each number after a while.
-
-    All delays together last at most FAILOVER_WAIT_S_MAX.
-    """
-    before: Record | None = None
-    wait_left_s = FAILOVER_WAIT_S_MAX
-    for ref, record in sorted(found, key=lambda x: (int(x[1]["order"]) < 0, int(x[1]["order"]))):
-        if before is not None and before["order"] != record["order"]:
-            delay_s = min(DELAY_RANGE.clamp(int(before["start_delay"])), wait_left_s)
-            wait_left_s -= delay_s
-            time.sleep(delay_s)
-        before = record
-        yield ref, record
 
 
 def do_what_is_wanted(client: PoolClient, work: FailoverWork) -> None:

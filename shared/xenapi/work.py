@@ -18,8 +18,13 @@ UNPLANNED_FAILOVER: Final = "unplanned-failover"
 TEST_FAILOVER: Final = "test-failover"
 NOT_FAILED_OVER: Final = "VM_SITE_FAILOVER_FAILED"
 TEST_FAILED: Final = "VM_TEST_FAILOVER_FAILED"
-# The longest time for which the order, delays and failures of other VMs hold up a VM's failover.
-FAILOVER_WAIT_S_MAX: Final = 120
+# The longest time for which a failover waits for VMs with a lower `order`. It exceeds the longest
+# `start_delay`, so that a database can fail over and boot before its application starts.
+FAILOVER_WAIT_S_MAX: Final = 900
+# The longest time for which a failover waits for VMs with the same `order`.
+SAME_ORDER_WAIT_S_MAX: Final = 120
+# The number of concurrent failovers in a scope after that time.
+CONCURRENT_FAILOVERS_MAX: Final = 16
 # The action by which the pool learns which backups a target has.
 SCAN: Final = "scan"
 

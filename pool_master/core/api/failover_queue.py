@@ -4,16 +4,17 @@ VMs fail over one after another in their start order. The VM's owner controls ho
 takes: the guest may never boot or shut down, and an old log may hold any `start_delay`. Therefore:
 
 - Test failovers, planned failovers and unplanned failovers do not wait for each other.
-- VMs in different scopes do not wait for each other, unless one `needs` the other.
-- No failover waits for delays longer than FAILOVER_WAIT_S_MAX after its request. From then on,
-  several failovers of a lane run concurrently.
+- VMs in different scopes, or from different sites, do not wait for each other, unless one `needs` the other.
+- A failover waits for VMs of the same order for at most SAME_ORDER_WAIT_S_MAX after its request, and
+  for VMs of a lower order for at most FAILOVER_WAIT_S_MAX. It always waits for the VMs that it needs.
 """
 
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Final
+from itertools import groupby, pairwise
 
 from pool_master.core.rules.needs import needed_by, start_order
+from pool_master.core.rules.replicator import source_of
 from pool_master.core.rules.scopes import selectors_given, selectors_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.replication import FailoverRequest
@@ -21,10 +22,14 @@ from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from shared.protocol.ranges import DELAY_RANGE
 from shared.xenapi.refs import derive, derive_ref
-from shared.xenapi.work import FAILOVER_WAIT_S_MAX, TEST_FAILOVER, FailoverWork, WorkStatus
-
-# Each failover is a process on the leader's machine.
-OVERDUE_RUNNING_MAX: Final = 16
+from shared.xenapi.work import (
+    CONCURRENT_FAILOVERS_MAX,
+    FAILOVER_WAIT_S_MAX,
+    SAME_ORDER_WAIT_S_MAX,
+    TEST_FAILOVER,
+    FailoverWork,
+    WorkStatus,
+)
 
 
 def failovers(pool: Pool, now: datetime) -> Iterator[tuple[FailoverWork, int]]:
@@ -32,18 +37,17 @@ def failovers(pool: Pool, now: datetime) -> Iterator[tuple[FailoverWork, int]]:
     requested = sorted(vms_where(pool, _is_requested), key=lambda vm: start_order(pool, vm))
     given = selectors_given(pool) if requested else frozenset()
     lanes = {vm.ref: _lane(pool, vm, given) for vm in requested}
-    following: dict[str, Vm] = {}
-    delays: dict[str, int] = {}
-    for vm in reversed(requested):
-        delays[vm.ref] = _delay_s(vm, following.get(lanes[vm.ref]), now)
-        following[lanes[vm.ref]] = vm
+    members: dict[str, list[Vm]] = {}
+    for vm in requested:
+        members.setdefault(lanes[vm.ref], []).append(vm)
+    delays = {ref: x for vms in members.values() for ref, x in _delays(pool, vms, now)}
     for vm in requested:
         request, lane = _request(vm), lanes[vm.ref]
         wish = f"{request.action} {request.made}".rstrip()
-        may_wait = request.action != TEST_FAILOVER and _wait_left_s(vm, now) > 0
-        is_overdue = request.action != TEST_FAILOVER and not may_wait
-        needed = (x for x in needed_by(pool, vm) if lanes.get(x.ref, lane) != lane)
-        waits = may_wait and any(_request(x).action != TEST_FAILOVER for x in needed)
+        is_real, waited_s = request.action != TEST_FAILOVER, _waited_s(vm, now)
+        follows = _rank(pool, members[lane][0]) < _rank(pool, vm) and waited_s < FAILOVER_WAIT_S_MAX
+        needs = any(lanes.get(x.ref, TEST_FAILOVER) != TEST_FAILOVER for x in needed_by(pool, vm))
+        waits = is_real and (follows or needs)
         work = FailoverWork(
             id=derive(vm.uuid, f"failover {wish}"),
             name=f"Failover of {vm.config.name_label}",
@@ -53,10 +57,11 @@ def failovers(pool: Pool, now: datetime) -> Iterator[tuple[FailoverWork, int]]:
             vm=vm.ref,
             action=request.action,
             made=request.made,
-            delay_s=delays[vm.ref],
+            delay_s=delays.get(vm.ref, 0) if is_real else 0,
             task=derive_ref(request.id, "failover task"),
         )
-        yield work, OVERDUE_RUNNING_MAX if is_overdue else 1
+        is_overdue = is_real and waited_s >= SAME_ORDER_WAIT_S_MAX
+        yield work, CONCURRENT_FAILOVERS_MAX if is_overdue else 1
 
 
 def _is_requested(vm: Vm) -> bool:
@@ -73,17 +78,28 @@ def _lane(pool: Pool, vm: Vm, given: frozenset[str]) -> str:
     if action == TEST_FAILOVER:
         return action
     scopes = sorted(given.intersection(selectors_of(pool, vm.config, vm.groups)))
-    return " ".join((action, *scopes))
+    # During its failover a VM stops being a replica, and is then replicated to the same site.
+    site = source_of(vm) or (vm.site_replication.pool if vm.site_replication else "")
+    return " ".join((action, site, *scopes))
 
 
-def _delay_s(vm: Vm, following: Vm | None, now: datetime) -> int:
-    """Return the pause between a VM's failover and the next one in its lane."""
-    is_test = _request(vm).action == TEST_FAILOVER
-    if is_test or following is None or following.config.order == vm.config.order:
-        return 0
-    return min(DELAY_RANGE.clamp(vm.config.start_delay), _wait_left_s(following, now))
+def _rank(pool: Pool, vm: Vm) -> tuple[bool, int]:
+    return start_order(pool, vm)[:2]
 
 
-def _wait_left_s(vm: Vm, now: datetime) -> int:
-    waited_s = int((now - _request(vm).requested_at).total_seconds())
-    return min(FAILOVER_WAIT_S_MAX, max(0, FAILOVER_WAIT_S_MAX - waited_s))
+def _delays(pool: Pool, lane: list[Vm], now: datetime) -> Iterator[tuple[str, int]]:
+    """Yield the pauses that follow failovers of a lane, which is given in start order.
+
+    Among VMs of one order, a VM pauses only if no later VM has a delay that is at least as long.
+    """
+    groups = [list(vms) for _, vms in groupby(lane, key=lambda vm: _rank(pool, vm))]
+    for group, following in pairwise(groups):
+        wait_left_s, longest_s = max(0, FAILOVER_WAIT_S_MAX - _waited_s(following[0], now)), 0
+        for vm in reversed(group):
+            if (delay_s := DELAY_RANGE.clamp(vm.config.start_delay)) > longest_s:
+                longest_s = delay_s
+                yield vm.ref, min(delay_s, wait_left_s)
+
+
+def _waited_s(vm: Vm, now: datetime) -> int:
+    return max(0, int((now - _request(vm).requested_at).total_seconds()))

@@ -10,6 +10,7 @@ from shared.xenapi.refs import SubjectRef, VmRef, derive
 from shared.xenapi.work import (
     FAILOVER_WAIT_S_MAX,
     PLANNED_FAILOVER,
+    SAME_ORDER_WAIT_S_MAX,
     TEST_FAILOVER,
     UNPLANNED_FAILOVER,
     FailoverWork,
@@ -19,10 +20,12 @@ from tests.support.spec import Example, given
 from tests.support.work import ended, queued
 
 
-def request(example: Example, name: str, action: str = UNPLANNED_FAILOVER, **config: Any) -> None:
+def request(
+    example: Example, name: str, action: str = UNPLANNED_FAILOVER, site: str = "home", **config: Any
+) -> None:
     vm = VmRef(f"OpaqueRef:{derive(name, 'ref')}")
     made = vm_created(vm, derive(name, "VM"), name_label=name, **config)
-    example.and_given(made, set_state(vm, "held_replica", HeldReplica(source="home")))
+    example.and_given(made, set_state(vm, "held_replica", HeldReplica(source=site)))
     example.when_called("VM.request_failover", vm, action, "").then_so()
 
 
@@ -68,3 +71,29 @@ def test_a_failover_waits_for_another_scope_only_if_it_needs_a_vm_there() -> Non
     request(example, "needy", PLANNED_FAILOVER, other_config={"needs": derive("hers", "VM")})
     assert running(example) == ["hers", "victim"]
     assert {work.delay_s for work in queued(example, FailoverWork)} == {0}
+
+
+def test_an_application_waits_for_the_whole_delay_of_its_database() -> None:
+    example = given(*a_pool(1))
+    request(example, "db", start_delay=600)
+    for name in ("cache", "dns", "mail"):
+        request(example, name)
+    request(example, "app", order=1)
+    assert [x.delay_s for x in queued(example, FailoverWork) if x.delay_s] == [600]
+    assert sorted(running(example.after(SAME_ORDER_WAIT_S_MAX))) == ["cache", "db", "dns", "mail"]
+    assert "app" not in running(example.after(600))
+
+
+def test_a_vm_always_waits_for_a_vm_that_it_needs() -> None:
+    example = given(*a_pool(1))
+    request(example, "db", PLANNED_FAILOVER)
+    request(example, "app", PLANNED_FAILOVER, other_config={"needs": derive("db", "VM")})
+    assert running(example.after(2 * FAILOVER_WAIT_S_MAX)) == ["db"]
+    assert running(ended(example, FailoverWork)) == ["app"]
+
+
+def test_the_replicas_of_one_site_do_not_delay_the_replicas_of_another() -> None:
+    example = given(*a_pool(1))
+    request(example, "hostile", site="rome", start_delay=600)
+    request(example, "victim", order=1)
+    assert running(example) == ["hostile", "victim"]
