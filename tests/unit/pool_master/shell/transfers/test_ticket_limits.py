@@ -14,6 +14,7 @@ from pool_master.core.cross_pool.migrate_send import (
     MigrationState,
     SentDisk,
     SentVm,
+    SentVtpm,
     Stage,
 )
 from pool_master.core.state.changed import changed
@@ -22,9 +23,11 @@ from pool_master.core.state.storage import VbdConfig, VdiConfig
 from pool_master.core.state.vm import PLAIN_CONFIG
 from pool_master.shell.api.shell_calls import ShellCalls
 from pool_master.shell.http import outside
+from pool_master.shell.transfers import incoming
 from pool_master.shell.transfers.incoming import REVOKED, IncomingVms
 from shared.process import outbound
 from shared.protocol.certificate import HostsAuthority
+from shared.protocol.vtpm import ReadVtpm, WriteVtpm
 from shared.xenapi.enums import Role, VifLockingMode
 from shared.xenapi.refs import NULL, SrRef, derive, role_ref
 from tests.fuzz.pools import NEW_DRIVE
@@ -68,10 +71,10 @@ class Sender:
         calls = cast("ShellCalls", teams.api._shell_calls)
         self.incoming = IncomingVms(teams.api, calls.tickets, calls._measurements, HostsAuthority)
 
-    def ask(self, stage: Stage, move: str = "1", **members: Any) -> MigrationAnswer:
+    def ask(self, stage: Stage, move: str = "1", uuid: str = "", **members: Any) -> MigrationAnswer:
         """Send a request about a halted VM, and let the pool work for a moment."""
         described = {"config": PLAIN_CONFIG, "is_halted": True, **members}
-        sent = SentVm(uuid=derive(self.name, move), incarnation=1, pool="rome", **described)
+        sent = SentVm(uuid=uuid or derive(self.name, move), incarnation=1, pool="rome", **described)
         request = MigrationRequest(ticket=self.ticket, move=move, stage=stage, sent=sent)
         services = self.teams.api.leader.services
         assert services is not None
@@ -165,3 +168,22 @@ def test_an_arriving_vm_has_only_the_settings_of_the_role_of_the_ticket(teams: T
     assert vm is not None
     assert (int(vm["start_delay"]), vm["other_config"]) == (0, {})
     assert teams.pool.record("VIF", vm["VIFs"][0])["locking_mode"] == "network_default"
+
+
+def test_a_repeated_request_cannot_write_the_tpm_of_another_vm(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    written = set[str]()
+
+    async def ask_about_vtpm(_hosts: object, _host: object, request: ReadVtpm | WriteVtpm) -> str:
+        if isinstance(request, WriteVtpm):
+            written.add(request.vm_uuid)
+        return ""
+
+    monkeypatch.setattr(incoming, "ask_about_vtpm", ask_about_vtpm)
+    sender, victim = Sender(teams, "tpm"), teams.pool.record("VM", teams.db)["uuid"]
+    vtpm = SentVtpm(uuid=derive("tpm", "VTPM"), contents=b"keys")
+    assert not sender.ask(Stage.PREPARE, vtpm=vtpm).error
+    assert sender.ask(Stage.PREPARE, uuid=victim, vtpm=vtpm).state is MigrationState.READY
+    assert sender.ask(Stage.PREPARE, "new", uuid=victim, vtpm=vtpm).error
+    assert written == {derive("tpm", "1")}
