@@ -215,3 +215,19 @@ def test_a_replica_loses_no_disk_of_others_and_no_user_takes_over_its_failover(
     assert pool.record("VM", vm)["power_state"] == "Running"
     assert [pool.record("task", x)["status"] for x in (forged, work.task)] == ["pending", "success"]
     attack.assert_others_unharmed()
+
+
+def test_a_user_cannot_start_a_replica_by_removing_its_block(attack: SharingAttack) -> None:
+    anna, pool, vm = attack.anna, attack.teams.pool, a_replica(attack.teams)
+    blocked = pool.record("VM", vm)["blocked_operations"]
+    assert anna.refusal("VM.set_blocked_operations", vm, {})[0].endswith("DENIED")
+    for operation in blocked:
+        assert anna.refusal("VM.remove_from_blocked_operations", vm, operation)[0].endswith(
+            "DENIED"
+        )
+    # Another text would survive the release of the replica, and make its failover fail.
+    changed = dict.fromkeys(blocked, "mine")
+    assert anna.refusal("VM.set_blocked_operations", vm, changed)[0].endswith("DENIED")
+    anna.call("VM.set_blocked_operations", vm, {**blocked, "destroy": "mine"})
+    assert anna.refusal("VM.start", vm, False, False)[0] == "OPERATION_BLOCKED"
+    pool.call("VM.set_blocked_operations", vm, {})

@@ -254,3 +254,12 @@ async def asked(app: Starlette, method: str, path: str, query: dict[str, str]) -
     async with asyncio.timeout(120.0):
         await app(scope, receive, send)
     return status, answer.decode(errors="replace")
+
+
+def test_the_account_cannot_exempt_a_replica_from_the_frame_filter(site: Site) -> None:
+    uuid, network = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f13", next(iter(site.pool.records("network")))
+    site.ask_as(uuid, NEW_VM, ACCOUNT, method="VM.hold_replica")
+    record = {"VM": site.pool.call("VM.get_by_uuid", uuid), "network": network, "device": "0"}
+    settings = {"MAC": "02:00:00:00:00:07", "locking_mode": "locked", "frame_filter_exempt": True}
+    vif = site.pool.record("VIF", site.ask_as(record | settings, method="VIF.create"))
+    assert (vif["locking_mode"], vif["frame_filter_exempt"]) == ("locked", False)

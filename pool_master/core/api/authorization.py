@@ -26,12 +26,14 @@ from pool_master.core.rules.protected import (
     reset_settings,
     role_of_actor,
 )
+from pool_master.core.rules.replicator import source_of
 from pool_master.core.rules.vifs import VIF_LOCK_ROLE, has_locked_vif, vifs_of
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import Kind, Message
 from pool_master.core.state.network import Vif, VifConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
+from pool_master.core.vm.held_replicas import BLOCKED
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import PermissionDenied
 from shared.xenapi.refs import VmRef
@@ -47,7 +49,8 @@ def decide_authorized(
         values: The same parameters as the client sent them.
 
     Raises:
-        PermissionDenied: The call would change a protected setting, or bypass a VIF lock.
+        PermissionDenied: The call would change a protected setting, bypass a VIF lock, or unblock
+            the start of a replica.
     """
     assert message.decide is not None
     role, method = role_of_actor(context.actor), context.label.removeprefix("Async.")
@@ -63,6 +66,8 @@ def decide_authorized(
         for setting in _violations(pool, draft.pool, role, old=old, new=new, source=source):
             text = f"the call would set {setting.name}, which requires the role {setting.role}"
             raise PermissionDenied(method, f"{text}: use the default, or ask an administrator")
+        if isinstance(old, Vm) and isinstance(new, Vm) and not role.includes(Role.POOL_OPERATOR):
+            _assert_replica_blocked(old, new, method)
         if class_name == "VIF" and not role.includes(VIF_LOCK_ROLE) and (vif := new or old):
             _assert_locks_kept(pool, draft.pool, vif.config.VM, method)
     return [*draft.events, *_report(draft, request, adjustments)]
@@ -113,6 +118,21 @@ def _assert_locks_kept(before: Pool, after: Pool, ref: VmRef, method: str) -> No
             method,
             f"{before.vms[ref].config.name_label} has a locked VIF, so adding, removing or moving"
             f" its VIFs requires the role {VIF_LOCK_ROLE}: ask an administrator",
+        )
+
+
+def _assert_replica_blocked(old: Vm, new: Vm, method: str) -> None:
+    """Refuse to change the entries of `blocked_operations` that keep a replica from starting (I28)."""
+    if not source_of(old) or source_of(new) != source_of(old):
+        return
+    if method == "VM.hold_replica":
+        return  # This message writes the entries itself.
+    before, after = old.config.blocked_operations, new.config.blocked_operations
+    if any(x in before and before[x] != after.get(x) for x in BLOCKED):
+        raise PermissionDenied(
+            method,
+            f"{old.config.name_label} is a replica of a VM in pool {source_of(old)}, so unblocking"
+            f" its start requires the role {Role.POOL_OPERATOR}: ask an administrator for a failover",
         )
 
 

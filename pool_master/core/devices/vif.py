@@ -65,7 +65,9 @@ def create(
     """
     if created_vif(context) in pool.vifs:
         return []
-    config = args
+    # Another pool's account must not let a guest claim the addresses of this pool's machines.
+    is_replica = context.actor.role == Role.REPLICATOR
+    config = changed(args, frame_filter_exempt=False) if is_replica else args
     vm = vm_of(pool, config.VM)
     network_of(pool, config.network)
     check_addresses(config)
