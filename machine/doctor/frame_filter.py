@@ -1,13 +1,21 @@
 """Checks that the frame filter of this host is in force."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from host_agent.config import AgentConfig
+from host_agent.core.networks.links import Links, guest_only_bridges
 from host_agent.shell.hypervisors import filters_frames
-from host_agent.shell.networks.enforcement import FilterStatus, loaded_digest, read_status
+from host_agent.shell.networks.enforcement import (
+    FilterStatus,
+    accepts_routers,
+    loaded_digest,
+    read_links,
+    read_status,
+)
 from machine.doctor.findings import Finding
 
 # The agent may be replacing the rules at this moment.
@@ -24,6 +32,37 @@ def check_frame_filter(config: AgentConfig) -> Iterator[Finding]:
         time.sleep(RETRY_DELAY_S)
         finding = assess(read_status(Path(config.data_dir)), loaded_digest())
     yield finding
+    with suppress(OSError):  # `ip` has failed.
+        links = read_links(())
+        yield from assess_advertisements(
+            links, {x.name for x in links.bridges if accepts_routers(x.name)}
+        )
+
+
+def assess_advertisements(links: Links, accepting: Collection[str]) -> Iterator[Finding]:
+    """Warn about open bridges that are `accepting` router advertisements, or have accepted one."""
+    closed = guest_only_bridges(links, created=(), in_use=())
+    for bridge in links.bridges:
+        # The ports of a bridge for containers lead to no other host.
+        if bridge in closed or all(port.kind == "veth" for port in links.uplinks(bridge)):
+            continue
+        setting = f"set `net.ipv6.conf.{bridge.name}.accept_ra = 0` in /etc/sysctl.d"
+        if not bridge.configured:
+            yield Finding(
+                "open",
+                f"{bridge.name} is open to guests only because it has an address from an IPv6 router"
+                " advertisement, which a guest may have sent",
+                f"if the host does not use this network, {setting}, and run"
+                f" `ip -6 address flush dev {bridge.name}`",
+            )
+        elif bridge.name in accepting:
+            yield Finding(
+                "open",
+                f"{bridge.name} accepts IPv6 router advertisements, so a guest on another host can"
+                " become this host's router",
+                f"if the host needs no IPv6 autoconfiguration, {setting}; otherwise enable RA guard"
+                " on the switch",
+            )
 
 
 def assess(status: FilterStatus | None, digest: str) -> Finding:

@@ -44,6 +44,7 @@ class FilterPolicy(Struct, frozen=True, kw_only=True, omit_defaults=True):
         unplugged: Names or addresses of the storage servers that no host uses. They stay
             protected, but a new server is protected only from its first use on.
         exempt: The interfaces whose frames are not filtered.
+        allowed: Pairs of an interface and a protected IP address that it may claim.
         guest_bridges: The bridges that the pool has created for guests.
         is_complete: All live hosts run the filter, so each can recognize a guest that is a server.
     """
@@ -53,6 +54,7 @@ class FilterPolicy(Struct, frozen=True, kw_only=True, omit_defaults=True):
     offline: tuple[str, ...] = ()
     unplugged: tuple[str, ...] = ()
     exempt: tuple[GuestNic, ...] = ()
+    allowed: tuple[tuple[GuestNic, str], ...] = ()
     guest_bridges: tuple[str, ...] = ()
     is_complete: bool = False
 
@@ -60,8 +62,8 @@ class FilterPolicy(Struct, frozen=True, kw_only=True, omit_defaults=True):
 class SyncFrameFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """The leader's poll. `policy` is omitted if the host has reported `digest` before.
 
-    `acknowledged` lists the `serving_vms` of the last report. From now on, only the policy decides
-    whether they are exempt.
+    `acknowledged` lists the addresses in `serving_vms` of the last report. From now on, only the
+    policy decides which guest may claim them.
     """
 
     digest: str = ""
@@ -76,7 +78,7 @@ class FilterReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
         digest: The digest of the policy that the host has.
         attachments: The host's interfaces in networks that other hosts can share.
         servers: The IP addresses of the storage servers and NATS servers that the host uses.
-        serving_vms: The uuids of the guests that are such servers, with the address of each.
+        serving_vms: The addresses of servers that are guests of the host, each with the VM's uuid.
     """
 
     digest: str = ""

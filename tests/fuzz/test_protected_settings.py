@@ -89,6 +89,7 @@ def unusual(teams: Teams, class_name: str, setting: ProtectedSetting) -> Any:
         "locking_mode": "locked",
         "ipv4_allowed": ["192.0.2.9"],
         "ipv6_allowed": ["2001:db8::9"],
+        "frame_filter_allowed": ["192.0.2.9"],
     }
     field = CLASS_BY_NAME[class_name].field(setting.field)
     assert field is not None

@@ -3,10 +3,12 @@
 A storage server or a master can be a guest of the pool, and its frames must pass. Before a server's
 address is protected for the first time, the host therefore asks for it on every port of its bridge.
 A guest is taken for the server only if no other port answers. Neither the guest agent nor the MAC
-address of a VIF is consulted, and an address that is protected is never checked again.
+address of a VIF is consulted, and an address that is protected is never checked again. The guest may
+then claim that server's addresses, and is still filtered against all others.
 """
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from ipaddress import ip_address
 
 from msgspec import Struct
@@ -30,7 +32,7 @@ class FilterState(Struct, frozen=True, kw_only=True, omit_defaults=True):
         policy: The last policy from a leader.
         hosts: The attachments of the other hosts that are protected.
         servers: The protected addresses of servers, each with the MAC addresses that answered.
-        serving_vms: Guests that were recognized as servers, until the leader has exempted them.
+        serving_vms: By address, the guests that are servers, until the leader has recorded them.
         resolved: The addresses of each host name at the last successful lookup.
         twins: For each bridge, the host's other interfaces on the same LAN.
         addressed: The bridges on which the host has had an address.
@@ -53,13 +55,22 @@ class FilterState(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def is_exempt(self, tap: Tap) -> bool:
         """Return whether the frames of a tap device pass unfiltered."""
-        is_server = tap.nic.vm_uuid in self.serving_vms
-        return tap.is_foreign or is_server or tap.nic in self.policy.exempt
+        return tap.is_foreign or tap.nic in self.policy.exempt
+
+    def allowed_addresses(self, tap: Tap) -> set[Ip]:
+        """Return the protected addresses that a filtered tap device may claim."""
+        texts = [address for nic, address in self.policy.allowed if nic == tap.nic]
+        texts += [address for address, vm in self.serving_vms.items() if vm == tap.nic.vm_uuid]
+        addresses = set()
+        for text in texts:
+            with suppress(ValueError):
+                addresses.add(ip_address(text))
+        return addresses
 
 
 def synchronized(state: FilterState, request: SyncFrameFilter) -> FilterState:
     """Return the state after a poll. New addresses are protected only after the next survey."""
-    serving = {vm: ip for vm, ip in state.serving_vms.items() if vm not in request.acknowledged}
+    serving = {ip: vm for ip, vm in state.serving_vms.items() if ip not in request.acknowledged}
     return replace(state, policy=request.policy or state.policy, serving_vms=serving)
 
 
@@ -75,7 +86,7 @@ def reported_hosts(state: FilterState, own_uuid: str) -> dict[str, tuple[Attachm
 def find_serving_vms(
     owners: Mapping[Ip, Mapping[str, str]], taps: Mapping[str, Tap], *, new: Collection[Ip]
 ) -> dict[str, str]:
-    """Return the guests that alone answer for a `new` address, each with that address.
+    """Return the `new` addresses for which only one guest answers, each with the VM's uuid.
 
     `owners` lists the ports on which each address was claimed.
     """
@@ -84,5 +95,5 @@ def find_serving_vms(
         claimants = [taps.get(port) for port in ports]
         vms = {tap.nic.vm_uuid if tap and not tap.is_foreign else "" for tap in claimants}
         if address in new and len(vms) == 1 and "" not in vms:
-            serving[vms.pop()] = str(address)
+            serving[str(address)] = vms.pop()
     return serving

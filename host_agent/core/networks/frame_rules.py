@@ -13,13 +13,14 @@ offsets in bits, so that the same rule matches a frame with and without a VLAN t
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from host_agent.core.networks.links import INTERNAL_GROUP, TAP_PREFIX, Link, tap_group
 from host_agent.core.networks.segments import Protected, Segment, merged
 
-TABLES: Final = ("bridge vmpool_guests", "inet vmpool_guests")
+INET_TABLE: Final = "inet vmpool_guests"
+TABLES: Final = ("bridge vmpool_guests", INET_TABLE)
 
 _TAP: Final = f'iifname "{TAP_PREFIX}*"'
 _TAGGED: Final = "{ 0x8100, 0x88a8 }"
@@ -56,7 +57,9 @@ class Ruleset:
         segments: The protected addresses of each bridge.
         filtered: The tap devices whose frames are filtered.
         exempt: The tap devices whose frames are not.
-        routed: The tap devices of other domains that are in no bridge.
+        allowances: By interface index, the protected addresses that a filtered tap device may claim.
+        routed: The tap devices of other domains that are in no bridge, and the host's own
+            interfaces whose names look like those of tap devices.
         guest_only: The bridges from which the host accepts no input.
         addressed: The internal bridges to which an administrator has added an address.
     """
@@ -64,15 +67,17 @@ class Ruleset:
     segments: Mapping[str, Segment]
     filtered: Sequence[Link] = ()
     exempt: Sequence[Link] = ()
+    allowances: Mapping[int, Protected] = field(default_factory=dict)
     routed: Sequence[Link] = ()
     guest_only: Sequence[Link] = ()
     addressed: Sequence[Link] = ()
 
 
-def render_rules(ruleset: Ruleset) -> str:
-    """Return a script for `nft -f` that replaces both tables in one transaction."""
+def render_rules(ruleset: Ruleset, tables: Sequence[str] = TABLES) -> str:
+    """Return a script for `nft -f` that replaces the tables in one transaction."""
     lines: list[str] = []
-    for table, chains in zip(TABLES, (_bridge_chains(ruleset), _inet_chains(ruleset)), strict=True):
+    for table in tables:
+        chains = _inet_chains(ruleset) if table == INET_TABLE else _bridge_chains(ruleset)
         lines += [f"add table {table}", f"delete table {table}", f"table {table} {{"]
         for name, rules in chains.items():
             lines += [f"  chain {name} {{", *(f"    {rule}" for rule in rules), "  }"]
@@ -104,25 +109,32 @@ def _inet_chains(ruleset: Ruleset) -> dict[str, Sequence[str]]:
             "type filter hook forward priority -20; policy accept;",
             *_for_links(ruleset.addressed, "accept"),
             f"{internal} oifgroup != {INTERNAL_GROUP} counter drop",
-            *(f"iif {each.index} oif != {each.index} counter drop" for each in others),
+            *(f"iif {each.index} oif != {each.index} counter drop" for each in ruleset.guest_only),
         ],
     }
 
 
 def _bridge_chains(ruleset: Ruleset) -> dict[str, Sequence[str]]:
     chains = _Chains()
-    unknown = chains.for_segment(merged(list(ruleset.segments.values())))
+    everything = merged(list(ruleset.segments.values()))
+    unknown = chains.for_segment(everything)
     by_bridge = {name: chains.for_segment(segment) for name, segment in ruleset.segments.items()}
-    known = [
-        f"{tap.index} . {tap.group} : goto {by_bridge[tap.master]}"
-        for tap in ruleset.filtered
-        if tap.master in by_bridge and tap.group in {0, tap_group(tap.master)}
-    ]
+    known, servers = [], []
+    for tap in ruleset.filtered:
+        chain, allowance = by_bridge.get(tap.master), ruleset.allowances.get(tap.index)
+        if allowance:
+            servers += _for_links(
+                [tap], f"goto {chains.for_segment(everything.without(allowance))}"
+            )
+            chain = chain and chains.for_segment(ruleset.segments[tap.master].without(allowance))
+        if chain and tap.group in {0, tap_group(tap.master)}:
+            known.append(f"{tap.index} . {tap.group} : goto {chain}")
     return chains.chains | {
         "from_guests": [
             "type filter hook prerouting priority -400; policy accept;",
             *_for_links(ruleset.exempt, "accept"),
             *([f"iif . iifgroup vmap {_set(known)}"] if known else []),
+            *servers,
             f"{_TAP} goto {unknown}",
             *_for_links(ruleset.filtered, f"goto {unknown}"),
         ],

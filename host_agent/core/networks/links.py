@@ -10,6 +10,8 @@ from shared.protocol.frame_filter import Attachment
 
 # libvirt names the tap device of each guest interface vnet0, vnet1 and so on.
 TAP_PREFIX: Final = "vnet"
+# A bridge, VLAN device or network card with such a name belongs to the host.
+_TAP_KINDS: Final = frozenset({"tun", "veth"})
 # The interface group of the bridges of internal networks.
 INTERNAL_GROUP: Final = 7463
 _GROUP_BASE: Final = 1 << 30
@@ -110,7 +112,7 @@ def _parse_link(link: Mapping[str, Any], taps: Collection[str]) -> Link:
         parent=link.get("link") or "",
         vlan=details.get("info_data", {}).get("id", -1) if kind == "vlan" else -1,
         group=number,
-        is_tap=name.startswith(TAP_PREFIX) or name in taps,
+        is_tap=(name.startswith(TAP_PREFIX) and kind in _TAP_KINDS) or name in taps,
         configured=tuple(configured),
         automatic=tuple(automatic),
     )

@@ -6,7 +6,7 @@ in one of these subnets. A bridge without an uplink has only the addresses of it
 """
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_interface
@@ -33,6 +33,10 @@ class Protected:
     def __bool__(self) -> bool:
         return bool(self.ips or self.macs)
 
+    def without(self, other: "Protected") -> "Protected":
+        """Return the addresses that are not in `other`."""
+        return Protected(self.ips - other.ips, self.macs - other.macs)
+
 
 @dataclass(frozen=True, slots=True)
 class Segment:
@@ -40,6 +44,11 @@ class Segment:
 
     untagged: Protected
     tagged: Mapping[int, Protected]
+
+    def without(self, other: Protected) -> "Segment":
+        """Return the segment for a guest that may claim the addresses in `other`."""
+        tagged = {tag: each.without(other) for tag, each in self.tagged.items()}
+        return Segment(self.untagged.without(other), tagged)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +77,33 @@ def merged(segments: Sequence[Segment]) -> Segment:
         union(segment.untagged for segment in segments),
         {tag: union(each.tagged[tag] for each in segments if tag in each.tagged) for tag in tags},
     )
+
+
+def find_allowance(
+    allowed: Collection[Ip],
+    *,
+    own: Sequence[Attachment],
+    hosts: Iterable[Sequence[Attachment]],
+    servers: Mapping[Ip, Sequence[str]],
+) -> Protected:
+    """Return the `allowed` addresses, with the other addresses of the machines that have them.
+
+    A guest chooses the MAC address of its answers, so an address that another machine also has is
+    left out. `own` are the attachments of this host, which cannot be its own guest.
+    """
+
+    def addresses_of(attachments: Sequence[Attachment]) -> Protected:
+        return _protect(list(map(_validate, attachments)), (), {})
+
+    machines = [Protected(frozenset([ip]), frozenset(macs)) for ip, macs in servers.items()]
+    remote = list(map(addresses_of, hosts))
+    is_host = union(each for each in remote if not each.ips.isdisjoint(allowed))
+    ips = is_host.ips | frozenset(allowed)
+    granted = union([is_host, Protected(ips), *(each for each in machines if each.ips <= ips)])
+    others = [each for each in machines if not each.ips <= ips]
+    others += [each for each in remote if each.ips.isdisjoint(allowed)]
+    kept = union([addresses_of(own), *others]).without(Protected(frozenset(allowed)))
+    return granted.without(kept)
 
 
 def find_segments(

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import secrets
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -65,9 +66,9 @@ def load_rules(script: str) -> str:
     return failure_of(("nft", "-f", "-"), timeout_s=COMMAND_TIMEOUT_S, input=script)
 
 
-def loaded_digest() -> str:
+def loaded_digest(tables: Iterable[str] = TABLES) -> str:
     """Return a digest of the filter's tables in the kernel, or "" if one is missing."""
-    commands = (("nft", "--stateless", f"list table {table}") for table in TABLES)
+    commands = (("nft", "--stateless", f"list table {table}") for table in tables)
     listed = [output_of(command, timeout_s=COMMAND_TIMEOUT_S) for command in commands]
     return hashlib.sha256("".join(listed).encode()).hexdigest() if all(listed) else ""
 
@@ -81,6 +82,19 @@ def stop_link_local_learning(bridges: Iterable[Link]) -> None:
 def answer_only_own_arp(name: str) -> None:
     """Stop an interface from answering ARP requests for addresses of the host's other interfaces."""
     _change(_SYSCTL / f"ipv4/conf/{name}/arp_ignore", "0", "1")
+
+
+def accepts_routers(name: str) -> bool:
+    """Return whether the kernel processes router advertisements on an interface."""
+    settings = _SYSCTL / "ipv6/conf" / name
+    try:
+        disabled, accept, forwarding = (
+            int((settings / each).read_text())
+            for each in ("disable_ipv6", "accept_ra", "forwarding")
+        )
+    except OSError:
+        return False
+    return not disabled and accept > bool(forwarding)
 
 
 def ignore_routers(name: str) -> None:
@@ -116,6 +130,16 @@ def silence_tap(tap: Link) -> None:
     """Remove a tap device from the host's IP stack. A bridge port needs no addresses."""
     _change(_SYSCTL / f"ipv6/conf/{tap.name}/disable_ipv6", "0", "1")
     answer_only_own_arp(tap.name)
+
+
+def replace_mac(tap: Link) -> None:
+    """Give the host's end of a tap device a random MAC address.
+
+    libvirt derives that address from the VIF's, which a user chooses. A bridge delivers frames for
+    the address of any of its ports to the host, so they would not reach the address's real owner.
+    """
+    mac = (b"\xfe" + secrets.token_bytes(5)).hex(":")
+    ran(("ip", "link", "set", "dev", tap.name, "address", mac), timeout_s=COMMAND_TIMEOUT_S)
 
 
 def announce_move(tap: str, bridge: str) -> None:

@@ -30,9 +30,15 @@ from host_agent.core.networks.filter_state import (
     reported_hosts,
     synchronized,
 )
-from host_agent.core.networks.frame_rules import Ruleset, render_rules
-from host_agent.core.networks.links import INTERNAL_GROUP, Link, Links, guest_only_bridges
-from host_agent.core.networks.segments import Ip, Segment, find_segments
+from host_agent.core.networks.frame_rules import INET_TABLE, Ruleset, render_rules
+from host_agent.core.networks.links import (
+    INTERNAL_GROUP,
+    TAP_PREFIX,
+    Link,
+    Links,
+    guest_only_bridges,
+)
+from host_agent.core.networks.segments import Ip, Segment, find_allowance, find_segments
 from host_agent.shell.networks import enforcement
 from host_agent.shell.networks.bridges import host_bridges
 from host_agent.shell.networks.enforcement import STATUS_FILE, FilterStatus
@@ -183,16 +189,25 @@ class FrameFilter:
         links, state = self._links, self._state
         filtered, exempt, routed = list[Link](), list[Link](), list[Link]()
         bridges = {bridge.name for bridge in links.bridges}
+        own, allowances = list(map(links.attachment, self._own)), {}
         for link in links.by_name.values():
             tap = self._taps.get(link.index)
             if tap and tap.is_foreign and link.master not in bridges:
                 routed.append(link)
             elif link.is_tap:
                 (exempt if tap and state.is_exempt(tap) else filtered).append(link)
+            elif link.name.startswith(TAP_PREFIX):
+                routed.append(link)
+                exempt.append(link)
+            if tap and (allowed := state.allowed_addresses(tap)):
+                allowances[link.index] = find_allowance(
+                    allowed, own=own, hosts=state.hosts.values(), servers=state.server_macs
+                )
         return Ruleset(
             segments=self._segments(state.hosts, state.server_macs),
             filtered=filtered,
             exempt=exempt,
+            allowances=allowances,
             routed=routed,
             guest_only=guest_only,
             addressed=[x for x in links.bridges if x.group == INTERNAL_GROUP and x.configured],
@@ -217,6 +232,10 @@ class FrameFilter:
         digest, problem = enforcement.loaded_digest(), ""
         if script != self._script or not digest or digest != status.digest or status.problem:
             problem = enforcement.load_rules(script)
+            # Without nftables for bridges, guest-only bridges can still be closed. Each load wakes
+            # `enforce`, so an unchanged table is not loaded again.
+            if problem and (script != self._script or not enforcement.loaded_digest([INET_TABLE])):
+                enforcement.load_rules(render_rules(ruleset, [INET_TABLE]))
             self._script, digest = script, enforcement.loaded_digest()
         if problem and problem != status.problem:
             log.warning("frame_filter.not_loaded", why=problem)
@@ -238,6 +257,8 @@ class FrameFilter:
         for bridge in links.bridges:
             for tap in links.taps(bridge):
                 enforcement.silence_tap(tap)
+                if tap.mac in ruleset.segments[bridge.name].untagged.macs:
+                    enforcement.replace_mac(tap)
         self._cleaned &= {bridge.index for bridge in ruleset.guest_only}
         for bridge in ruleset.guest_only:
             enforcement.answer_only_own_arp(bridge.name)
@@ -308,7 +329,7 @@ class FrameFilter:
             for ip in sorted(everything, key=str)
         }
         running = {tap.nic.vm_uuid for tap in self._taps.values() if tap}
-        serving |= {vm: ip for vm, ip in self._state.serving_vms.items() if vm in running}
+        serving |= {ip: vm for ip, vm in self._state.serving_vms.items() if vm in running}
         self._state = replace(
             self._state, hosts=hosts, servers=servers, serving_vms=serving, protects_pool=True
         )
@@ -323,20 +344,26 @@ class FrameFilter:
         links = self._links
         segments = self._segments(hosts, dict.fromkeys(new | unnamed, ()))
         taps = {x.name: tap for x in links.by_name.values() if (tap := self._taps.get(x.index))}
-        probes, trusted = {}, set()
+        # For each port, the addresses for which its answer is trusted.
+        probes, served = {}, dict[str, set[Ip]]()
         for bridge in links.bridges:
             reached = segments[bridge.name].untagged.ips
             for port in (*links.uplinks(bridge), *links.taps(bridge)):
                 tap = taps.get(port.name)
                 if not port.is_tap or (tap and self._state.is_exempt(tap)):
-                    trusted.add(port.name)
-                if wanted := reached & (new | unnamed if port.name in trusted else new):
-                    probes[port.name] = Probe(bridge.mac, list(wanted))
+                    served[port.name] = unnamed
+                elif tap:
+                    served[port.name] = unnamed & self._state.allowed_addresses(tap)
+                if wanted := reached & (new | served.get(port.name, set())):
+                    probes[port.name] = Probe(bridge.mac, list(wanted), not port.is_tap)
         owners = await asyncio.to_thread(find_owners, probes)
         serving = find_serving_vms(owners, taps, new=new)
-        trusted.update(name for name, tap in taps.items() if tap.nic.vm_uuid in serving)
         answers = {
-            ip: {port: mac for port, mac in owners.get(ip, {}).items() if port in trusted}
+            ip: {
+                port: mac
+                for port, mac in owners.get(ip, {}).items()
+                if mac and (ip in served.get(port, ()) or str(ip) in serving)
+            }
             for ip in unnamed
         }
         return answers, serving

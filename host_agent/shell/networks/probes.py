@@ -26,13 +26,21 @@ _ARP_REPLY: Final = b"\0\2"
 _BROADCAST: Final = b"\xff" * 6
 _FRAME_BYTES_MAX: Final = 128
 _SO_ATTACH_FILTER: Final = 26
-# Classic BPF for "ARP, or ICMPv6", so that a busy port does not overflow the socket.
-_ARP_OR_ICMPV6: Final = (
+_SOL_PACKET, _PACKET_STATISTICS = 263, 6
+# Classic BPF for "an incoming ARP reply or neighbor advertisement". A socket on an uplink also sees
+# the frames that guests send, and these must not displace the answer of a server.
+_ANSWERS: Final = (
+    (0x20, 0, 0, 0xFFFFF004),  # The packet type (SKF_AD_PKTTYPE).
+    (0x15, 10, 0, socket.PACKET_OUTGOING),
     (0x28, 0, 0, 12),
-    (0x15, 3, 0, _ARP),
-    (0x15, 0, 3, _IPV6),
+    (0x15, 0, 2, _ARP),
+    (0x28, 0, 0, 20),
+    (0x15, 5, 6, 2),
+    (0x15, 0, 5, _IPV6),
     (0x30, 0, 0, 20),
-    (0x15, 0, 1, _ICMPV6),
+    (0x15, 0, 3, _ICMPV6),
+    (0x30, 0, 0, 54),
+    (0x15, 0, 1, _ADVERTISEMENT),
     (0x06, 0, 0, _FRAME_BYTES_MAX),
     (0x06, 0, 0, 0),
 )
@@ -43,10 +51,13 @@ class Probe(NamedTuple):
 
     source_mac: str
     addresses: Sequence[Ip]
+    is_uplink: bool = True
 
 
 def find_owners(probes: Mapping[str, Probe]) -> dict[Ip, dict[str, str]]:
     """Return, for each address, the ports on which it was claimed, each with the claimant's MAC.
+
+    A flooded uplink may have lost an answer. It is listed for all of its addresses, with an empty MAC.
 
     Raises:
         OSError: Packet sockets are not available.
@@ -73,6 +84,10 @@ def find_owners(probes: Mapping[str, Probe]) -> dict[Ip, dict[str, str]]:
                 claimed = _claimed_address(frame)
                 if claimed is not None and claimed in probes[port].addresses:
                     owners.setdefault(claimed, {})[port] = frame[6:12].hex(":")
+        for port, wire in wires.items():
+            _, dropped = struct.unpack("II", wire.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8))
+            for address in probes[port].addresses if dropped and probes[port].is_uplink else ():
+                owners.setdefault(address, {}).setdefault(port, "")
     return owners
 
 
@@ -113,8 +128,8 @@ def _receive(selector: selectors.BaseSelector) -> Iterator[tuple[str, bytes]]:
 
 
 def _attach_filter(wire: socket.socket) -> None:
-    code = create_string_buffer(b"".join(struct.pack("HBBI", *line) for line in _ARP_OR_ICMPV6))
-    program = struct.pack("HP", len(_ARP_OR_ICMPV6), addressof(code))
+    code = create_string_buffer(b"".join(struct.pack("HBBI", *line) for line in _ANSWERS))
+    program = struct.pack("HP", len(_ANSWERS), addressof(code))
     wire.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, program)
 
 

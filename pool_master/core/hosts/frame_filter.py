@@ -40,7 +40,7 @@ def bounded(report: FilterReport) -> FilterReport:
         report,
         attachments=tuple(attachments),
         servers=tuple(filter(is_guest_address, texts(report.servers))),
-        serving_vms={vm: address for vm, address in serving if is_guest_address(address)},
+        serving_vms={address: vm for address, vm in serving if is_guest_address(address)},
     )
 
 
@@ -67,12 +67,19 @@ def filter_policy(
         for vif in pool.vifs.values()
         if vif.config.frame_filter_exempt
     )
+    allowed = (
+        (GuestNic(pool.vms[vif.config.VM].uuid, vif.config.MAC.lower()), address)
+        for vif in pool.vifs.values()
+        for address in vif.config.frame_filter_allowed[:ADDRESSES_MAX]
+        if is_guest_address(address)
+    )
     return FilterPolicy(
         hosts={x.uuid: reports[x.uuid].attachments if x.uuid in reports else None for x in hosts},
         servers=tuple(sorted(servers)),
         offline=tuple(sorted(offline)),
         unplugged=tuple(sorted({name for name, _ in storage} - servers)),
         exempt=tuple(sorted(exempt)),
+        allowed=tuple(sorted(allowed)),
         guest_bridges=tuple(sorted(x.config.bridge for x in pool.networks.values() if x.uplink)),
         # Only a host that manages its own networks can run the filter.
         is_complete=all(
@@ -94,23 +101,30 @@ def _storage_servers(pool: Pool) -> Iterator[tuple[str, bool]]:
 
 
 def decide_exemptions(pool: Pool, host: HostRef, serving_vms: Mapping[str, str]) -> list[ev.Event]:
-    """Exempt the VIFs of the guests that their host has recognized as servers, and raise alerts."""
+    """Allow the guests that their host has recognized as servers to keep their addresses.
+
+    A guest can answer for a server that is down, so it is never exempted from the whole filter.
+    """
     events: list[ev.Event] = []
     for vm in pool.vms.values():
-        if vm.uuid not in serving_vms or vm.resident_on != host:
+        addresses = sorted(address for address, uuid in serving_vms.items() if uuid == vm.uuid)
+        if not addresses or vm.resident_on != host:
             continue
-        vifs = [vif for vif in vifs_of(pool, vm.ref) if not vif.config.frame_filter_exempt]
-        if not vifs:
-            continue
-        events += [
-            ev.FieldSet(object_class="VIF", ref=vif.ref, field="frame_filter_exempt", value=True)
-            for vif in vifs
+        changes = [
+            ev.FieldSet(object_class="VIF", ref=vif.ref, field="frame_filter_allowed", value=wanted)
+            for vif in vifs_of(pool, vm.ref)
+            for allowed in [vif.config.frame_filter_allowed]
+            if (wanted := tuple(dict.fromkeys((*allowed, *addresses)))[:ADDRESSES_MAX]) != allowed
+            and not vif.config.frame_filter_exempt
         ]
+        if not changes:
+            continue
+        events += changes
         body = (
-            f"VM {vm.config.name_label} is the only machine that answers for {serving_vms[vm.uuid]},"
-            " which the pool uses as a host, master or storage server. Its VIFs were exempted from"
-            " the frame filter. If the VM is not that server, shut it down and revoke the exemption"
-            " with VIF.set_frame_filter_exempt."
+            f"VM {vm.config.name_label} is the only machine that answers for {', '.join(addresses)},"
+            " which the pool uses as a host, master or storage server. The frame filter allows the"
+            " VM to keep this address. If the VM is not that server, shut it down and clear"
+            " frame_filter_allowed on its VIFs."
         )
         identity = f"{ALERT}/{pool.sequence}/{vm.uuid}"
         events.append(

@@ -149,6 +149,13 @@ class VifConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
             role=Role.POOL_OPERATOR,
         ),
     ] = False
+    frame_filter_allowed: Annotated[
+        tuple[str, ...],
+        rw(
+            "vmpool's own: the IP addresses of hosts, masters or storage servers that the guest may use",
+            role=Role.POOL_OPERATOR,
+        ),
+    ] = ()
 
 
 class Vif(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -156,12 +156,13 @@ def test_a_guest_is_exempted_only_if_it_answers_for_a_server_that_is_not_protect
 
     with port_on(first) as port:
         until(lambda: use(elsewhere) and not port.may_claim(elsewhere), what="it is protected")
-        assert not api.VIF.get_frame_filter_exempt(nic)
+        assert not api.VIF.get_frame_filter_allowed(nic)
         with port.answering(in_guest):
-            is_exempt = api.VIF.get_frame_filter_exempt
-            until(lambda: use(in_guest) and is_exempt(nic), what="the guest is recognized")
+            allowed = api.VIF.get_frame_filter_allowed
+            until(lambda: use(in_guest) and allowed(nic), what="the guest is recognized")
         assert port.may_claim(in_guest)
-        api.VIF.set_frame_filter_exempt(nic, False)
+        assert not port.may_claim("198.51.100.1")
+        api.VIF.set_frame_filter_allowed(nic, [])
         until(lambda: use(in_guest) and not port.may_claim(in_guest), what="it is filtered again")
     names = [alert["name"] for alert in api.message.get_all_records().values()]
     assert names.count("VM_EXEMPTED_FROM_FRAME_FILTER") == 1

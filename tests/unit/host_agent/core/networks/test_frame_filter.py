@@ -15,7 +15,8 @@ from host_agent.core.networks.filter_state import (
 )
 from host_agent.core.networks.frame_rules import Ruleset, render_rules
 from host_agent.core.networks.links import Link, Links, guest_only_bridges, parse_links, tap_group
-from host_agent.core.networks.segments import Protected, Segment, find_segments
+from host_agent.core.networks.segments import Protected, Segment, find_allowance, find_segments
+from machine.doctor.frame_filter import assess_advertisements
 from shared.protocol.frame_filter import Attachment, FilterPolicy, GuestNic, SyncFrameFilter
 
 NAS = ip_address("10.5.0.9")
@@ -87,7 +88,7 @@ def test_an_arriving_guest_cannot_choose_the_name_of_its_tap() -> None:
 @pytest.mark.parametrize(
     ("ports", "is_new", "serving"),
     [
-        (["vnet0"], True, {"nas": str(NAS)}),
+        (["vnet0"], True, {str(NAS): "nas"}),
         (["vnet0"], False, {}),
         (["vnet0", "eth0"], True, {}),
         (["vnet0", "vnet1"], True, {}),
@@ -103,6 +104,24 @@ def test_only_the_sole_owner_of_a_new_address_is_a_server(
     assert find_serving_vms(owners, taps, new=[NAS] * is_new) == serving
 
 
+def test_a_guest_that_is_a_server_gets_no_address_of_another_machine() -> None:
+    own, host = [LINKS.attachment(LINKS.by_name["br0"])], "02:00:00:00:00:01"
+    servers = {NAS: ("02:00:00:00:00:09", host), ip_address("10.0.0.1"): ()}
+    nas = find_allowance([NAS], own=own, hosts=[REMOTE], servers=servers)
+    assert (texts(nas), set(nas.macs)) == ({str(NAS)}, {"02:00:00:00:00:09"})
+    nested = find_allowance([ip_address("10.0.0.1")], own=own, hosts=[REMOTE], servers={})
+    assert (texts(nested), set(nested.macs)) == ({"10.0.0.1", "10.5.0.1", "2001:db8::1"}, {host})
+
+
+def test_doctor_names_the_open_bridges_that_accept_router_advertisements() -> None:
+    (finding,) = assess_advertisements(LINKS, LINKS.by_name)
+    assert finding.text.startswith("br0 accepts IPv6 router advertisements")
+    assert not list(assess_advertisements(LINKS, ()))
+    taken = Link(name="br1", index=8, kind="bridge", automatic=(ip_interface("2001:db8::2/64"),))
+    (finding,) = assess_advertisements(Links([taken, LINKS.by_name["eth1"]]), ())
+    assert finding.text.startswith("br1 is open to guests")
+
+
 def test_the_mac_of_an_exempt_vif_exempts_no_other_vm() -> None:
     state = FilterState(policy=FilterPolicy(exempt=(GuestNic("nas", "02:00:00:00:00:09"),)))
     assert state.is_exempt(Tap(GuestNic("nas", "02:00:00:00:00:09")))
@@ -110,9 +129,9 @@ def test_the_mac_of_an_exempt_vif_exempts_no_other_vm() -> None:
 
 
 def test_an_exemption_that_was_revoked_before_the_next_poll_is_not_reported_again() -> None:
-    state = FilterState(serving_vms={"nas": str(NAS)})
+    state = FilterState(serving_vms={str(NAS): "nas"})
     assert synchronized(state, SyncFrameFilter(policy=FilterPolicy())) == state
-    assert synchronized(state, SyncFrameFilter(acknowledged=("nas",))) == FilterState()
+    assert synchronized(state, SyncFrameFilter(acknowledged=(str(NAS),))) == FilterState()
 
 
 def test_an_unreachable_host_stays_protected_until_it_leaves_the_pool() -> None:
@@ -142,7 +161,11 @@ def test_a_bridge_is_for_guests_unless_the_host_was_given_an_address(
 ) -> None:
     bridge = {"ifname": "b", "ifindex": 1, "linkinfo": {"info_kind": "bridge"}}
     bridge |= {"addr_info": [address], "group": "7463" if kind == "internal" else "default"}
-    port = {"ifname": "eth0" if kind in {"uplink", "created"} else "vnet0", "ifindex": 2}
+    port: dict[str, Any] = {
+        "ifname": "eth0" if kind in {"uplink", "created"} else "vnet0",
+        "ifindex": 2,
+    }
+    port |= {"linkinfo": {"info_kind": "tun" if port["ifname"] == "vnet0" else ""}}
     links = parse_links([bridge, port | {"master": "b"}])
     found = guest_only_bridges(links, created=["b"] * (kind == "created"), in_use=())
     assert bool(found) == is_guest_only

@@ -9,6 +9,7 @@ from pool_master.core.hosts.frame_filter import (
     decide_exemptions,
     filter_policy,
 )
+from pool_master.core.log.events import FieldSet
 from pool_master.core.rules.vifs import INTERNAL_NETWORKS
 from pool_master.core.state.storage import Pbd, Sr
 from shared.protocol.frame_filter import FRAME_FILTER, Attachment, FilterReport, GuestNic
@@ -20,8 +21,10 @@ from tests.unit.pool_master.core.devices.test_vif_plug import MAC, plugged
 def test_the_policy_names_exempt_vifs_and_masters() -> None:
     example, vif = plugged()
     example.skip_commands(200).when_called("VIF.set_frame_filter_exempt", vif, True).then_so()
+    example.when_called("VIF.set_frame_filter_allowed", vif, ["10.0.0.8", "nas"]).then_so()
     policy = filter_policy(example.pool, {}, {"10.0.0.8": True, "10.0.0.9": False})
     assert policy.exempt == (GuestNic(example.vm().uuid, MAC),)
+    assert policy.allowed == ((GuestNic(example.vm().uuid, MAC), "10.0.0.8"),)
     assert "10.0.0.8" in policy.servers
     assert "10.0.0.9" in policy.offline
 
@@ -35,9 +38,11 @@ def test_the_policy_is_incomplete_while_a_live_host_lacks_the_filter() -> None:
 
 def test_a_host_can_exempt_only_its_own_guests() -> None:
     example, _ = plugged()
-    serving = {example.vm().uuid: "10.0.0.9"}
+    serving = {"10.0.0.9": example.vm().uuid}
     events = decide_exemptions(example.pool, HOST, serving)
     assert [type(event).__name__ for event in events] == ["FieldSet", "AlertRaised"]
+    assert isinstance(events[0], FieldSet)
+    assert (events[0].field, events[0].value) == ("frame_filter_allowed", ("10.0.0.9",))
     assert decide_exemptions(example.pool, HostRef("OpaqueRef:other"), serving) == []
 
 

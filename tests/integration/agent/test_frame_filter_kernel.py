@@ -1,0 +1,196 @@
+"""The frame filter against the kernel, in a network namespace. Veth pairs stand in for cables."""
+
+import asyncio
+import ctypes
+import os
+import shutil
+import socket
+import subprocess
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+from uuid import uuid4
+
+import pytest
+
+from host_agent.config import AgentConfig
+from host_agent.core.networks.filter_state import Tap
+from host_agent.shell.networks import enforcement, frame_filter, probes
+from shared.protocol.frame_filter import Attachment, FilterPolicy, GuestNic, SyncFrameFilter
+from tests.support.lab import frames as f
+
+pytestmark = pytest.mark.skipif(
+    os.geteuid() != 0 or not shutil.which("nft"), reason="requires root and nftables"
+)
+
+NETNS: Final = Path("/proc/thread-self/ns/net")
+OWN, MASTER, NAS, MASTER_MAC = "10.0.0.2", "10.0.0.1", "10.0.0.9", "fe:00:00:00:00:01"
+POLICY: Final = FilterPolicy(
+    hosts={"master": (Attachment(addresses=(f"{MASTER}/24",), macs=(MASTER_MAC,)),)},
+    servers=(NAS,),
+    is_complete=True,
+)
+_CLONE_NEWNET: Final = 0x40000000
+
+
+def ip(*commands: str) -> None:
+    subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
+
+
+def wire(name: str) -> socket.socket:
+    return f.wire_in(NETNS, name)
+
+
+@pytest.fixture(autouse=True)
+def network(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Move this thread to a host whose br0 connects the ends `guest` and `switch`."""
+    monkeypatch.setattr(probes, "ROUND_S", 0.1)
+    monkeypatch.setattr(frame_filter, "host_bridges", list)
+    libc = ctypes.CDLL(None)
+    with NETNS.open() as original:
+        if libc.unshare(_CLONE_NEWNET):
+            pytest.skip("requires network namespaces")
+        try:
+            ip("link add br0 up address 02:00:00:00:00:02 type bridge")
+            ip(f"address add {OWN}/24 dev br0")
+            for port, end in (("vnet0", "guest"), ("eth0", "switch")):
+                ip(f"link add {port} type veth peer name {end}", f"link set {end} arp off up")
+                ip(f"link set {port} master br0 up")
+            yield
+        finally:
+            assert libc.setns(original.fileno(), _CLONE_NEWNET) == 0
+
+
+@asynccontextmanager
+async def running_filter(directory: Path) -> AsyncIterator[frame_filter.FrameFilter]:
+    async def read_taps() -> dict[str, Tap]:
+        return {"vnet0": Tap(GuestNic("vm", f.GUEST_MAC))}
+
+    config = AgentConfig(
+        pool="test",
+        nats_urls=("nats://127.0.0.1:4222",),
+        host_uuid=str(uuid4()),
+        data_dir=str(directory),
+    )
+    running = frame_filter.FrameFilter(config, read_taps)
+    await running.answer(SyncFrameFilter(policy=POLICY))
+    tasks = [asyncio.create_task(loop()) for loop in (running.enforce, running.survey)]
+    try:
+        async with asyncio.timeout(30):
+            while not (x := enforcement.read_status(directory)) or not x.protects_pool:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        yield running
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def apply_filter(directory: Path) -> None:
+    """Run the filter until it protects the pool. Its rules stay in the kernel."""
+
+    async def run() -> None:
+        async with running_filter(directory):
+            pass
+
+    asyncio.run(run())
+
+
+@contextmanager
+def answering(end: str, address: str) -> Iterator[None]:
+    """Answer the probes for an address at one end."""
+    stop = threading.Event()
+
+    def answer(source: socket.socket) -> None:
+        source.settimeout(0.02)
+        while not stop.is_set():
+            with suppress(TimeoutError):
+                if source.recv(2048)[28:42] == bytes(10) + ip_address(address).packed:
+                    reply = f.arp(address, operation=2)
+                    source.send(f.frame(f.ARP, reply, to="02:00:00:00:00:02"))
+
+    with wire(end) as source:
+        thread = threading.Thread(target=answer, args=(source,))
+        thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join()
+
+
+def claimable(end: str = "guest") -> set[str]:
+    frames = {x: f.frame(f.ARP, f.arp(x)) for x in (OWN, MASTER, NAS)}
+    frames[MASTER_MAC] = f.frame(f.ARP, f.arp("10.0.0.66"), source=MASTER_MAC)
+    with wire(end) as guest, wire("br0") as bridge:
+        return f.passing(frames, guest.send, bridge)
+
+
+def is_received(end: str, bridge: str) -> bool:
+    """Return whether a datagram from one end reaches a service of the host."""
+    mac = enforcement.read_links(()).by_name[bridge].mac
+    with socket.socket(type=socket.SOCK_DGRAM) as service, wire(end) as sender:
+        service.bind(("", 7999))
+        service.settimeout(0.3)
+        sender.send(f.frame(f.IPV4, f.udp("10.0.0.66", OWN, 7999), to=mac))
+        with suppress(TimeoutError):
+            return service.recv(1) == b""
+    return False
+
+
+def test_a_guest_that_answers_for_a_server_gains_only_that_address(tmp_path: Path) -> None:
+    with answering("guest", NAS):
+        apply_filter(tmp_path)
+    assert claimable() == {NAS}
+
+
+@pytest.mark.parametrize(("end", "mac"), [("guest", f.GUEST_MAC), ("switch", "")])
+def test_a_flood_does_not_hide_the_answer_of_a_server(
+    monkeypatch: pytest.MonkeyPatch, end: str, mac: str
+) -> None:
+    receive: Callable[..., object] = probes._receive
+
+    def flooded(selector: object) -> object:
+        with wire(end) as attacker, wire("switch") as server:
+            for _ in range(2000):
+                attacker.send(f.frame(f.ARP, f.arp("10.0.0.66", operation=2)))
+            server.send(f.frame(f.ARP, f.arp(NAS, operation=2)))
+        return receive(selector)
+
+    monkeypatch.setattr(probes, "_receive", flooded)
+    owners = probes.find_owners({"eth0": probes.Probe("02:00:00:00:00:02", [ip_address(NAS)])})
+    assert owners == {ip_address(NAS): {"eth0": mac}}
+
+
+def test_a_tap_device_cannot_have_the_mac_of_a_master(tmp_path: Path) -> None:
+    ip(f"link set vnet0 address {MASTER_MAC}")
+    apply_filter(tmp_path)
+    with wire("br0") as host, wire("switch") as switch:
+        sent = f.frame(0x88B6, bytes(46), source="02:00:00:00:00:02", to=MASTER_MAC)
+        switch.settimeout(2)
+        host.send(sent)
+        while switch.recv(2048) != sent:
+            pass
+    assert enforcement.read_links(()).by_name["vnet0"].mac != MASTER_MAC
+
+
+def test_a_bridge_with_the_name_of_a_tap_device_keeps_working(tmp_path: Path) -> None:
+    ip("link set br0 down", "link set br0 name vnet10", "link set vnet10 up")
+    apply_filter(tmp_path)
+    assert is_received("switch", "vnet10")
+
+
+def test_guest_only_bridges_are_closed_without_nftables_for_bridges(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    load = enforcement.load_rules
+    monkeypatch.setattr(enforcement, "load_rules", lambda x: load(x.replace("e bridge", "e none")))
+    for name in ("all", "default"):
+        Path(f"/proc/sys/net/ipv4/conf/{name}/rp_filter").write_text("0")
+    ip("link add xapi0 up group 7463 type bridge", "link set vnet0 master xapi0")
+    assert is_received("guest", "xapi0")
+    apply_filter(tmp_path)
+    assert not is_received("guest", "xapi0")
