@@ -90,10 +90,11 @@ DISK_SIZE_RANGE: Final = Range(1, _SIZE_MAX, "bytes", enforcement=Enforcement.LA
 # Sizes that are only reported or compared. Clients send -1 for an unknown size.
 BYTES_RANGE: Final = Range(-1, 1 << 60, "bytes")
 HOST_CPU_RANGE: Final = Range(0, 8191)
-SHADOW_MULTIPLIER_RANGE: Final = Range(0, 1000, enforcement=Enforcement.LAST)
-VERSION_RANGE: Final = Range(0, 2**31 - 1)
-# Some clients store a timestamp here. JSON clients represent integers up to 2**53 exactly.
-USER_VERSION_RANGE: Final = Range(-(2**53), 2**53)
+# Only stored. Both bounds are exact as floats, so a clamped value is valid.
+SHADOW_MULTIPLIER_RANGE: Final = Range(-(2**63), 2**63, enforcement=Enforcement.LAST)
+# Every XenAPI integer. Only for numbers that the pool stores, compares or ignores, but never
+# computes with, such as VM.user_version and the priority of a message.
+INT64_RANGE: Final = Range(-(2**63), 2**63 - 1)
 # 0 selects the default.
 MTU_RANGE: Final = Range(68, 65_535, "bytes", special=0)
 VLAN_RANGE: Final = Range(0, 4094, enforcement=Enforcement.LAST)
@@ -104,8 +105,6 @@ REPLICATION_INTERVAL_RANGE: Final = Range(
 )
 RETAINED_COUNT_RANGE: Final = Range(0, 100_000, enforcement=Enforcement.LAST)
 RETENTION_DAYS_RANGE: Final = Range(0, 36_500, "days")
-# XenAPI uses 1 to 5, and 0 for "unknown". Scripts for older versions send up to 10.
-PRIORITY_RANGE: Final = Range(0, 10)
 PROGRESS_RANGE: Final = Range(0, 1, enforcement=Enforcement.CLAMP)
 EVENT_TIMEOUT_RANGE: Final = Range(0, 365 * 24 * 3600, "seconds", enforcement=Enforcement.CLAMP)
 # A UNIX time or a duration in an HTTP query. A negative time counts back from now.

@@ -18,7 +18,7 @@ from pool_master.core.schema.datamodel import (
 from pool_master.core.schema.marshal import kept_record_builder
 from pool_master.core.state.alert import Alert, AlertsDismissed, alert_raised
 from pool_master.core.state.pool import Pool
-from shared.protocol.ranges import PRIORITY_RANGE
+from shared.protocol.ranges import INT64_RANGE
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import InvalidValue, UuidInvalid
 from shared.xenapi.refs import MessageRef, derive_ref
@@ -48,7 +48,7 @@ def create(
     context: Context,
     name: str,
     *,
-    priority: Annotated[int, PRIORITY_RANGE],
+    priority: Annotated[int, INT64_RANGE],
     cls: MessageClass,
     obj_uuid: str,
     body: str,

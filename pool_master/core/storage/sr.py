@@ -40,7 +40,7 @@ from pool_master.core.storage.operations import (
 )
 from pool_master.core.storage.suspend_images import images_left, is_unwritten
 from shared.protocol.messages import HostAction
-from shared.protocol.ranges import BYTES_RANGE
+from shared.protocol.ranges import INT64_RANGE
 from shared.protocol.sr_places import LVM
 from shared.protocol.storage import DetachStorage, ScanStorage, StorageObservation
 from shared.xenapi.enums import MessageClass, Role, StorageOperation
@@ -85,7 +85,7 @@ def create(
     host: Host,
     *,
     device_config: StringMap,
-    physical_size: Annotated[int, BYTES_RANGE],
+    physical_size: Annotated[int, INT64_RANGE],
     name_label: str,
     name_description: str,
     type: str,

@@ -28,7 +28,7 @@ from pool_master.core.storage.sr import guard_sr, list_disks
 from pool_master.core.storage.vdi import created_vdi, new_disk
 from shared.protocol.codec import EPOCH
 from shared.protocol.names import checked, is_uuid
-from shared.protocol.ranges import BYTES_RANGE
+from shared.protocol.ranges import INT64_RANGE
 from shared.protocol.storage import StorageObservation
 from shared.xenapi.enums import Role, StorageOperation, VdiType
 from shared.xenapi.errors import (
@@ -57,8 +57,8 @@ def introduce(
     xenstore_data: StringMap,
     sm_config: StringMap,
     managed: bool = True,
-    virtual_size: Annotated[int, BYTES_RANGE] = 0,
-    physical_utilisation: Annotated[int, BYTES_RANGE] = 0,
+    virtual_size: Annotated[int, INT64_RANGE] = 0,
+    physical_utilisation: Annotated[int, INT64_RANGE] = 0,
     metadata_of_pool: PoolRef = PoolRef(NULL),
     is_a_snapshot: bool = False,
     snapshot_time: datetime = EPOCH,

@@ -64,6 +64,16 @@ def test_the_bounds_of_a_range_are_valid() -> None:
         assert example.vm().config.start_delay == delay
 
 
+@pytest.mark.parametrize("number", [-(2**63), 2**63 - 1])
+def test_numbers_that_are_only_stored_accept_all_64_bits(number: int) -> None:
+    example = given(*a_pool(1), vm_created())
+    for field in ("user_version", "hardware_platform_version"):
+        example.when_called(f"VM.set_{field}", VM, str(number)).then_so()
+        assert getattr(example.vm().config, field) == number
+    example.when_called("message.create", "own", str(number), "VM", example.vm().uuid, "").then_so()
+    assert [x.priority for x in example.pool.alerts.values() if x.name == "own"] == [number]
+
+
 def test_every_field_with_a_range_has_a_setter_that_enforces_it() -> None:
     for model in CLASSES:
         setters = {message.name: message for message in model.messages}
