@@ -77,12 +77,11 @@ def test_a_machine_joins_by_a_token_and_is_removed_by_a_word(
         first.vmpool("vm", "create", "web", "--disk", "16MiB")
         assert "this machine is in a pool" in " ".join(first.run("up").stderr.split())
         (share.parent / "more").mkdir()
-        first.vmpool("pool", "storage", "nas:/more")
+        change_storage(first, "nas:/more")
         until(lambda: hosts_with_storage(first) == 2, what="both use more", seconds_max=START_S_MAX)
         (disk,) = json.loads(first.vmpool("vdi", "list", "--json"))
         first.vmpool("vdi", "migrate", disk["uuid"], "--to", "nas:/more")
-        # The agents restart with the new storage, and a host is offline meanwhile.
-        until(lambda: not first.run("sr", "forget", "Shared storage").returncode, what="it is gone")
+        first.vmpool("sr", "forget", "Shared storage")
         assert_clients_are_led_from(second, first)
         (second.folder / "etc/vmpool/master.toml").touch()
         until(lambda: not listens(second, 443), what="the port is free for its own master")
@@ -350,6 +349,25 @@ def listed(machine: CleanMachine) -> set[str]:
     """The names of all masters that the pool counts."""
     with client_of([machine]) as client:
         return {*client.call("pool.get_masters")}
+
+
+def change_storage(machine: CleanMachine, share: str) -> None:
+    """Change the pool's storage, and wait until both agents have restarted with it."""
+    before = agent_starts(machine)
+    machine.vmpool("pool", "storage", share)
+    until(
+        lambda: len(agent_starts(machine) - before) == 2,
+        what="both agents have restarted",
+        seconds_max=START_S_MAX,
+    )
+
+
+def agent_starts(machine: CleanMachine) -> set[tuple[str, str]]:
+    """Return the uuid of each responsive host, with the start time of its agent."""
+    with client_of([machine]) as client:
+        hosts = client.call("host.get_all_records").values()
+    responsive = (host for host in hosts if not host["is_unresponsive"])
+    return {(host["uuid"], host["other_config"]["agent_start_time"]) for host in responsive}
 
 
 def hosts_with_storage(machine: CleanMachine) -> int:
