@@ -74,6 +74,9 @@ class Defects:
             return
         self._told[what] = now
         log.error("defect", about=what, exc_info=error)
+        # The text of a task group's error does not name the cause. The log has the whole group.
+        while isinstance(error, ExceptionGroup):
+            error = error.exceptions[0]
         self._tell(what, error)
 
     async def again_and_again(self, what: str, work: Callable[[], Awaitable[None]]) -> None:
