@@ -82,7 +82,7 @@ async def test_the_official_sdk_works_over_tcp() -> None:
         await asyncio.to_thread(use_the_sdk, f"http://{LOOPBACK}:{server.port}/")
     assert api.calls[0] == (
         Call(method="session.login_with_password", parameters=["root", "secret", "1.0", "test"]),
-        Remote(address=LOOPBACK, asked_port=server.port),
+        Remote(address=LOOPBACK, asked_port=server.port, is_same_machine=True),
     )
     assert api.calls[1][0].parameters == ["OpaqueRef:session", "OpaqueRef:vm"]
 
@@ -217,7 +217,7 @@ async def test_the_address_is_the_connections_whatever_a_header_claims() -> None
     async with serving(api) as server, raw(server.port) as client:
         await client.send(post("a", headers="X-Forwarded-For: 10.0.0.1\r\n"))
         await client.answer()
-    assert api.calls[0][1] == Remote(address=LOOPBACK)
+    assert api.calls[0][1] == Remote(address=LOOPBACK, is_same_machine=True)
 
 
 # The other pages

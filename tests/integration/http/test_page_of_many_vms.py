@@ -48,6 +48,8 @@ class PoolApi(FakeApi):
             case "event.from", [classes, token, *_]:
                 subscription = parse_subscription(classes)
                 return Success(event_batch(self.pool, subscription, sequence_of(token)))
+            case "session.get_must_enrol_totp", _:
+                return Success(False)
             case "pool.get_masters", _:
                 return Success({})
             case _:
