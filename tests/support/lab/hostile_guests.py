@@ -3,6 +3,7 @@
 import signal
 import socket
 import struct
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from os import kill
@@ -11,7 +12,7 @@ from typing import Final
 
 from tests.support.lab import frames as f
 from tests.support.lab.frames import ADVERTISEMENT, ARP, IPV4, IPV6, SOLICITATION, frame, tagged
-from tests.support.lab.machines import CleanMachine
+from tests.support.lab.machines import COMMAND_S_MAX, CleanMachine
 from tests.support.pool import until
 
 FLOATING_IPV6: Final = "2001:db8:1::10"
@@ -113,6 +114,23 @@ def assert_guests_cannot_impersonate(master: CleanMachine, *, host: CleanMachine
         assert "not in force" in host.command(
             str(Path(host.program).with_name("python")), "-c", _DOCTOR
         )
+    _flush_neighbor_caches(master, host)
+
+
+def _flush_neighbor_caches(*machines: CleanMachine) -> None:
+    """Undo an unfiltered attack on the machines and on the test's own end of their network.
+
+    Linux needs 8 seconds to replace a poisoned ARP entry, and a client's connect timeout is shorter.
+    """
+    bridge = machines[0].network.bridge
+    print(
+        "DEBUG",
+        subprocess.getoutput(f"ip neigh show dev {bridge}"),
+        machines[0].in_network("ip", "neigh").stdout,
+    )
+    subprocess.run(["ip", "neighbor", "flush", "dev", bridge], check=True, timeout=COMMAND_S_MAX)
+    for machine in machines:
+        _ip(machine, "neighbor flush dev br0")
 
 
 def assert_guest_only_bridges_are_closed(host: CleanMachine) -> None:
