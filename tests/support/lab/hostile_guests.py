@@ -123,11 +123,6 @@ def _flush_neighbor_caches(*machines: CleanMachine) -> None:
     Linux needs 8 seconds to replace a poisoned ARP entry, and a client's connect timeout is shorter.
     """
     bridge = machines[0].network.bridge
-    print(
-        "DEBUG",
-        subprocess.getoutput(f"ip neigh show dev {bridge}"),
-        machines[0].in_network("ip", "neigh").stdout,
-    )
     subprocess.run(["ip", "neighbor", "flush", "dev", bridge], check=True, timeout=COMMAND_S_MAX)
     for machine in machines:
         _ip(machine, "neighbor flush dev br0")
@@ -150,7 +145,8 @@ def _assert_closed(host: CleanMachine, bridge: str, options: str) -> None:
     with _guest_on(host, bridge) as guest, f.wire_in(_netns(host), bridge) as wire:
         until(lambda: not _ipv6_of(host, bridge), what="addresses and routes are removed")
         until(lambda: f.passing(claim, guest.send, wire), what="the pool's addresses are free")
-        assert _accepted(host, guest, wire) == set()
+        reactions = _accepted(host, guest, wire)
+        assert reactions == set(), f"the host has reacted on {bridge}: {reactions}"
         assert not _ipv6_of(host, bridge) + _ipv6_of(host, "vnet9")
         with _stopped_agent(host):
             host.in_network("nft", "delete", "table", "inet", "vmpool_guests")
