@@ -81,12 +81,12 @@ RETAINED_SNAPSHOTS_RANGE: Final = Range(1, 10, "snapshots")
 PORT_RANGE: Final = Range(1, 65_535)
 SPACE_RESERVE_RANGE: Final = Range(0, 1 << 50, "bytes")
 
-# 64 TiB. The sum over all objects of a pool still fits into 64 bits.
-_SIZE_MAX: Final = 1 << 46
-# XenAPI lets VM.create store 0 for memory and VCPUs, and refuses to start such a VM.
-MEMORY_RANGE: Final = Range(0, _SIZE_MAX, "bytes", enforcement=Enforcement.LAST)
+# XenAPI lets VM.create store 0 for memory and VCPUs, or more than any host has, and refuses to
+# start such a VM.
+MEMORY_RANGE: Final = Range(0, 1 << 50, "bytes", enforcement=Enforcement.LAST)
 VCPUS_RANGE: Final = Range(0, 1024, "VCPUs", enforcement=Enforcement.LAST)
-DISK_SIZE_RANGE: Final = Range(1, _SIZE_MAX, "bytes", enforcement=Enforcement.LAST)
+# 64 TiB. The sum over all disks of a pool still fits into 64 bits.
+DISK_SIZE_RANGE: Final = Range(1, 1 << 46, "bytes", enforcement=Enforcement.LAST)
 # Sizes that are only reported or compared. Clients send -1 for an unknown size.
 BYTES_RANGE: Final = Range(-1, 1 << 60, "bytes")
 HOST_CPU_RANGE: Final = Range(0, 8191)

@@ -154,7 +154,7 @@ def test_an_import_clamps_numbers_and_reports_them() -> None:
     record = PLAIN_VM | maps | {"uuid": "", "memory_static_max": 1 << 62, "VCPUs_max": HUGE}
     example = given(*a_pool(1)).when_called("VM.import_record", record, [], [], {}).then_so()
     (new,) = (vm.config for vm in example.guests.values())
-    assert (new.memory_static_max, new.VCPUs_max, new.VCPUs_params) == (1 << 46, 1024, {})
+    assert (new.memory_static_max, new.VCPUs_max, new.VCPUs_params) == (1 << 50, 1024, {})
     assert new.platform == {"timeoffset": "999999999"}
     (text,) = (x.body for x in example.pool.alerts.values() if x.name == SETTINGS_ADJUSTED)
     assert f"VCPUs_max was changed from {HUGE} to 1024: the range is 0 to 1024 VCPUs." in text
