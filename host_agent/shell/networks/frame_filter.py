@@ -227,7 +227,10 @@ class FrameFilter:
 
     def _load(self, ruleset: Ruleset, links: Links, state: FilterState) -> None:
         """Bring the kernel and the files up to date. This runs in a thread."""
+        # These settings cover frames that the rules cannot drop, so they must not wait for `nft`.
         enforcement.stop_link_local_learning(links.bridges)
+        for tap in (tap for bridge in links.bridges for tap in links.taps(bridge)):
+            enforcement.silence_tap(tap)
         script, status = render_rules(ruleset), self._status
         digest, problem = enforcement.loaded_digest(), ""
         if script != self._script or not digest or digest != status.digest or status.problem:
@@ -253,10 +256,9 @@ class FrameFilter:
             log.warning("frame_filter.not_stored", why=str(error))
 
     def _silence(self, ruleset: Ruleset, links: Links, state: FilterState) -> None:
-        """Remove tap devices and guest-only bridges from the host's IP stack."""
+        """Replace protected MACs of tap devices, and remove guest-only bridges from the IP stack."""
         for bridge in links.bridges:
             for tap in links.taps(bridge):
-                enforcement.silence_tap(tap)
                 if tap.mac in ruleset.segments[bridge.name].untagged.macs:
                     enforcement.replace_mac(tap)
         self._cleaned &= {bridge.index for bridge in ruleset.guest_only}
