@@ -5,7 +5,6 @@ from typing import Any
 from client.errors import Refused
 from client.pool_client import NULL, PoolClient
 from pool_master.core.schema.plain import OWNER
-from shared.protocol.sr_places import ISO
 
 
 def disks_of(client: PoolClient, vm: str, *, is_written: bool = False) -> list[str]:
@@ -28,7 +27,7 @@ def own_disks(client: PoolClient, vm: dict[str, Any]) -> dict[str, dict[str, Any
         if vbd["type"] == "Disk" and vbd["VDI"] != NULL and is_own:
             disk = client.call("VDI.get_record", vbd["VDI"])
             # Any user can attach an ISO as a disk and mark it.
-            if disk["VBDs"] == [ref] and client.call("SR.get_type", disk["SR"]) != ISO:
+            if disk["VBDs"] == [ref] and client.call("SR.get_type", disk["SR"]) != "iso":
                 found[vbd["VDI"]] = disk
     return found
 
