@@ -18,6 +18,8 @@ from xdist.scheduler import LoadFileScheduling
 
 # All tests of such a folder run in one worker: the pool that they share takes long to start, and its time while it idles.
 SHARING: Final = ("tests/e2e", "tests/e2e/cluster", "tests/e2e/sdk")
+# These files form a group with a pool of its own. Otherwise their directory's worker finishes last.
+WEB_UI_TESTS: Final = "tests/e2e/test_page"
 
 # A logged error is shown without the local variables of its whole stack: to draw those takes a second.
 structlog.configure(
@@ -87,6 +89,8 @@ def is_open(connection: sqlite3.Connection) -> bool:
 def shared_by(nodeid: str) -> str:
     """Return the file of a test, or its folder where that one's files share a pool."""
     file = nodeid.partition("::")[0]
+    if file.startswith(WEB_UI_TESTS):
+        return WEB_UI_TESTS
     folder = file.rpartition("/")[0]
     return folder if folder in SHARING else file
 
