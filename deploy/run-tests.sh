@@ -8,8 +8,8 @@ shopt -s nullglob
 # Those first that take longest in one worker, which is a file or, by tests/conftest.py, a folder: at the end only quick ones
 # are left, and no worker waits for another.
 readonly FIRST=(
-    tests/e2e/test_*.py tests/e2e/cluster tests/e2e/lab tests/e2e/sdk tests/linters tests/integration tests/sim
-    tests/contract tests/property tests/test_*.py
+    tests/e2e/test_*.py tests/e2e/cluster tests/e2e/lab tests/e2e/sdk tests/linters tests/fuzz tests/integration
+    tests/sim tests/contract tests/property tests/test_*.py
 )
 readonly WORKERS_MAX=8
 readonly TESTS_S_MAX=3600 # a hang must not eat CI's 90 minutes; the limit of one test stands in pyproject.toml

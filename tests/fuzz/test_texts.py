@@ -3,13 +3,12 @@
 from itertools import cycle
 from pathlib import Path
 
+import pytest
+
 from tests.fuzz.orders import fill_sr, replaced_in, sensible_orders
 from tests.fuzz.pools import fuzzed_pool
 from tests.fuzz.texts import HOSTILE, HostileTexts, messages
 from tests.fuzz.written import assert_harmless
-
-# For each place in an order; others get the next ones.
-TEXTS_EACH = 4
 
 
 def test_no_message_lets_a_text_get_to_hosts_as_more_than_that(tmp_path: Path) -> None:
@@ -24,13 +23,16 @@ def test_no_message_lets_a_text_get_to_hosts_as_more_than_that(tmp_path: Path) -
         assert_harmless(action, tmp_path)
 
 
-def test_hosts_write_and_run_nothing_of_a_text_that_nobody_has_checked(tmp_path: Path) -> None:
+@pytest.mark.parametrize("texts_per_field", [1, pytest.param(4, marks=pytest.mark.nightly)])
+def test_hosts_write_and_run_nothing_of_a_text_that_nobody_has_checked(
+    tmp_path: Path, texts_per_field: int
+) -> None:
     """As an old log may hold it, or a leader may send it that is older than a check."""
     texts, programs = cycle(HOSTILE), 0
     for order in sensible_orders(tmp_path):
         fill_sr(tmp_path)
         programs += assert_harmless(order, tmp_path)
-        for _ in range(TEXTS_EACH):
+        for _ in range(texts_per_field):
             for hostile in replaced_in(order, texts):
                 fill_sr(tmp_path)
                 assert_harmless(hostile, tmp_path)
