@@ -1,6 +1,6 @@
 """Schedules the failovers of `vmpool site failover`.
 
-The rules are those of the pool's own queue (pool_master/core/api/failover_queue.py): VMs fail over in
+The pool's own queue has the same rules (pool_master/core/api/failover_queue.py): VMs fail over in
 their start order, and a guest that does not shut down delays only its own scope, for a limited time.
 Each failover is a generator that yields while it waits for the other pool, so no threads are needed.
 """

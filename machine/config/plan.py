@@ -58,8 +58,8 @@ class Machine(Struct, kw_only=True):
     `moved_at_s` is when its agent last named another.
     `is_namesake`: a master had its name before, so `leading` would name this one by its uuid.
 
-    `has_service_keys`: each of its services uses its own key (ADR 72). `replaced_serials` are those
-    `serials` whose key QEMU's user could read, and `qemu_serials` those of QEMU's own certificates.
+    `has_service_keys`: each of its services uses its own key (ADR 72). `replaced_serials` identify
+    the certificates whose key QEMU's user could read, and `qemu_serials` QEMU's own certificates.
     `nats_keys` are the fingerprints of the keys of its nats-server.
     """
 

@@ -184,8 +184,8 @@ def with_keys_in_use(plan: Plan, uuid: str, replaced: Iterable[int], nats_key: s
     Args:
         plan: a master's plan.
         uuid: the machine.
-        replaced: the serial numbers of the certificates whose key QEMU's user could read. Those of
-            other machines are ignored.
+        replaced: the serial numbers of the certificates whose key QEMU's user could read. Serial
+            numbers of other machines are ignored.
         nats_key: the fingerprint of the key of its nats-server, if it has one.
     """
     machine = plan.member(uuid)

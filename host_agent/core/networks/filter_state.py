@@ -75,7 +75,7 @@ def synchronized(state: FilterState, request: SyncFrameFilter) -> FilterState:
 
 
 def reported_hosts(state: FilterState, own_uuid: str) -> dict[str, tuple[Attachment, ...]]:
-    """Return the attachments of the other hosts. Those of an unreachable host stay as they were."""
+    """Return the attachments of the other hosts. An unreachable host keeps its last known ones."""
     return {
         uuid: state.hosts.get(uuid, ()) if attachments is None else attachments
         for uuid, attachments in state.policy.hosts.items()
