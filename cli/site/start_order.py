@@ -100,17 +100,19 @@ def _entries(client: PoolClient, vms: list[tuple[str, Record]]) -> list[_Entry]:
         for uuid, entry in by_uuid.items()
     }
     graph = {by_uuid[uuid]: needed for uuid, needed in needs.items()}
-    while True:
-        try:
-            ordered = list(TopologicalSorter(graph).static_order())
-            break
-        except CycleError as cycle:
-            # As in the pool, the VMs of a cycle need nothing.
-            graph |= {entry: [] for entry in cycle.args[1]}
-    for entry in ordered:
+    for entry in _sort_removing_cycles(graph):
         entry.needed = graph[entry]
         entry.rank = max(x.rank for x in (entry, *entry.needed))
     return sorted(by_uuid.values(), key=lambda entry: entry.rank)
+
+
+def _sort_removing_cycles(graph: dict[_Entry, list[_Entry]]) -> list[_Entry]:
+    """Return the entries in topological order. As in the pool, the VMs of a cycle lose their needs."""
+    while True:
+        try:
+            return list(TopologicalSorter(graph).static_order())
+        except CycleError as cycle:
+            graph.update({entry: [] for entry in cycle.args[1]})
 
 
 def _selectors(client: PoolClient, record: Record) -> Iterator[str]:
