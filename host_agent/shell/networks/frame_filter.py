@@ -119,7 +119,13 @@ class FrameFilter:
         with _kernel_notifications(self._enforce_due.set):
             while True:
                 self._enforce_due.clear()
-                await self._read_links()
+                try:
+                    await self._read_links()
+                except OSError as error:
+                    # The loaded rules stay in force meanwhile.
+                    log.warning("frame_filter.links_not_read", why=str(error))
+                    await asyncio.sleep(RETRY_DELAY_S)
+                    continue
                 # The rules of the previous agent stay until libvirt has named the exempt devices.
                 if self._has_read_taps or not await asyncio.to_thread(enforcement.loaded_digest):
                     await self._apply()
