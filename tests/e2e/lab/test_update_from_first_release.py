@@ -14,6 +14,7 @@ import pytest
 
 from cli.vm.console import SCREEN, consoles_of
 from client.errors import CliError
+from client.pool_client import NULL
 from machine.config.certificates import serial_of
 from machine.config.machine_files import CERTIFICATE, ETC, KEY, read_keys
 from machine.config.service_keys import has_service_keys
@@ -84,20 +85,54 @@ def test_guests_and_consoles_survive_the_update_and_the_exposed_key_does_not(
             assert_qemu_has_only_its_own_key(each)
 
 
-def create_old_pool(first: BootedMachine, second: BootedMachine, package: Path) -> None:
-    """Create a pool of version 0.1.0, in which the VM `web` runs on the first host."""
+def test_a_running_guest_migrates_to_and_from_a_pool_of_the_first_release(
+    package: Path, tmp_path: Path
+) -> None:
+    with clean_machines(tmp_path, "older", 2, UnprivilegedQemu) as machines:
+        old, new = machines
+        install_first_release(old, package)
+        new.boot()
+        new.install(package)
+        for machine in machines:
+            machine.vmpool("pool", "init", "--masters", "1")
+        for machine in machines:
+            until(lambda m=machine: live([m]) == 1, what="it works", seconds_max=START_S_MAX)  # type: ignore[misc]
+        # Version 0.1.0 installs this file for root only.
+        old.command("sh", "-c", "[ ! -e $0 ] || chmod 644 $0", "/etc/pki/qemu/ca-crl.pem")
+        old.vmpool("vm", "create", "web", "--memory", "64MiB", "--network", "none")
+        old.vmpool("vm", "start", "web")
+        for source, destination in ((old, new), (new, old)):
+            send_to_pool(source, destination)
+            assert_console(destination, destination, is_socket=destination is new)
+
+
+def send_to_pool(source: BootedMachine, destination: BootedMachine) -> None:
+    """Migrate the running VM `web` between two pools of one machine each."""
+    with client_of([source]) as here, client_of([destination]) as there:
+        (host,), (vm,) = there.call("host.get_all"), here.call("VM.get_by_name_label", "web")
+        ticket = there.call("host.migrate_receive", host, NULL, {})
+        here.call("VM.migrate_send", vm, ticket, True, {}, {}, {}, {})
+
+
+def install_first_release(machine: BootedMachine, package: Path) -> None:
+    """Boot a machine, install the package, and replace its code by that of version 0.1.0."""
     argv = ["git", "-C", str(ROOT), "archive", FIRST_RELEASE, *SOURCES]
     archive = subprocess.run(argv, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip("needs the Git history of version 0.1.0")
+    machine.boot()
+    machine.install(package)
+    serve_what_is_common(machine)
+    (site,) = machine.folder.glob("opt/vmpool/.venv/lib/*/site-packages")
+    for name in SOURCES:
+        shutil.rmtree(site / name)
+    subprocess.run(["tar", "-x", "-C", str(site)], input=archive.stdout, check=True)
+
+
+def create_old_pool(first: BootedMachine, second: BootedMachine, package: Path) -> None:
+    """Create a pool of version 0.1.0, in which the VM `web` runs on the first host."""
     for machine in (first, second):
-        machine.boot()
-        machine.install(package)
-        serve_what_is_common(machine)
-        (site,) = machine.folder.glob("opt/vmpool/.venv/lib/*/site-packages")
-        for name in SOURCES:
-            shutil.rmtree(site / name)
-        subprocess.run(["tar", "-x", "-C", str(site)], input=archive.stdout, check=True)
+        install_first_release(machine, package)
     (first.shared / "vms").mkdir()
     first.vmpool("pool", "init", "--masters", "1", "--shared", SHARE)
     until(lambda: live([first]) == 1, what="the pool works", seconds_max=START_S_MAX)
