@@ -127,7 +127,7 @@ OWN_MACHINE: Final = Place()
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What only the machine itself has: the keys of its agent, of its master, and of its agent's certificate (PEM)."""
+    """A machine's private keys: the NATS keys of its agent and master, and its agent's TLS key (PEM)."""
 
     host: Nkey
     master: Nkey

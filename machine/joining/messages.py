@@ -89,7 +89,10 @@ class MemberRequest(Struct, kw_only=True):
 
 
 class MemberAnswer(Struct, kw_only=True):
-    """What the machine may know of the plan, and the certificates for `service_keys`, or else for `tls_key`."""
+    """The part of the plan that a machine may read, and its new certificates.
+
+    The certificates are for the request's `service_keys` or, if it has none, for its `tls_key`.
+    """
 
     uuid: str
     plan: Plan

@@ -13,7 +13,7 @@ LASTS_S: Final = 60.0
 
 
 class ExportByNbd(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """Export a disk to which nobody writes, for as long as the session is renewed.
+    """Export a disk that has no writer, for as long as the session is renewed.
 
     The export and its connections count against the quota of `owner`.
     """

@@ -1,4 +1,4 @@
-"""What masters and clients agree on about the second factor. The web UI repeats these texts."""
+"""Constants of two-factor authentication that masters and clients share. The web UI has a copy."""
 
 import re
 from typing import Final

@@ -94,7 +94,7 @@ def read_users(name: str, password_file: Path) -> dict[str, User]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """Who somebody is, and what the session that it gets is like; most fields are those of `Session`.
+    """An authenticated user, and the properties of the new session. See `Session` for most fields.
 
     `account` is the local account as it was when its password was verified, and `code` the code that followed the
     password. `recovery_codes_left` is set if that was a recovery code.
