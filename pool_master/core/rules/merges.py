@@ -91,9 +91,16 @@ def plan_merge(pool: Pool, lower: Vdi, *, is_live: bool) -> MergePlan | None:
         return MergePlan(lower=lower, upper=upper, is_pull=True) if is_worthwhile else None
     if not children_of(pool, upper.ref) or may_be_built_on(pool, upper):
         return None
-    return MergePlan(
-        lower=lower, upper=upper, is_pull=not is_live and 2 * lower_bytes < upper_bytes
-    )
+    # A commit that was not logged has already changed a header, and the host then refuses the pull.
+    is_refused = _failures(lower) >= _failures(upper) + FAILURES_TOLERATED
+    is_pull = not (is_live or is_refused) and 2 * lower_bytes < upper_bytes
+    return MergePlan(lower=lower, upper=upper, is_pull=is_pull)
+
+
+def _failures(image: Vdi) -> int:
+    """Return how often the image's merge has failed; 0 while the merge only waits for space."""
+    retry = image.merge_retry
+    return 0 if retry is None or retry.awaited_free_bytes else retry.failures
 
 
 def needs_overlay(pool: Pool, plan: MergePlan, *, is_live: bool) -> bool:

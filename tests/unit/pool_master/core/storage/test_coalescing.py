@@ -10,6 +10,7 @@ from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.disks import names_below
 from pool_master.core.rules.merges import (
     CHAIN_TOO_DEEP,
+    FAILURES_TOLERATED,
     INTERRUPTIONS_TOLERATED,
     MERGE_FAILED,
     cancel_blocking_merges,
@@ -95,6 +96,25 @@ def test_images_that_two_guests_have_open_are_not_merged() -> None:
 def test_an_offline_merge_copies_the_smaller_image() -> None:
     action = next_action(coalesce(chain(10 * MIB, 120 * MIB)))
     assert (action.top, action.target, action.base) == ("0", "1", "")
+
+
+def test_a_live_commit_that_a_shutdown_hid_from_the_log_is_completed_offline() -> None:
+    example = coalesce(chain(10 * MIB, 120 * MIB).and_given(vm_started()))
+    answer(example, "VM_BAD_POWER_STATE").and_given(ev.VmHalted(vm=VM, reason="shutdown"))
+    # The disk's header already names image "0", so the host refuses to remove that image.
+    for _ in range(FAILURES_TOLERATED):
+        assert next_action(coalesce(example.after(60))).is_pull
+        answer(example, "SR_BACKEND_FAILURE")
+    commit = next_action(coalesce(example.after(60)))
+    assert (commit.top, commit.target) == ("1", "0")
+    assert alerts(example, MERGE_FAILED) == []
+
+
+def test_a_pull_that_lacks_space_does_not_become_a_commit_that_needs_more() -> None:
+    example = chain(10 * MIB, 120 * MIB)
+    for _ in range(2 * FAILURES_TOLERATED):
+        assert next_action(coalesce(example.after(3_600))).is_pull
+        answer(example, "SR_FULL", str(10 * MIB), "0")
 
 
 @pytest.mark.parametrize(("written", "left"), [(GIB, ("0",)), (20 * GIB, ())])
