@@ -18,6 +18,7 @@ from pool_master.core.vm.copies import decide_copies, decide_turns
 from pool_master.core.vm.disk_migration import MOVES_DISKS
 from pool_master.core.vm.protection import decide_late_copies
 from pool_master.core.vm.replicas import failover_due
+from pool_master.core.vm.replication import PAUSE_S_MIN
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostAction
 from shared.protocol.storage import (
     DeleteDisk,
@@ -232,6 +233,46 @@ def test_half_a_copy_is_none_and_is_made_anew() -> None:
     assert any(isinstance(x, DeleteDisk) for x in told)
     assert half not in example.pool.vdis
     assert len(replicas_of(example.pool, example.vm())) == 1
+
+
+def _fail_next(example: Example, kind: StorageTask) -> None:
+    """Let the replication proceed until its next operation of this kind, which then fails."""
+    for _ in range(40):
+        step(example)
+        for operation in example.pool.in_flight(StorageOperationRecord).values():
+            if operation.kind is kind:
+                failed = CommandFailed(
+                    command_id=operation.command_id,
+                    task=operation.task,
+                    vm_uuid="",
+                    incarnation=0,
+                    code="VDI_IO_ERROR",
+                )
+                example.when_host_says(failed, number=1 if operation.host == HOST else 2).then_so()
+                step(example)
+                return
+        work(example)
+    raise AssertionError(f"the replication started no {kind}")
+
+
+@pytest.mark.parametrize("kind", [StorageTask.DESTROY, StorageTask.CLONE])
+def test_a_failure_after_the_replica_is_complete_is_cleared_by_its_retry(kind: StorageTask) -> None:
+    example = ordered()
+    go_on(example)
+    _fail_next(example.after(EVERY), kind)
+    shown = record(example, "VM", VM)["replication"]
+    assert (shown["is_copying"], shown["problem"]) == ("false", "VDI_IO_ERROR")
+    go_on(example.after(PAUSE_S_MIN))
+    assert "problem" not in record(example, "VM", VM)["replication"]
+
+
+def test_a_failed_deletion_of_a_stopped_replication_is_cleared_by_its_retry() -> None:
+    example = ordered()
+    go_on(example)
+    _fail_next(example.when_called("VM.stop_replication", VM, False).then_so(), StorageTask.DESTROY)
+    assert record(example, "VM", VM)["replication"]["problem"] == "VDI_IO_ERROR"
+    go_on(example.after(PAUSE_S_MIN))
+    assert "problem" not in record(example, "VM", VM)["replication"]
 
 
 def test_a_copy_waits_for_its_host_that_is_lost_since_it_was_begun() -> None:
