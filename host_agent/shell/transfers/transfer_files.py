@@ -6,6 +6,7 @@ the system disk's reserve protects the log.
 """
 
 import os
+import secrets
 import shutil
 import tempfile
 from collections.abc import AsyncIterator
@@ -60,7 +61,8 @@ class TransferFiles:
     def __init__(self, folder: Path, host: str) -> None:
         self._folder = folder
         self._begin = f"{IN_SR}{host}-"
-        self._cleared: set[Path] = set()
+        # Imports run concurrently, so the cleanup must recognize the directories of this agent.
+        self._own_prefix = f"{self._begin}{secrets.token_hex(8)}-"
 
     @asynccontextmanager
     async def new(self, sr: Path | None, *, reserve: int) -> AsyncIterator[TransferFile]:
@@ -79,14 +81,13 @@ class TransferFiles:
 
     def _make(self, sr: Path | None) -> tuple[int, Path]:
         place = sr or self._folder
-        if place not in self._cleared:
-            for left in place.glob(f"{self._begin}*"):
+        for left in place.glob(f"{self._begin}*"):
+            if not left.name.startswith(self._own_prefix):
                 shutil.rmtree(left, ignore_errors=True)
-            self._cleared.add(place)
         if sr is None:
             place.mkdir(parents=True, exist_ok=True, mode=0o700)
         # A folder of its own: QEMU's tools may open what is beside an image.
-        folder = Path(tempfile.mkdtemp(dir=place, prefix=self._begin))
+        folder = Path(tempfile.mkdtemp(dir=place, prefix=self._own_prefix))
         path = folder / "image"
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         return descriptor, path

@@ -1,0 +1,39 @@
+"""An import removes the staging files of earlier agents, but not those of concurrent imports."""
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from host_agent.shell.transfers.transfer_files import IN_SR, TransferFiles
+
+
+async def test_the_cleanup_keeps_the_file_of_a_concurrent_import(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    abandoned, foreign = tmp_path / f"{IN_SR}host1-old", tmp_path / f"{IN_SR}host2-old"
+    abandoned.mkdir()
+    foreign.mkdir()
+    files, glob = TransferFiles(tmp_path, "host1"), Path.glob
+    is_listing, may_list = threading.Event(), threading.Event()
+
+    def delay_first_listing(directory: Path, pattern: str) -> Iterator[Path]:
+        if not is_listing.is_set():
+            is_listing.set()
+            assert may_list.wait(60)
+        return glob(directory, pattern)
+
+    async def import_slowly() -> None:
+        async with files.new(tmp_path, reserve=0) as file:
+            assert file.path.exists()
+
+    monkeypatch.setattr(Path, "glob", delay_first_listing)
+    slow_import = asyncio.create_task(import_slowly())
+    assert await asyncio.to_thread(is_listing.wait, 60)
+    async with files.new(tmp_path, reserve=0) as file:
+        may_list.set()
+        await slow_import
+        assert file.path.exists()
+    assert list(tmp_path.iterdir()) == [foreign]
