@@ -97,6 +97,14 @@ def image_header(read: Read, file_size: int) -> ImageHeader:
     return header
 
 
+def is_fixed_vhd(image_format: str, head: bytes) -> bool:
+    """Return whether an image that starts with `head` is a fixed VHD: a raw disk and a footer.
+
+    All other VHDs start with a copy of their footer.
+    """
+    return image_format == VHD and not _VHD_COOKIE.startswith(head[: len(_VHD_COOKIE)])
+
+
 def _check_size(size: int) -> None:
     if size > DISK_BYTES_MAX:
         raise ImageError(f"its header says that the disk has {size} bytes")

@@ -30,6 +30,7 @@ from host_agent.shell.streams.kernel import (
     send_file,
 )
 from shared.process.sockets import is_answered
+from shared.protocol.disk_images import RAW, is_fixed_vhd
 from shared.protocol.quotas import POOL, ServerBusy
 from shared.protocol.transfer import UNKNOWN_BYTES
 from shared.xenapi.chunks import CHUNKED, HEAD
@@ -298,13 +299,19 @@ class Receiving(Writing):
     """
 
     def __init__(
-        self, open_target: Callable[[Stream], Target], size: int = 0, *, space: Space | None = None
+        self,
+        open_target: Callable[[Stream], Target],
+        size: int = 0,
+        *,
+        space: Space | None = None,
+        image_format: str = RAW,
     ) -> None:
         super().__init__()
         self.open_target = open_target
         self.space = space
         self.bytes_per_s_max = 0
         self._size = size
+        self._image_format = image_format
         self._buffer = bytearray(PIECE_BYTES)
         self._early = b""
         self._began_at = 0.0
@@ -319,7 +326,7 @@ class Receiving(Writing):
         length = int(request.headers.get("Content-Length", "0"))
         self._early = _early(request)[:length] if length else b""
         is_chunked = CHUNKED in parse_qs(urlsplit(request.path).query)
-        self.expect(length, is_chunked=is_chunked)
+        self.expect(length, self._early, is_chunked=is_chunked)
         with closing(self.open_target(self)) as target, closing(Pipe()) as pipe:
             if not is_chunked:
                 self._write(request.connection, pipe, target, (0, length))
@@ -327,11 +334,14 @@ class Receiving(Writing):
                 self._write(request.connection, pipe, target, place)
             target.finish()
 
-    def expect(self, length: int, *, is_chunked: bool = False) -> None:
-        """Claim space for content of `length` bytes, or raise SrFull.
+    def expect(self, length: int, head: bytes, *, is_chunked: bool = False) -> None:
+        """Claim space for content of `length` bytes that starts with `head`, or raise SrFull.
 
-        The length of a whole raw disk is no estimate, because the disk may consist mostly of zeros.
+        The length of a whole raw disk or of a fixed VHD is no estimate, because the disk may
+        consist mostly of zeros, which are not written.
         """
+        if is_fixed_vhd(self._image_format, head):
+            return
         is_estimate = not self._size or (is_chunked and length < self._size)
         if self.space is not None and is_estimate and length < UNKNOWN_BYTES:
             self.space.expect(length)

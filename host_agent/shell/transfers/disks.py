@@ -243,7 +243,9 @@ class DiskTransfers:
             staging = self._files.new(folder, reserve=disk.storage.space_reserve)
             file = await stack.enter_async_context(staging)
             try:
-                stream = Receiving(lambda _: FileTarget(file.path), space=file.space)
+                stream = Receiving(
+                    lambda _: FileTarget(file.path), space=file.space, image_format=action.content
+                )
                 transfer = Transfer(file, 0, work.part(0, 2), check, stream)
                 await self._moved(name, transfer)
                 if file.space is not None:
@@ -456,7 +458,7 @@ class DiskTransfers:
                 transfer.check()
                 if 0 < transfer.size < offset + len(data):
                     raise VdiIoError(f"the content is larger than the disk: {transfer.size} bytes")
-                await transfer.check_space()
+                await transfer.check_space(offset, data)
                 await transfer.content.write(offset, data)
                 self._count(transfer, offset + len(data) - transfer.moved)
             case EndTransfer(is_complete=is_complete, length=length):

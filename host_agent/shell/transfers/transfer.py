@@ -46,11 +46,12 @@ class Transfer:
     is_complete: bool = False
     problem: OSError | XenApiError | None = None
 
-    async def check_space(self) -> None:
+    async def check_space(self, offset: int, data: bytes) -> None:
         """Check the space claim before a write that the master relays, and raise SrFull if it fails."""
         if isinstance(self.stream, Receiving) and self.stream.space is not None:
             if not self.moved:
-                await anyio.to_thread.run_sync(self.stream.expect, self.length)
+                head = b"\0" if offset else data  # The master does not relay zeros.
+                await anyio.to_thread.run_sync(self.stream.expect, self.length, head)
             await anyio.to_thread.run_sync(self.stream.check_space)
 
 

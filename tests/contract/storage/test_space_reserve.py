@@ -16,7 +16,7 @@ from host_agent.shell.storage import iso_uploads
 from host_agent.shell.storage.incoming_disks import IncomingDisks
 from host_agent.shell.transfers.disks import DiskTransfers, DiskUntouched
 from shared.process.tls import TlsSettings
-from shared.protocol.disk_images import QCOW2, RAW
+from shared.protocol.disk_images import QCOW2, RAW, VHD
 from shared.protocol.storage import DiskOrder, ImportDisk, SpaceExhausted, StorageConfig
 from shared.protocol.transfer import EndTransfer, TransferOpened
 from shared.xenapi.chunks import HEAD, LAST
@@ -147,6 +147,24 @@ async def test_a_raw_import_stops_at_the_reserve_but_zeros_need_no_space(small: 
         with pytest.raises(SrFull):
             await upload(storage, disk, b"x" * (30 * MIB), content=RAW)
         assert shutil.disk_usage(small).used < 2 * MIB
+
+
+@pytest.mark.parametrize(("subformat", "data_bytes"), [("fixed", MIB), ("dynamic", ROOM)])
+async def test_only_a_dynamic_vhd_is_refused_by_its_length(
+    small: Path, tmp_path: Path, subformat: str, data_bytes: int
+) -> None:
+    plain, vhd = tmp_path / "plain.raw", tmp_path / "image.vhd"
+    plain.write_bytes((b"x" * data_bytes).ljust(ROOM, b"\0"))
+    options = ("-fraw", "-Ovpc", f"-osubformat={subformat}")
+    await anyio.run_process(("qemu-img", "convert", *options, plain, vhd))
+    async with an_sr(FILES, small) as (storage, sr):
+        disk = await create_disk(storage, sr)
+        if subformat == "fixed":
+            await upload(storage, disk, vhd.read_bytes(), content=VHD)
+            qemu_io(small / "sr" / disk.name, f"read -P {ord('x')} 0 1M")
+        else:
+            with pytest.raises(DiskUntouched, match=f"SR_FULL.*{vhd.stat().st_size}"):
+                await upload(storage, disk, vhd.read_bytes(), content=VHD)
 
 
 async def test_a_restore_that_does_not_fit_is_refused_by_its_length(small: Path) -> None:

@@ -460,17 +460,23 @@ def test_ctrl_c_ends_an_import_and_leaves_no_disk(
     image = tmp_path / "endless.vhd"  # whose holes are sent, unlike those of a raw image
     argv_of_image = ("qemu-img", "create", "-q", "-f", "vpc", "-o", "subformat=fixed")
     subprocess.run([*argv_of_image, image, "1T"], check=True)
-    importing = subprocess.Popen(
+    with subprocess.Popen(
         argv("vdi", "import", str(image), "--name", "endless"),
         env=environment(pool.data),
         preexec_fn=hear_ctrl_c,
         stderr=subprocess.PIPE,
         text=True,
-    )
-    until(lambda: xenapi.VDI.get_by_name_label("endless"), what="the disk exists")
-    (disk,) = xenapi.VDI.get_by_name_label("endless")
-    until(lambda: xenapi.VDI.get_missing(disk), what="the import runs")
-    importing.send_signal(signal.SIGINT)
-    assert importing.communicate(timeout=60)[1] == "vmpool: Importing endless.vhd was stopped\n"
+    ) as importing:
+        try:
+            (disk,) = until(lambda: xenapi.VDI.get_by_name_label("endless"), what="the disk exists")
+            until(lambda: xenapi.VDI.get_missing(disk), what="the import starts")
+            (task,) = xenapi.VDI.get_current_operations(disk)
+            # Progress proves that the host has admitted the import.
+            until(lambda: xenapi.task.get_progress(task) > 0, what="the import runs")
+            importing.send_signal(signal.SIGINT)
+            errors = importing.communicate(timeout=60)[1]
+        finally:
+            importing.kill()
+    assert errors == "vmpool: Importing endless.vhd was stopped\n"
     assert importing.returncode == 130
     assert xenapi.VDI.get_by_name_label("endless") == []
