@@ -4,7 +4,9 @@ import gc
 import importlib
 import os
 import sqlite3
-from collections.abc import Iterator
+import sys
+import tracemalloc
+from collections.abc import Generator, Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -55,6 +57,44 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.set_threshold(200_000, 20, 100)  # as a master does
     gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None]:
+    """Collect garbage after the last test of each file, and fail if the file leaked a resource.
+
+    An unclosed socket, file or process in a reference cycle warns only when it is collected.
+    Without this hook, the warning fails whichever test the worker runs at that time.
+    """
+    yield
+    if nextitem is not None and nextitem.path == item.path:
+        return
+    # pytest retains the last test's fixture values and traceback until the next test starts.
+    getattr(item, "funcargs", {}).clear()
+    for name in ("last_exc", "last_type", "last_value", "last_traceback"):
+        vars(sys).pop(name, None)
+    if leaks := collect_leaks():
+        hint = "To see where they were allocated, run that file with PYTHONTRACEMALLOC=20."
+        details = "\n".join([*leaks, hint])
+        pytest.fail(f"{item.path.name} leaked resources: {details}", pytrace=False)
+
+
+def collect_leaks() -> list[str]:
+    """Run the garbage collector, and return the warnings and errors that finalizers raise."""
+    leaks: list[str] = []
+
+    def record(unraisable: "sys.UnraisableHookArgs") -> None:
+        allocation = tracemalloc.get_object_traceback(unraisable.object)
+        leaks.append(
+            "\n".join([repr(unraisable.exc_value), *(allocation.format() if allocation else ())])
+        )
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "unraisablehook", record)
+        gc.collect()
+    # The survivors are reports, caches and shared fixtures. Scanning them again takes 0.15 s per file.
+    gc.freeze()
+    return leaks
 
 
 @pytest.fixture(autouse=True)
