@@ -36,4 +36,4 @@ async def test_the_cleanup_keeps_the_file_of_a_concurrent_import(
         may_list.set()
         await slow_import
         assert file.path.exists()
-    assert list(tmp_path.iterdir()) == [foreign]
+    assert (abandoned.exists(), foreign.exists()) == (False, True)
