@@ -93,8 +93,7 @@ def _received(address: str, context: ssl.SSLContext, digest: str, file: Path) ->
     connection, found = connection_to(address, context), hashlib.sha256()
     try:
         connection.request("GET", f"{PACKAGE_PATH}/{digest}")
-        response = connection.getresponse()
-        with file.open("wb") as kept:
+        with connection.getresponse() as response, file.open("wb") as kept:
             while response.status == OK and (piece := response.read(READ_BYTES)):
                 found.update(piece)
                 kept.write(piece)

@@ -47,11 +47,13 @@ def _fetch(stream: Receiving, url: str, context: ssl.SSLContext | None) -> None:
         except (OSError, http.client.HTTPException) as error:
             stream.on_end(VdiIoError(f"{urlsplit(url).netloc}: {error}"), False)
             return
-        if answer.status != HTTPStatus.OK:
-            stream.on_end(VdiIoError(f"{urlsplit(url).netloc} answers {answer.status}"), False)
-            return
-        # Not the method of an import, which would answer a client at the end.
-        Stream.run(stream, cast("Any", _Answer(answer, connection)))
+        # The socket stays open until the response is closed too, and the sender would wait for it.
+        with answer:
+            if answer.status != HTTPStatus.OK:
+                stream.on_end(VdiIoError(f"{urlsplit(url).netloc} answers {answer.status}"), False)
+                return
+            # Not the method of an import, which would answer a client at the end.
+            Stream.run(stream, cast("Any", _Answer(answer, connection)))
 
 
 def _connection(url: str, context: ssl.SSLContext | None) -> http.client.HTTPConnection:

@@ -64,8 +64,8 @@ def _fetched(
         connection = http.client.HTTPConnection(place.netloc, timeout=wait_s_max)
     try:
         connection.request("GET", f"{place.path}?{place.query}", headers=headers)
-        answer = connection.getresponse()
-        content = answer.read(ANSWER_BYTES_MAX + 1)
+        with connection.getresponse() as answer:
+            content = answer.read(ANSWER_BYTES_MAX + 1)
         if len(content) > ANSWER_BYTES_MAX:
             raise http.client.HTTPException(f"more than {ANSWER_BYTES_MAX} bytes")
         return answer.status, answer.headers.get("Content-Type", "text/plain"), content
