@@ -194,3 +194,33 @@ def test_guest_only_bridges_are_closed_without_nftables_for_bridges(
     assert is_received("guest", "xapi0")
     apply_filter(tmp_path)
     assert not is_received("guest", "xapi0")
+
+
+def test_a_new_tap_device_answers_no_arp_request_while_nft_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No rule stops a request to a link-local MAC address, and `nft` can take seconds."""
+    for name in ("all", "default", "vnet0"):
+        for setting in ("rp_filter", "arp_ignore"):
+            Path(f"/proc/sys/net/ipv4/conf/{name}/{setting}").write_text("0")
+    ip("link add xapi0 up group 7463 type bridge", "link set vnet0 master xapi0")
+    load, answers = enforcement.load_rules, list[bool]()
+
+    def is_answered(timeout_s: float) -> bool:
+        with wire("guest") as guest, suppress(TimeoutError):
+            guest.settimeout(timeout_s)
+            guest.send(f.frame(f.ARP, f.arp("10.0.0.66", OWN), to=f.LLDP))
+            while guest.recv(2048)[28:32] != ip_address(OWN).packed:
+                pass
+            return True
+        return False
+
+    def load_and_attack(script: str) -> str:
+        problem = load(script)
+        answers.append(is_answered(0.1))
+        return problem
+
+    assert is_answered(30)
+    monkeypatch.setattr(enforcement, "load_rules", load_and_attack)
+    apply_filter(tmp_path)
+    assert set(answers) == {False}
