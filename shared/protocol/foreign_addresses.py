@@ -38,8 +38,9 @@ async def checked_disk_url(url: str, policy: AddressPolicy) -> str:
 async def checked_destination(action: MigrateDomain) -> MigrateDomain:
     """Return a migration whose destination is permitted; a migration within the pool is unchanged.
 
-    With TLS the host names stay in the URIs, because libvirt verifies certificates against them. A
-    rebound name then fails at the handshake.
+    The address for memory and disks is replaced by the checked IP address. So is the host in
+    libvirt's own URI, unless it is a name and the transport is TLS: libvirt verifies the certificate
+    against that host, and cannot be given another name. A rebound name fails at the handshake.
 
     Raises:
         OperationNotAllowed: The policy refuses an address.
@@ -50,12 +51,22 @@ async def checked_destination(action: MigrateDomain) -> MigrateDomain:
     if memory and "://" not in memory:
         is_bare_ipv6 = memory.count(":") > 1 and not memory.startswith("[")
         memory = f"tcp://[{memory}]" if is_bare_ipv6 else f"tcp://{memory}"
-    pinned = replace(
+    pinned_uri = await _pinned(uri, policy)
+    # Without an address, libvirt would connect to the destination's own host name, unchecked.
+    memory = memory or f"tcp://{_host_in(uri)}"
+    pinned_memory = await _pinned(memory, policy)
+    name = urlsplit(memory).hostname or ""
+    return replace(
         action,
-        destination_uri=await _pinned(uri, policy),
-        migrate_uri=memory and await _pinned(memory, policy),
+        destination_uri=pinned_uri if any(each in uri for each in _WITHOUT_TLS) else uri,
+        migrate_uri=pinned_memory,
+        tls_hostname="" if urlsplit(pinned_memory).hostname == name else name,
     )
-    return pinned if any(each in uri for each in _WITHOUT_TLS) else action
+
+
+def _host_in(uri: str) -> str:
+    host = urlsplit(uri).hostname or ""
+    return f"[{host}]" if ":" in host else host
 
 
 async def _pinned(url: str, policy: AddressPolicy) -> str:

@@ -23,7 +23,8 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
     the guest has written above it, or all, if it does not write right above each of these any more.
     `drives` are emptied before, as the destination lacks their CDs. `nics` are its network interfaces as the destination
     has them, if that is a host of another pool; `authority` is that pool's, and `address_policy` limits the URIs that it
-    has supplied.
+    has supplied. `tls_hostname` is set by the source host when it replaces the host name in
+    `migrate_uri` by an address: the destination's certificate must be valid for that name.
     """
 
     needs_lease: ClassVar[bool] = True
@@ -39,6 +40,7 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
     drives: tuple[DiskConfig, ...] = ()
     authority: HostsAuthority = HostsAuthority()
     address_policy: AddressPolicy | None = None
+    tls_hostname: str = ""
 
 
 class SettleMigration(Action, frozen=True, kw_only=True):

@@ -84,4 +84,7 @@ def parameters_of(present: str, name: str, vm_uuid: str, target: MigrationTarget
         parameters[libvirt.VIR_MIGRATE_PARAM_DEST_NAME] = own_name
     if target.migrate_uri:
         parameters[libvirt.VIR_MIGRATE_PARAM_URI] = target.migrate_uri
+    if target.is_encrypted and target.tls_hostname:
+        # libvirt 8.2 and later also use it for the NBD connections of disks.
+        parameters[libvirt.VIR_MIGRATE_PARAM_TLS_DESTINATION] = target.tls_hostname
     return parameters

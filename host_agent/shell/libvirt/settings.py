@@ -109,13 +109,14 @@ class HostFacts:
 class MigrationTarget:
     """The destination of a migration, the address for its memory, and the devices that are different there.
 
-    `above`: as in MigrateDomain. `has_proxy`: the guest arrives through the agent there (ADR 34).
+    `above` and `tls_hostname`: as in MigrateDomain. `has_proxy`: the guest arrives through the agent there (ADR 34).
     """
 
     destination_uri: str
     migrate_uri: str = ""
     is_compressed: bool = False
     is_encrypted: bool = False
+    tls_hostname: str = ""
     disks: tuple[DiskConfig, ...] = ()
     nics: tuple[NicConfig, ...] = ()
     above: Mapping[str, str] = field(default_factory=dict)
@@ -141,6 +142,7 @@ def migration_target(
         migrate_uri=address if has_scheme else f"tcp://{address}",
         is_compressed=destination.options.get("compress", "").lower() in _TRUE,
         is_encrypted=is_encrypted,
+        tls_hostname=destination.tls_hostname,
         disks=destination.disks,
         nics=destination.nics,
         above=destination.above,

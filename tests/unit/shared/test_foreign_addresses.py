@@ -2,7 +2,10 @@
 
 import pytest
 
+from host_agent.core.domains.xml import domain_name
 from host_agent.shell.images.qemu_img import exported_place
+from host_agent.shell.libvirt.migration import parameters_of
+from host_agent.shell.libvirt.settings import migration_target
 from shared.process import outbound
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.foreign_addresses import checked_destination, checked_disk_url
@@ -11,6 +14,7 @@ from shared.xenapi.errors import OperationNotAllowed
 
 POLICY = AddressPolicy(pool_addresses=("198.51.100.5",))
 REMOTE = "198.51.100.7"
+VM = "00000000-0000-4000-8000-000000000001"
 
 
 def migration(uri: str, memory: str, policy: AddressPolicy | None = POLICY) -> MigrateDomain:
@@ -47,7 +51,16 @@ async def test_a_name_is_replaced_by_the_address_that_was_checked(
     options = exported_place(await checked_disk_url("nbds://a.example:1/x", POLICY)).options
     assert (options["file.server.host"], options["file.tls-hostname"]) == (REMOTE, "a.example")
     plain = await checked_destination(migration("qemu+tcp://a.example/system", "a.example"))
-    assert plain == migration(f"qemu+tcp://{REMOTE}/system", f"tcp://{REMOTE}")
+    assert (plain.destination_uri, plain.migrate_uri) == (
+        f"qemu+tcp://{REMOTE}/system",
+        f"tcp://{REMOTE}",
+    )
+    for memory, name in (("b.example", "b.example"), ("", "a.example"), (REMOTE, None)):
+        action = await checked_destination(migration("qemu+tls://a.example/system", memory))
+        target = migration_target(action, is_encrypted=True)
+        parameters = parameters_of("<domain><devices/></domain>", domain_name(VM), VM, target)
+        assert parameters["migrate_uri"] == f"tcp://{REMOTE}"
+        assert parameters.get("tls.destination") == name
 
 
 async def test_a_migration_within_the_pool_or_between_local_pools_is_not_checked() -> None:
