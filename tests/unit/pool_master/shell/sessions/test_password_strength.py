@@ -18,10 +18,17 @@ WEAK = [
     *("a" * 900, "password123" * 9, "1 2 3 4 5", "password password", " " * 8, "vmpool123"),
     *("kowalczyk.zofia", "Kowalczyk1", "aifoz.kyzclawok", "several words " * 100),
     *("p a s s w o r d", "p-a-s-s-w-o-r-d"),
+    *("admin@123", "Passw0rd!", "Root@2026", "vmpool123!", "Xenserver1", "@dm1n#2026", "R00t_4711"),
+    *("Summer-2026!", "2026@Winter", "Welcome@123456", "Admin@123!@#", "$unshine@99", "Abcd@1234"),
+    *("Aa@123456", "Abc@12345", "Qwer@1234", "vmpool-admin-2026", "XenServer@Root1"),
+    *("Passport#77", "Pa$$w0rd#1"),
+    *("Zofia@2026", "zkowalczyk#1", "K0walczyk_1987!", "Zofia.Kowalczyk.26", "Berlin@24121990"),
 ]
 ACCEPTABLE = [
     *("correct horse", "battery staple", "a long passphrase", "a long password", "long enough"),
     *("only looks on", "my secret word", "x7#kQ9zp", "grüne Äpfel fallen", "let me in now"),
+    *("correct horse battery", "battery staple 204816", "Correct-Horse-7", "root of all carrots"),
+    *("admin-kT9x-Lq2v", "horse#83920571", "7391-0482-6615-9027", "9f86d081884c", "mV3$rq8!Zt"),
 ]
 
 
