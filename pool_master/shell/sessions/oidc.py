@@ -201,7 +201,13 @@ class OidcProvider:
 
 def is_signed_token(text: str) -> bool:
     """Return whether this looks like a signed token, and not like a password."""
-    return len(text) <= TOKEN_CHARACTERS_MAX and _TOKEN.fullmatch(text) is not None
+    if len(text) > TOKEN_CHARACTERS_MAX or _TOKEN.fullmatch(text) is None:
+        return False
+    # A passphrase can also have three parts, as in "correct.horse.battery".
+    try:
+        return b'"alg"' in base64.urlsafe_b64decode(text.partition(".")[0] + "==")
+    except ValueError:
+        return False
 
 
 def _is_name(name: object) -> bool:

@@ -307,3 +307,12 @@ async def test_each_group_gives_its_role_for_its_own_vms() -> None:
     assert len(anna.subjects) == 3
     bert = await accounts.identify("bert", "right", HERE, there)
     assert (bert.role, bert.grants) == (Role.POOL_OPERATOR, ())
+
+
+async def test_guesses_with_two_dots_count_against_the_user(accounts: Accounts) -> None:
+    """They have the shape of a provider's token, which counts only against its address."""
+    for number in range(OF_USER.at_once + 20):
+        why = await refused(accounts, "anna", "correct.horse.battery", f"203.0.113.{number}")
+        if "too many failed attempts" in why:
+            return
+    pytest.fail("the guesses were not limited")
