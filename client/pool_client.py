@@ -95,6 +95,13 @@ class PoolClient:
                     raise
             return self._request(method, parameters)
 
+    def own_subject(self) -> str:
+        """Return the subject of the logged-in user; the null reference for the password file."""
+        with self._turn:
+            if self._session is None:
+                self.login()
+            return str(self.call("session.get_subject", self._session.handle))
+
     def configure(self, class_name: str, ref: str, key: str, value: str) -> None:
         """Set a key of an object's other_config; "" removes it. If the pool refuses the value, the old one is restored.
 

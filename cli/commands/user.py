@@ -123,6 +123,9 @@ def set_role(
 
 def _set_scope(client: PoolClient, ref: str, scope: list[str], ending: list[str]) -> None:
     """Set a scope, in which the `ending` roles never count; if it is refused, they stay."""
+    if ending and ref == client.own_subject():
+        # The session would end with its role, before the user has received the new one.
+        raise Misused("you cannot change your own role and scope together: ask another pool-admin")
     for role in ending:
         client.call("subject.remove_from_roles", ref, role)
     try:

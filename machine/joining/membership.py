@@ -105,8 +105,8 @@ def missing_storage(token: Token) -> str:
     return why_missing(folder, token.fingerprint) if folder else ""
 
 
-def new_token(store: PlanStore) -> str:
-    """Return a token for one more machine.
+def new_token(store: PlanStore, creator: str = "") -> str:
+    """Return a token for one more machine; see `PlanStore.new_token` for `creator`.
 
     Raises:
         DeployError: this machine is no master.
@@ -120,7 +120,7 @@ def new_token(store: PlanStore) -> str:
         # Somebody may have removed it.
         with suppress(DeployError):
             mark(plan.share or plan.shared_folder, plan.authority.fingerprint)
-    return str(Token(me.address, plan.authority.fingerprint, store.new_token()))
+    return str(Token(me.address, plan.authority.fingerprint, store.new_token(creator)))
 
 
 def other_storage(folder: str, *, may_be_own: bool) -> Plan:

@@ -78,20 +78,29 @@ class PlanStore:
 
         return self.change(heard)
 
-    def new_token(self) -> str:
-        """Return a secret by which a machine may join once within the hour."""
+    def new_token(self, creator: str = "") -> str:
+        """Return a secret by which a machine may join once within the hour.
+
+        `creator` is the leader's description of the user who requested it, and "" for root. It is
+        stored after the digest, so version 0.1.0, which cannot check it, rejects the token.
+        """
         secret = secrets.token_urlsafe(24)
+        key = f"{_digest(secret)} {creator}" if creator else _digest(secret)
         with self._locked():
-            tokens = self._tokens() | {_digest(secret): time.time() + TOKEN_S}
+            tokens = self._tokens() | {key: time.time() + TOKEN_S}
             self._write(TOKENS, tokens)
         return secret
+
+    def creator_of(self, secret: str) -> str:
+        """Return the description of an unused token's creator; "" for root and for other tokens."""
+        with self._locked():
+            return _key_of(secret, self._tokens()).partition(" ")[2]
 
     def is_valid(self, secret: str, *, by: str) -> bool:
         """Return whether a token can still be used, be it only by the owner of the key `by`."""
         with self._locked():
-            return (
-                not self._tokens().keys().isdisjoint({_digest(secret), _digest(f"{secret} {by}")})
-            )
+            tokens = self._tokens()
+            return _key_of(secret, tokens) in tokens or _digest(f"{secret} {by}") in tokens
 
     def redeem(self, secret: str, change: Callable[[Plan], Plan], *, by: str = "") -> Plan:
         """Change the plan for a token, which is then used up, but for who has used it: the owner of the key `by`.
@@ -102,7 +111,7 @@ class PlanStore:
         with self._locked():
             tokens = self._tokens()
             used = _digest(f"{secret} {by}")
-            end = tokens.pop(_digest(secret), None) or (tokens.get(used) if by else None)
+            end = tokens.pop(_key_of(secret, tokens), None) or (tokens.get(used) if by else None)
             if end is None:
                 raise DeployError(
                     "the token is unknown, used, or older than an hour: `vmpool pool token` on a master makes another"
@@ -152,6 +161,12 @@ class PlanStore:
         with file.open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield
+
+
+def _key_of(secret: str, tokens: dict[str, float]) -> str:
+    """Return the key of an unused token, or "" if there is none."""
+    digest = _digest(secret)
+    return next((key for key in tokens if key.partition(" ")[0] == digest), "")
 
 
 def _digest(secret: str) -> str:

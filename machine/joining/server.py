@@ -21,6 +21,8 @@ from starlette.requests import Request
 from starlette.responses import FileResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
+from client.errors import CliError
+from client.pool_client import logged_in
 from machine.config.certificates import serial_of
 from machine.config.plan import (
     DeployError,
@@ -42,6 +44,7 @@ from machine.config.service_keys import (
     with_certificates,
     with_keys_in_use,
 )
+from machine.joining.client import api_of
 from machine.joining.membership import new_token
 from machine.joining.messages import (
     JOIN_PATH,
@@ -63,11 +66,30 @@ from shared.xenapi.paths import AUTHORITY_PATH
 REFUSED: Final = 403
 BODY_BYTES_MAX: Final = 64 * 1024
 BODY_S_MAX: Final = 30.0
+# Shorter than the time for which the joining machine waits.
+LEADER_TIMEOUT_S: Final = 4.0
 # Each service needs one or two a year, and one for each change of address.
 CERTIFICATES_MAX: Final = 3_000
 
 
 log = structlog.get_logger(__name__)
+
+
+def ask_leader(store: PlanStore, creator: str) -> bool:
+    """Return whether the leader has revoked the join tokens of a creator.
+
+    Raises:
+        DeployError: the leader does not respond. The token is not used up.
+    """
+    try:
+        with logged_in(api_of(store.read()), answer_s_max=LEADER_TIMEOUT_S) as client:
+            return bool(client.call("pool.is_join_token_revoked", creator))
+    except CliError as error:
+        log.warning("machine.token_not_checked", why=str(error))
+        raise DeployError(
+            "the token cannot be checked, because the pool's leader does not respond: try again,"
+            " or create a token with `sudo vmpool pool token` on a master"
+        ) from error
 
 
 def make_app(store: PlanStore, packages: Path) -> Starlette:
@@ -141,6 +163,11 @@ def join(store: PlanStore, body: bytes, signature: str) -> MemberAnswer:
         DeployError: it may not join.
     """
     asked = msgspec.json.decode(body, type=JoinRequest)
+    if (creator := store.creator_of(asked.secret)) and ask_leader(store, creator):
+        raise DeployError(
+            "the token was revoked, because its creator's account has changed or its login has"
+            " expired: create another token, for example with `sudo vmpool pool token` on a master"
+        )
     machine = Machine(
         name=asked.name,
         address=asked.address,
@@ -166,7 +193,7 @@ def new_token_for(store: PlanStore, body: bytes, signature: str) -> str:
     """
     if not any(_has_signed(body, signature, each.master_key) for each in store.read().leaders):
         raise DeployError("only masters may ask for a token")
-    return new_token(store)
+    return new_token(store, body.partition(b"\n")[2].decode(errors="replace"))
 
 
 def storage(store: PlanStore, body: bytes, _signature: str) -> StorageAnswer:

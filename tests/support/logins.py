@@ -13,6 +13,7 @@ from pool_master.shell.api.dispatch import Api
 from pool_master.shell.api.shell_calls import ShellCalls
 from pool_master.shell.http.calls import Call, Failure
 from pool_master.shell.http.peers import Remote
+from pool_master.shell.log.changes import Changes
 from pool_master.shell.log.writer import Proposal
 from pool_master.shell.process.sources import REAL_SOURCES
 from pool_master.shell.sessions.accounts import LoginSecrets, User
@@ -58,9 +59,13 @@ class LoginPool:
         nothing = cast("Any", None)
         self.api = Api(self.sessions, ShellCalls(self.sessions, nothing, nothing))
         self.api.leader.followed = lambda: self.pool
-        transfer = SimpleNamespace(masters=self._masters)
+        transfer = SimpleNamespace(masters=self._masters, addresses=tuple)
         services = SimpleNamespace(
-            writer=self, is_current=lambda: True, now=self.now, leadership_transfer=transfer
+            writer=self,
+            changes=Changes(),
+            is_current=lambda: True,
+            now=self.now,
+            leadership_transfer=transfer,
         )
         self.api.leader.services = cast("Any", services)
         self.root = await self.log_in("root", "secret")

@@ -7,7 +7,7 @@ Masters are processes that can run on any machine. XenAPI identifies a master by
 from dataclasses import dataclass
 
 from pool_master.core.rules.calls import call
-from pool_master.core.schema.datamodel import STRING, map_of, ref_to, set_of, shell_call
+from pool_master.core.schema.datamodel import BOOL, STRING, map_of, ref_to, set_of, shell_call
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import HostRef
 
@@ -66,7 +66,21 @@ class GetMasters:
 @call(shell_call, name="create_join_token", returns=STRING, role=Role.POOL_ADMIN, has_async=False)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CreateJoinToken:
-    """vmpool's own: return a token with which `vmpool pool join` adds one more machine, once and within the hour."""
+    """vmpool's own: return a token with which `vmpool pool join` adds one more machine, once and within the hour.
+
+    The token is revoked when the pool revokes the sessions of the user who created it.
+    """
+
+
+@call(shell_call, name="is_join_token_revoked", returns=BOOL, role=Role.POOL_ADMIN)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IsJoinTokenRevoked:
+    """vmpool's own, for vmpool-machine: return whether the creator of a join token has lost access.
+
+    `creator` is the description that vmpool-machine received with the request for the token.
+    """
+
+    creator: str
 
 
 @call(

@@ -1,7 +1,7 @@
 """The context of a call: who calls which message, and the services with which the leader answers."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Protocol
 
@@ -11,6 +11,7 @@ from pool_master.core.api.session import Session
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind, Event
 from pool_master.core.rules.replicator import assert_reach
+from pool_master.core.rules.revocation import changed_subjects
 from pool_master.core.rules.rights import Rights
 from pool_master.core.rules.scopes import assert_scopes_kept
 from pool_master.core.schema.datamodel import ClassModel, Decider, Message
@@ -28,7 +29,8 @@ from pool_master.shell.log.changes import Changes
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.protocol.codec import moment_from_us
 from shared.xenapi.enums import Role
-from shared.xenapi.refs import NULL, SessionRef
+from shared.xenapi.errors import SessionInvalid
+from shared.xenapi.refs import NULL, SessionRef, SubjectRef
 
 
 class Alerts(Protocol):
@@ -103,7 +105,10 @@ def sight_of(session: Session, pool: Pool) -> Rights | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Caller:
-    """A call whose session and message are known."""
+    """A call whose session and message are known.
+
+    `subjects` has the digests of the user's subjects at the start of the call.
+    """
 
     session: Session
     method: str
@@ -112,6 +117,7 @@ class Caller:
     message: Message
     values: list[Any]
     command_id: str
+    subjects: Mapping[SubjectRef, str] = field(default_factory=dict)
 
     @property
     def actor(self) -> Actor:
@@ -129,8 +135,18 @@ class Caller:
         return Context(command_id=self.command_id, now=now, actor=self.actor, label=self.label)
 
     def proposal(self, decide: Callable[[Pool], list[Event]]) -> Proposal:
-        """Return what the writer is asked to decide for the call."""
-        return Proposal(decide, self.actor, self.command_id, self.label)
+        """Return what the writer is asked to decide for the call.
+
+        The proposal fails if the user's account has changed since the call began. Otherwise a slow
+        call, such as `session.change_password`, could undo the change that revoked its session.
+        """
+
+        def decide_unless_revoked(pool: Pool) -> list[Event]:
+            if changed_subjects(pool, self.subjects):
+                raise SessionInvalid(self.session.ref)
+            return decide(pool)
+
+        return Proposal(decide_unless_revoked, self.actor, self.command_id, self.label)
 
     def assert_reach(self, pool: Pool) -> None:
         """Check that the caller reaches what the call is about now. Of a command, that is asked when it is decided.

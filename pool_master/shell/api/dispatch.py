@@ -14,6 +14,7 @@ from pool_master.core.api.classes import message_table, method_names
 from pool_master.core.api.reach import assert_granted
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.revocation import subject_digests
 from pool_master.core.rules.roles import assert_role
 from pool_master.core.schema.datamodel import ClassModel, Message, MessageKind
 from pool_master.core.schema.marshal import to_wire
@@ -99,6 +100,9 @@ class Api:
 
     async def check_reader(self, credentials: HttpCredentials, peer: Peer) -> None:
         """Raise an error unless this request may read the metrics, on whichever master."""
+        if self.leader.services is None:
+            # The sessions of a former leader may have been revoked at the current one.
+            credentials = replace(credentials, session="")
         await self.sessions.check_reader(credentials, peer, self.leader.followed())
 
     def health(self) -> Health:
@@ -162,6 +166,8 @@ class Api:
         watches_until = None if wait_s is None else asyncio.get_running_loop().time() + wait_s
         services = await self.leader.for_session(session, watches_until)
         caller = self._caller(call, name, found, is_async=is_async)
+        if subjects := caller.session.subjects:
+            caller = replace(caller, subjects=subject_digests(services.writer.pool, subjects))
         caller.assert_reach(services.writer.pool)
         slots = self.call_slots if wait_s is None else self._wait_slots
         is_exempt = name in _FREEING_SLOTS

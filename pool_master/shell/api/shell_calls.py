@@ -8,7 +8,7 @@ from pool_master.core.api.event_from import (
     parse_subscription,
     sequence_of,
 )
-from pool_master.core.api.pool import CreateJoinToken
+from pool_master.core.api.pool import CreateJoinToken, IsJoinTokenRevoked
 from pool_master.core.api.reasons import reasons_of
 from pool_master.core.api.session import (
     SESSION_MODEL,
@@ -48,6 +48,7 @@ from pool_master.shell.api.data_sources import answer_measurement_call, server_c
 from pool_master.shell.api.disk_calls import NbdExports, answer_about_vtpm, answer_changed_blocks
 from pool_master.shell.api.event_calls import EventCalls, event_batch
 from pool_master.shell.api.findings import answer_about_findings
+from pool_master.shell.api.join_token_creators import JoinTokenCreators
 from pool_master.shell.api.login_calls import REQUESTS as LOGIN_REQUESTS
 from pool_master.shell.api.login_calls import LoginCalls
 from pool_master.shell.api.machine_orders import pass_on
@@ -105,6 +106,8 @@ class ShellCalls:
         self.tickets = Tickets()
         sessions.revocation_listeners.append(self.tickets.revoke)
         self._join_tokens = join_tokens
+        self._token_creators = JoinTokenCreators()
+        sessions.revocation_listeners.append(self._token_creators.revoke)
 
     async def login(self, values: list[Any], peer: Peer, services: LeaderServices) -> str:
         """Return a new session's reference."""
@@ -190,8 +193,8 @@ class ShellCalls:
                 return await services.alerts.keep_secrets(value, caller.actor, caller.command_id)
             case SetBackupSecrets() | GetBackupSecrets() | SetSiteAccount() | GetSiteAccount():
                 return await self._answer_about_secrets(caller, request, services)
-            case CreateJoinToken() | GetAuthority():
-                return await self._introduction(request, services)
+            case CreateJoinToken() | IsJoinTokenRevoked() | GetAuthority():
+                return await self._introduction(caller, request, services)
             case ComputeQuorumLoss():
                 masters = await services.leadership_transfer.masters()
                 return quorum_loss(pool, masters, request)
@@ -201,12 +204,19 @@ class ShellCalls:
                 return await services.leadership_transfer.answer(caller.method, request, pool)
 
     async def _introduction(
-        self, request: CreateJoinToken | GetAuthority, services: LeaderServices
-    ) -> str:
+        self,
+        caller: Caller,
+        request: CreateJoinToken | IsJoinTokenRevoked | GetAuthority,
+        services: LeaderServices,
+    ) -> str | bool:
         """Return what another machine, or another pool, needs to know this one."""
         if isinstance(request, GetAuthority):
             return self.tickets.authority()
-        return await self._join_tokens.new(services.leadership_transfer.addresses())
+        pool = services.writer.pool
+        if isinstance(request, IsJoinTokenRevoked):
+            return self._token_creators.is_revoked(pool, request.creator, services.now)
+        creator = self._token_creators.register(pool, caller.session)
+        return await self._join_tokens.new(services.leadership_transfer.addresses(), creator)
 
     async def _answer_about_secrets(
         self,

@@ -18,7 +18,6 @@ from pool_master.core.api.reach import assert_request
 from pool_master.core.api.roles import CONSOLE_METHOD, HOST_CONSOLE_METHOD, HTTP_ROLES
 from pool_master.core.api.session import Session
 from pool_master.core.devices.console import ConsoleTarget, console_of, decide_console_opened
-from pool_master.core.rules.rights import Rights
 from pool_master.core.rules.roles import assert_role
 from pool_master.shell.api.caller import LeaderServices, actor_of, rights_of
 from pool_master.shell.api.dispatch import Api
@@ -95,17 +94,17 @@ class ConsoleAccess:
 async def _end_of_rights(
     session: Session, vm: str, services: LeaderServices, ended: asyncio.Event
 ) -> AsyncIterator[asyncio.Event]:
-    """Yield an event that is set when the session has `ended`, or its user may not open the VM's console any more."""
-    if not session.grants:
-        yield ended
-        return
+    """Yield an event that is set when the session has `ended`, or its user may not open the VM's console any more.
+
+    It is also set when this master stops leading, because it then no longer learns of revocations.
+    """
     end = asyncio.Event()
 
     async def watch_rights() -> None:
         with contextlib.suppress(XenApiError):
             while not services.changes.has_ended:
-                rights = Rights(services.writer.pool, session.auth_user_name, session.grants)
-                assert_request(rights, CONSOLE_METHOD, (vm,))
+                if rights := rights_of(session, services.writer.pool):
+                    assert_request(rights, CONSOLE_METHOD, (vm,))
                 await services.changes.wait(vm, LOOK_S)
 
     watching = [asyncio.ensure_future(each) for each in (watch_rights(), ended.wait())]

@@ -30,8 +30,11 @@ class JoinTokens:
     seed_file: str = ""
     trusted: ssl.SSLContext | None = None
 
-    async def new(self, masters: Iterable[str]) -> str:
+    async def new(self, masters: Iterable[str], creator: str = "") -> str:
         """Return a token that one of the masters' machines makes; each is named by its address with the API's port.
+
+        `creator` describes the user with whom the token is revoked (api/join_token_creators.py). It
+        follows the host's name in the body, on a line of its own. Version 0.1.0 ignores the body.
 
         Raises:
             OperationNotAllowed: none does.
@@ -41,7 +44,7 @@ class JoinTokens:
             key = Nkey.from_seed(seed.strip())
             for address in masters:
                 host = _API_PORT.sub("", address)
-                body = host.encode()
+                body = f"{host}\n{creator}".encode()
                 signed = {SIGNATURE: key.sign(body).decode()}
                 url = f"https://{host}:{PORT}{JOINING_PATH}"
                 with suppress(OSError):

@@ -192,7 +192,12 @@ class Sessions:
         return writer.pool.subjects.get(who.subject, who.account)
 
     def look_back(self, session: Session, position: int) -> SessionRef:
-        """Create a session like this one, in which the pool is as it was at a position of the log."""
+        """Create a session like this one, in which the pool is as it was at a position of the log.
+
+        Raises:
+            SessionInvalid: the session has ended. The new one would escape its revocation.
+        """
+        self.use(session.ref)
         ref = SessionRef(REF_PREFIX + self._new_id())
         twin = replace(session, ref=ref, uuid=self._new_id(), past_position=position)
         self._make_room(twin)
@@ -221,23 +226,24 @@ class Sessions:
             )
             await writer.submit(Proposal(lambda _: [used], actor, self._new_id(), METHOD))
         if who.has_outdated_hash:
-            await self._hash_again(who.subject, password.removesuffix(who.code), actor, writer)
+            return await self._hash_again(who, password.removesuffix(who.code), actor, writer)
         return who
 
     async def _hash_again(
-        self, subject: SubjectRef, password: str, actor: Actor, writer: Writer
-    ) -> None:
-        """Replace a hash that was made with older parameters, now that the password is known."""
+        self, who: Identity, password: str, actor: Actor, writer: Writer
+    ) -> Identity:
+        """Replace a hash that was made with older parameters, and return the updated identity."""
         hashed = await asyncio.to_thread(hash_password, password)
+
+        def decide(pool: Pool) -> list[Event]:
+            if pool.subjects.get(who.subject) != who.account:
+                return []  # The old password must not replace one that was set meanwhile.
+            return decide_set_password(pool, who.subject, hashed, is_same=True)
+
         with suppress(XenApiError):
-            await writer.submit(
-                Proposal(
-                    lambda pool: decide_set_password(pool, subject, hashed, is_same=True),
-                    actor,
-                    self._new_id(),
-                    "session.login_with_password",
-                )
-            )
+            if await writer.submit(Proposal(decide, actor, self._new_id(), METHOD)) and who.account:
+                return replace(who, account=changed(who.account, credential=hashed))
+        return who
 
     @asynccontextmanager
     async def of_request(
@@ -289,8 +295,15 @@ class Sessions:
             if isinstance(event, ClockStepped) and event.by_us < 0:
                 self._set_back(timedelta(microseconds=-event.by_us))
             if isinstance(event, ENDING):
-                self._end_of(event.subject, but=recorded.actor.session)
+                self._end_of(event.subject, but=self._surviving(event, recorded.actor.session))
             self._apply_login_settings(event)
+
+    def _surviving(self, event: Event, uuid: str) -> str:
+        """Return the uuid of the session that caused the event, or "" if it loses its own role."""
+        if isinstance(event, sev.SubjectRolesSet):
+            roles = (x.session.role for x in self._held.values() if x.session.uuid == uuid)
+            return uuid if next(roles, None) in event.roles else ""
+        return "" if isinstance(event, sev.SubjectDestroyed | sev.SubjectScopeSet) else uuid
 
     def _apply_login_settings(self, event: Event) -> None:
         """End or update the sessions that a change of a second factor or of the directory affects."""
@@ -357,9 +370,13 @@ class Sessions:
 
     def logout_subject(self, identifier: str) -> None:
         """End all sessions of the subject with this name."""
-        self._end(
-            lambda session: session.subject != NULL_SUBJECT and session.auth_user_name == identifier
-        )
+
+        def is_affected(session: Session) -> bool:
+            if session.login_method is LoginMethod.DIRECTORY:  # It accepts every spelling.
+                return owner_of(session.auth_user_name) == owner_of(identifier)
+            return session.subject != NULL_SUBJECT and session.auth_user_name == identifier
+
+        self._end(is_affected)
 
     def _end(self, is_meant: Callable[[Session], bool]) -> None:
         for ref in [ref for ref, held in self._held.items() if is_meant(held.session)]:
@@ -448,8 +465,6 @@ def _assert_unchanged(who: Identity, pool: Pool) -> None:
     if who.account is None:
         return
     current = pool.subjects.get(who.subject)
-    if current is not None and who.has_outdated_hash:  # This login has replaced the hash.
-        current = changed(current, credential=who.account.credential)
     if current != who.account:
         raise SessionAuthenticationFailed(who.name, "the account has just changed: try again")
 

@@ -35,6 +35,7 @@ from pool_master.shell.http.peers import Peer, peer_of
 from pool_master.shell.log.changes import while_running
 from pool_master.shell.log.writer import Proposal
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
+from pool_master.shell.transfers.revocation import TransferGrant, TransferGrants
 from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
 from shared.protocol.quotas import TRANSFERS, SlotPool
@@ -71,6 +72,11 @@ class TransferAccess:
     sources: Sources = REAL_SOURCES
     trusted: ssl.SSLContext | None = None
     slots: SlotPool = field(default_factory=lambda: SlotPool(TRANSFERS), init=False)
+    _grants: TransferGrants = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._grants = TransferGrants(self.api.leader)
+        self.api.sessions.revocation_listeners.append(self._grants.revoke)
 
     @asynccontextmanager
     async def caller(self, request: Request, method: str) -> AsyncIterator["TransferCaller"]:
@@ -87,7 +93,8 @@ class TransferAccess:
             user = f"{found.session.auth_user_name} at {found.session.address or 'this machine'}"
             self.api.transfers[id(caller)] = f"{request.method} {request.url.path} by {user}"
             try:
-                yield caller
+                with self._grants.tracking(caller.grant, found.session):
+                    yield caller
             finally:
                 self.slots.release(owner)
                 self.api.transfers.pop(id(caller), None)
@@ -102,6 +109,7 @@ class TransferCaller:
     session: Session
     peer: Peer
     method: str
+    grant: TransferGrant = field(default_factory=TransferGrant)
 
     @property
     def pool(self) -> Pool:
@@ -200,11 +208,14 @@ class TransferCaller:
 
     async def _submit_when_free(self, decide: Decide, request: DiskTransfer) -> Context:
         def decide_when_free(pool: Pool, context: Context) -> list[ev.Event]:
+            self.grant.assert_valid(self.session)
             if rights := rights_of(self.session, pool):
                 assert_request(rights, self.method, (request.vdi, request.base, request.task))
             if is_briefly_busy(pool, request.vdi):
                 raise _BrieflyBusy("VDI", request.vdi, pool.vdis[request.vdi].current_operations)
-            return decide(pool, request, context)
+            events = decide(pool, request, context)
+            self.grant.tasks.append(context.task if request.task == NULL_TASK else request.task)
+            return events
 
         while True:
             await self.until_free(request.vdi)

@@ -73,6 +73,7 @@ async def _give(
     try:
         await response.begin(arrival.size, name=arrival.name if takes else "")
         async for piece in arrival.content:
+            caller.grant.assert_valid(caller.session)
             await response.send(piece)
     finally:
         arrival.is_sent.set()

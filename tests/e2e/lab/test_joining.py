@@ -21,6 +21,7 @@ from client.settings import Target
 from deploy.lab.preflight import lab_unavailable_reason
 from machine.config.machine_files import SYSTEMD
 from machine.log_store.keeper import DAMAGED, MENDED
+from shared.xenapi.refs import role_ref
 from tests.support.http import downloaded
 from tests.support.lab.hostile_guests import (
     assert_guest_only_bridges_are_closed,
@@ -40,6 +41,16 @@ START_S_MAX = 600.0
 CUT_S = 15.0
 
 
+def token_of_new_admin(master: CleanMachine, root: PoolClient, name: str) -> tuple[str, str]:
+    """Return a join token, created as in the web UI, and the subject that created it."""
+    asked = (name, role_ref("pool-admin"), "29991231T00:00:00Z", list[str]())
+    target = replace(target_of([master]), password=root.call("subject.create_token", *asked))
+    with logged_in(target, answer_s_max=30) as client:
+        token = client.call("pool.create_join_token")
+    subjects = root.call("subject.get_all_records").items()
+    return token, next(ref for ref, each in subjects if each["subject_identifier"] == name)
+
+
 def test_a_machine_joins_by_a_token_and_is_removed_by_a_word(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -54,8 +65,9 @@ def test_a_machine_joins_by_a_token_and_is_removed_by_a_word(
         until(lambda: answers(first), what="n1 lets machines in", seconds_max=START_S_MAX)
         until(lambda: live([first]) == 1, what="its host lives", seconds_max=START_S_MAX)
         with client_of([first]) as client:
-            # As the web page shows it.
-            token = client.call("pool.create_join_token")
+            (token, _), (revoked, creator) = (token_of_new_admin(first, client, x) for x in "ab")
+            client.call("subject.destroy", creator)
+        assert "revoked" in second.run("pool", "join", revoked, "--name", second.name).stderr
         join = ("pool", "join", token, "--name", second.name)
         share.rename(tmp_path / "away")
         assert "nas:/vms cannot be mounted: " in second.run(*join).stderr

@@ -11,7 +11,7 @@ import socket
 import subprocess
 import tarfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -480,3 +480,18 @@ def test_ctrl_c_ends_an_import_and_leaves_no_disk(
     assert errors == "vmpool: Importing endless.vhd was stopped\n"
     assert importing.returncode == 130
     assert xenapi.VDI.get_by_name_label("endless") == []
+
+
+def test_an_upload_to_a_host_is_cancelled_when_its_user_is_removed(
+    pool: RunningPool, xenapi: Any, disk: str
+) -> None:
+    token = xenapi.subject.create_token("uploader", role_ref("vm-admin"), "29991231T00:00:00Z", [])
+    session = pool.call("session.login_with_password", "", token)
+    task = pool.call("task.create", session, "upload", "")
+    query = urlencode({"session_id": session, "vdi": disk, "task_id": task})
+    with closing(http.client.HTTPConnection(urlsplit(pool.server).netloc, timeout=600)) as upload:
+        upload.request("PUT", f"/import_raw_vdi?{query}", CONTENT[:512], {"Content-Length": "4096"})
+        until(lambda: xenapi.VDI.get_current_operations(disk), what="the upload has begun")
+        xenapi.subject.destroy(pool.call("session.get_subject", session, session))
+        until(lambda: not xenapi.VDI.get_current_operations(disk), what="the upload ends")
+    assert xenapi.task.get_status(task) == "cancelled"

@@ -1,5 +1,6 @@
 """Who is let in to which guest, with the host's side scripted, on virtual messaging."""
 
+import asyncio
 import contextlib
 import random
 from collections.abc import AsyncIterator, Callable
@@ -15,6 +16,7 @@ from pool_master.shell.console import host_stream as host_console
 from pool_master.shell.console.access import ConsoleAccess
 from pool_master.shell.console.http import ConsoleRequest, ConsoleSession
 from pool_master.shell.http.peers import LocalRoot, Remote
+from pool_master.shell.log.changes import Changes
 from pool_master.shell.log.writer import Proposal, Writer
 from pool_master.shell.sessions.accounts import User
 from pool_master.shell.sessions.sessions import Sessions
@@ -54,6 +56,7 @@ class Stage:
     access: ConsoleAccess
     written: list[tuple[str, ev.Event]] = field(default_factory=list)
     asked: list[ConsoleMessage] = field(default_factory=list)
+    changes: Changes = field(default_factory=Changes)
     answer: Callable[[ConsoleMessage], ConsoleAnswer | None] = lambda _: ConsoleBytes()
 
     async def log_in(self, name: str) -> str:
@@ -147,6 +150,13 @@ async def test_a_password_opens_one_console_and_leaves_no_session() -> None:
                 pass
         async with master.access.opened(ConsoleRequest(ref=VM), LocalRoot()):
             assert master.written[-1][0] == "root"
+
+
+async def test_a_console_ends_when_its_master_stops_leading() -> None:
+    async with stage() as master, master.opened() as opened:
+        assert not opened.session_ended.is_set()
+        master.changes.end()
+        await asyncio.wait_for(opened.session_ended.wait(), 60)
 
 
 async def test_a_role_that_may_only_read_sees_no_guest() -> None:

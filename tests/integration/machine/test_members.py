@@ -3,14 +3,18 @@
 import asyncio
 import hashlib
 import ssl
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from client.errors import Unreachable
 from machine.config.machine_files import CERTIFICATE, KEY, MASTER_SEED, Identity, machine_files
-from machine.config.plan import Installation, Machine, Plan, admit, new_plan, revoke
+from machine.config.plan import DeployError, Installation, Machine, Plan, admit, new_plan, revoke
 from machine.joining import client, membership
+from machine.joining import server as joining_server
 from machine.joining.client import KeptConnections, ask, is_removed
 from machine.joining.messages import Token
 from machine.joining.plan_store import PlanStore
@@ -146,3 +150,40 @@ async def test_masters_alone_get_a_token_for_one_more_machine(
         assert store.is_valid(token.secret, by="")
         with pytest.raises(OperationNotAllowed, match="vmpool-machine"):
             await hosts.new([LOOPBACK])
+
+
+async def test_the_token_of_a_user_is_redeemed_only_if_the_leader_confirms_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, _, plan, tls = a_master(tmp_path)
+    is_revoked: dict[str, bool] = {}
+
+    def call(_method: str, creator: str) -> bool:
+        if creator not in is_revoked:
+            raise Unreachable("no leader")
+        return is_revoked[creator]
+
+    async def join(token: str, name: str) -> None:
+        joining = partial(client.join, Token.parse(token), name, f"{name}.example")
+        await asyncio.to_thread(joining, Identity.new(), is_host=True, service_keys={})
+
+    leader = nullcontext(SimpleNamespace(call=call))
+    monkeypatch.setattr(joining_server, "logged_in", lambda *_, **__: leader)
+    monkeypatch.setattr(membership, "ROOT", tmp_path)
+    authority = ssl.create_default_context(cadata=plan.authority.certificate)
+    tokens = JoinTokens(seed_file=str(tmp_path / MASTER_SEED), trusted=authority)
+    store, listener = PlanStore(tmp_path), TcpListener(host=LOOPBACK, tls=tls)
+    async with running_http(make_app(store, tmp_path), [listener], HttpLimits()) as server:
+        for module in (machines, client):
+            monkeypatch.setattr(module, "PORT", server.port)
+        anna, bert, root = [await tokens.new([LOOPBACK], x) for x in ("anna", "bert", "")]
+        await join(root, "of-root")
+        with pytest.raises(DeployError, match="cannot be checked"):
+            await join(anna, "of-anna")
+        is_revoked.update(anna=False, bert=True)
+        await join(anna, "of-anna")
+        with pytest.raises(DeployError, match="unknown, used"):
+            await join(anna, "again")
+        with pytest.raises(DeployError, match="revoked"):
+            await join(bert, "of-bert")
+    assert [each.name for each in store.read().members] == ["n1", "of-root", "of-anna"]

@@ -1,0 +1,88 @@
+"""Revokes a join token with the user who created it.
+
+`vmpool-machine` stores and redeems join tokens, but does not know the pool's users. The leader
+therefore gives it a description of the creator with each request for a token. Before it admits a
+machine, `vmpool-machine` passes that description to `pool.is_join_token_revoked`.
+
+The description contains digests of the account, so any later leader detects a change. A forced
+logout is not in the log: only the master that created the token knows about it.
+"""
+
+from collections.abc import Callable
+from datetime import datetime
+from hashlib import sha256
+from typing import Final
+
+import msgspec
+
+from pool_master.core.api.external_auth import directory_of
+from pool_master.core.api.session import LoginMethod, Session
+from pool_master.core.api.totp import is_totp_required
+from pool_master.core.rules.revocation import changed_subjects, subject_digests
+from pool_master.core.state.pool import Pool
+from shared.protocol.codec import moment_to_us
+from shared.xenapi.refs import SubjectRef
+
+SESSIONS_MAX: Final = 1_000
+
+
+class _Creator(msgspec.Struct, frozen=True, kw_only=True):
+    """`directory` is a digest of the directory's settings, or "" if the user is not from there."""
+
+    session: str
+    subjects: dict[SubjectRef, str]
+    valid_until_us: int | None
+    lacks_totp: bool
+    directory: str
+
+
+class JoinTokenCreators:
+    """The sessions of this master that have most recently created join tokens."""
+
+    def __init__(self) -> None:
+        self._sessions: dict[str, Session] = {}
+        self._revoked: set[str] = set()
+
+    def register(self, pool: Pool, session: Session) -> str:
+        """Return the description of a token's creator.
+
+        It is "" for root and the other users of the `password_file`, whom the pool cannot revoke.
+        """
+        if not session.subjects:
+            return ""
+        self._sessions[session.uuid] = session
+        if len(self._sessions) > SESSIONS_MAX:
+            oldest = next(iter(self._sessions))
+            del self._sessions[oldest]
+            self._revoked.discard(oldest)
+        is_from_directory = session.login_method is LoginMethod.DIRECTORY
+        creator = _Creator(
+            session=session.uuid,
+            subjects=subject_digests(pool, session.subjects),
+            valid_until_us=moment_to_us(session.valid_until) if session.valid_until else None,
+            lacks_totp=session.login_method is LoginMethod.PASSWORD_ONLY,
+            directory=_directory_digest(pool) if is_from_directory else "",
+        )
+        return msgspec.json.encode(creator).decode()
+
+    def revoke(self, is_affected: Callable[[Session], bool]) -> None:
+        """Revoke the tokens that were created in the affected sessions."""
+        self._revoked.update(uuid for uuid, each in self._sessions.items() if is_affected(each))
+
+    def is_revoked(self, pool: Pool, description: str, now: datetime) -> bool:
+        """Return whether the creator has lost access since `register` returned the description."""
+        try:
+            creator = msgspec.json.decode(description, type=_Creator)
+        except (msgspec.DecodeError, UnicodeError):
+            return True
+        return (
+            creator.session in self._revoked
+            or bool(changed_subjects(pool, creator.subjects))
+            or (creator.valid_until_us is not None and moment_to_us(now) >= creator.valid_until_us)
+            or (creator.lacks_totp and is_totp_required(pool))
+            or creator.directory not in {"", _directory_digest(pool)}
+        )
+
+
+def _directory_digest(pool: Pool) -> str:
+    return sha256(msgspec.json.encode(directory_of(pool))).hexdigest()
