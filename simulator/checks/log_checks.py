@@ -198,8 +198,10 @@ class LogChecks:
         homes = (host for vm in vms for host in (vm.resident_on, vm.scheduled_to_be_resident_on))
         for host in (self.pool.hosts[x] for x in dict.fromkeys(homes) if x in self.pool.hosts):
             total = self.pool.host_metrics[host.metrics].memory_total
+            # A guest can use its static maximum, whatever the pool reserves for it.
             promised = sum(
-                memory_needed(self.pool.vms[x]) for x in self.pool.residents_of(host.ref)
+                max(memory_needed(vm), vm.config.memory_static_max - vm.memory_overcommit)
+                for vm in (self.pool.vms[x] for x in self.pool.residents_of(host.ref))
             )
             if promised > total:
                 text = f"{host.name_label} has promised {promised} of {total} bytes"

@@ -26,7 +26,9 @@ DISKS: Final = 2
 ORDER: Final = ("10", "0")
 LOOK_S: Final = 0.5
 LEAST: Final = str(2 * MIB)
-SMALL: Final = {f"memory_{name}": LEAST for name in ("static_min", "dynamic_min", "dynamic_max")}
+SMALL: Final = {
+    f"memory_{name}": LEAST for name in ("static_min", "dynamic_min", "dynamic_max", "static_max")
+}
 
 
 class CopyClient(Client):

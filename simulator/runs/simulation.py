@@ -27,7 +27,7 @@ from simulator.checks.disks import DiskChecks
 from simulator.checks.invariants import Checks, Violation
 from simulator.checks.log_checks import LAST_EVENTS
 from simulator.clients.client import Client, Refused, Unreachable, Watcher
-from simulator.clients.copy_client import CopyClient
+from simulator.clients.copy_client import SMALL, CopyClient
 from simulator.clients.disk_client import DiskClient
 from simulator.clients.operator import Operator
 from simulator.clients.transfer_client import TransferClient
@@ -45,7 +45,7 @@ from simulator.faults.schedule import (
 )
 from simulator.runs.fence_devices import add_fence_devices
 from simulator.world.candidacy import FIXED_TIMES, INSTALLED_TIMES
-from simulator.world.cluster import MIB, Cluster
+from simulator.world.cluster import Cluster
 from simulator.world.port import ConnectionDropped
 from simulator.world.processes import SimulationLoop, run_world
 from simulator.world.setting import S_PER_HOUR, Setting
@@ -328,10 +328,7 @@ class Simulation:
         try:
             async with asyncio.timeout(START_S_MAX):
                 # The least that a guest can have: the clients' VMs may leave no room for more.
-                least = str(2 * MIB)
-                vm = await client.create(
-                    memory_static_min=least, memory_dynamic_min=least, memory_dynamic_max=least
-                )
+                vm = await client.create(**SMALL)
                 await client.operate("VM.start", vm, False, False)
         except (Refused, ConnectionDropped, TimeoutError) as error:
             self.checks.fail("liveness", f"a new VM does not start: {error!r}")

@@ -212,6 +212,11 @@ class PoolMachine(RuleBasedStateMachine):
         self.do("VM.set_memory_dynamic_range", self.pick(self.model.vms, which), *wanted)
 
     @precondition(lambda self: self.model.vms)
+    @rule(which=WHICH, mib=st.sampled_from((0, 100, 900)))
+    def set_overcommit(self, which: int, mib: int) -> None:
+        self.do("VM.set_memory_overcommit", self.pick(self.model.vms, which), str(mib * MIB))
+
+    @precondition(lambda self: self.model.vms)
     @rule(
         which=WHICH,
         sizes=st.sampled_from(((128, 600, 256, 600), (128, 900, 128, 900), (9, 8, 9, 9))),

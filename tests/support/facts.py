@@ -164,6 +164,11 @@ def vm_created(vm: VmRef = VM, uuid: str = VM_UUID, **changes: Any) -> ev.VmCrea
     )
 
 
+def overcommitted(amount: int, vm: VmRef = VM) -> ev.FieldSet:
+    """An operator's permission to leave this much of a VM's memory unreserved (bytes)."""
+    return ev.FieldSet(object_class="VM", ref=vm, field="memory_overcommit", value=amount)
+
+
 def vm_started(
     vm: VmRef = VM, host: HostRef = HOST, incarnation: int = 1, **more: Any
 ) -> ev.VmStarted:

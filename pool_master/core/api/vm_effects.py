@@ -39,7 +39,7 @@ EFFECTS: Final[dict[str, Effect]] = {
     "affinity": Effect(note="the first choice whenever the pool chooses a host for it"),
     "memory_static_max": _alike("the domain's memory; its balloon cannot grow beyond"),
     "memory_dynamic_max": _alike("the balloon's target, at boot and while it runs"),
-    "memory_dynamic_min": Effect(note="what is reserved on the host, from the promise on"),
+    "memory_dynamic_min": Effect(note="the least that is reserved for a VM with memory_overcommit"),
     "memory_static_min": Effect(note="the least that a dynamic value can become"),
     "VCPUs_params": Effect(
         "weight: CPU shares; cap: CPU quota (both need a CPU cgroup); mask: the CPUs it runs on",

@@ -2,6 +2,8 @@
 
 from pool_master.core.apply.applies import applies
 from pool_master.core.log import events as ev
+from pool_master.core.rules.memory_update import inherited_overcommit
+from pool_master.core.rules.placement import forget_promises
 from pool_master.core.rules.sr_types import SR_TYPES
 from pool_master.core.state.changed import changed
 from pool_master.core.state.pool import Pool, Touched
@@ -25,7 +27,20 @@ def _(pool: Pool, event: ev.MasterElected, _recorded: ev.Recorded) -> Touched:
     if event.is_takeover:
         _take_over(pool)
     touched = name_master(pool) + _show_certificate(pool, event.certificate) + _list_sr_types(pool)
+    if event.reserves_static_max:
+        touched += _keep_old_reservations(pool)
     return [*touched, *(("pool", record) for record in pool.pools), *_consoles(pool)]
+
+
+def _keep_old_reservations(pool: Pool) -> Touched:
+    """Set `memory_overcommit` so that the update from 0.1.0 changes no VM's reservation."""
+    touched: Touched = []
+    for record in [x for x in pool.pools.values() if not x.reserves_static_max]:
+        for vm, overcommit in inherited_overcommit(pool):
+            touched += pool.put(changed(vm, memory_overcommit=overcommit))
+            forget_promises(pool, vm)
+        touched += pool.put(changed(record, reserves_static_max=True))
+    return touched
 
 
 @applies

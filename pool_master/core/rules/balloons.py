@@ -1,39 +1,43 @@
 """How a host's memory is shared among VMs whose memory is dynamic.
 
-Rules: each has its minimum for certain, so that as many VMs start as have room for that. Of what each may have besides, all
-get the same share, for which the host has room. It is counted in eighths, so that few starts change what the others have.
+A guest always gets the memory that is reserved for it, up to its dynamic maximum. Only a VM with
+`memory_overcommit` can have a smaller reservation than that. All such VMs on a host get the same
+share of the difference, as far as the host has free memory. The share is counted in eighths, so that
+few starts change the targets of other guests.
 """
 
 from typing import Final
 
-from pool_master.core.rules.placement import boot_memory, memory_promised
+from pool_master.core.rules.placement import boot_memory, guaranteed_memory, memory_promised
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.vm import VmConfig
+from pool_master.core.state.vm import Vm, VmConfig
 from shared.xenapi.refs import HostRef
 
 SHARES: Final = 8
 
 
 def share_on(pool: Pool, host: HostRef) -> int:
-    """Return how many eighths VMs on this host get of their dynamic memory."""
-    wanted = sum(_range_of(pool.vms[ref].config) for ref in pool.residents_of(host))
+    """Return how many eighths VMs on this host get of their unreserved dynamic memory."""
+    wanted = sum(_unreserved(pool.vms[ref]) for ref in pool.residents_of(host))
     total = pool.host_metrics[pool.hosts[host].metrics].memory_total
     free = max(0, total - memory_promised(pool, host))
     return SHARES if wanted <= free else SHARES * free // wanted
 
 
-def balloon_target(config: VmConfig, share: int) -> int:
+def balloon_target(vm: Vm, share: int) -> int:
     """Return the memory (bytes) that a guest has with this share."""
-    return boot_memory(config, config.memory_dynamic_min) + _range_of(config) * share // SHARES
+    most, unreserved = boot_memory(vm.config, vm.config.memory_dynamic_max), _unreserved(vm)
+    return most - unreserved + unreserved * share // SHARES
 
 
 def is_dynamic(config: VmConfig) -> bool:
     """Whether the VM's memory may change while it runs."""
-    return _range_of(config) > 0
-
-
-def _range_of(config: VmConfig) -> int:
     least, most = config.memory_dynamic_min, config.memory_dynamic_max
-    if least == most:  # as of most VMs, in large pools too
+    return least != most and boot_memory(config, most) > boot_memory(config, least)
+
+
+def _unreserved(vm: Vm) -> int:
+    """Return the part of the VM's dynamic maximum that its host does not reserve (bytes)."""
+    if not vm.memory_overcommit:
         return 0
-    return boot_memory(config, most) - boot_memory(config, least)
+    return max(0, boot_memory(vm.config, vm.config.memory_dynamic_max) - guaranteed_memory(vm))

@@ -69,12 +69,20 @@ def memory_overhead(vm: Vm) -> int:
 
 
 def memory_needed(vm: Vm) -> int:
-    """Return the host memory that the VM needs (bytes): its dynamic minimum, clamped into the static range, plus overhead.
+    """Return the host memory that the pool reserves for the VM, including overhead (bytes)."""
+    return guaranteed_memory(vm) + memory_overhead(vm)
 
-    While the minimum is being changed, the higher value counts.
+
+def guaranteed_memory(vm: Vm) -> int:
+    """Return the guest memory that the pool reserves for the VM (bytes).
+
+    QEMU does not enforce a balloon target, so a guest can always use its static maximum (ADR 75).
+    An operator's `memory_overcommit` lowers the reservation, but not below the dynamic minimum.
+    While that minimum is being changed, the higher value counts.
     """
-    minimum = max(vm.config.memory_dynamic_min, vm.memory_promised)
-    return max(0, boot_memory(vm.config, minimum)) + memory_overhead(vm)
+    config = vm.config
+    limit = config.memory_static_max - vm.memory_overcommit
+    return max(0, boot_memory(config, max(limit, config.memory_dynamic_min, vm.memory_promised)))
 
 
 def boot_memory(config: VmConfig, memory: int) -> int:

@@ -34,7 +34,7 @@ def decide_balloons(pool: Pool, context: Context) -> list[ev.Event]:
         host = vm.resident_on
         if host not in shares:
             shares[host] = share_on(pool, host)
-        target = balloon_target(vm.config, shares[host])
+        target = balloon_target(vm, shares[host])
         if target != vm.memory_target:
             (less if target < vm.memory_target else more).append((vm, target))
     for changes in (less, more):

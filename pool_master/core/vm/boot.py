@@ -182,7 +182,7 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         name_label=config.name_label,
         incarnation=operation.incarnation,
         memory_static_max=config.memory_static_max,
-        memory_target=balloon_target(config, share),
+        memory_target=balloon_target(vm, share),
         vcpus_max=config.VCPUs_max,
         vcpus_at_startup=config.VCPUs_at_startup,
         vcpus_params=config.VCPUs_params,

@@ -18,6 +18,7 @@ from pool_master.core.rules.placement import (
     memory_available,
     memory_needed,
 )
+from pool_master.core.rules.reservations import reserved_host
 from pool_master.core.rules.video_memory import extra_video_memory
 from pool_master.core.rules.vm_operations import operation_error
 from pool_master.core.schema.datamodel import INT, command, operation, query
@@ -126,10 +127,26 @@ def _change_live(
         raise MemoryConstraintViolation()
     needed = memory_needed(vm_then)
     available = memory_available(pool, host, without=vm)
-    if minimum > vm.config.memory_dynamic_min and needed > available:
+    if needed > max(available, memory_needed(vm)):
         # This error has KiB, in this message only (XenAPI reference 1.5).
         raise HostNotEnoughFreeMemory(needed=needed // KIB, available=available // KIB)
     return preserving_plan(pool, [accept(vm, kind, context, host=host, arguments=wanted)], context)
+
+
+@call(command, role=Role.POOL_OPERATOR)
+def set_memory_overcommit(pool: Pool, context: Context, self: Vm, value: Memory) -> list[ev.Event]:
+    """vmpool's own: Trust the guest's balloon driver, and reserve up to this much less than memory_static_max.
+
+    The dynamic minimum is always reserved. A lower value is refused if the VM's host does not have
+    the additional memory. XenAPI reference 1.6.
+    """
+    needed = memory_needed(changed(self, memory_overcommit=value))
+    for host in (self.resident_on, self.scheduled_to_be_resident_on, reserved_host(pool, self)):
+        if host in pool.hosts and needed > memory_needed(self):
+            available = memory_available(pool, host, without=self)
+            if needed > available:
+                raise HostNotEnoughFreeMemory(needed=needed, available=available)
+    return preserving_plan(pool, [setting(self, "memory_overcommit", value)], context)
 
 
 _HALTED_ROW: Final[dict[str, Any]] = {

@@ -22,6 +22,7 @@ from pool_master.core.leases.grace_period import configured_grace_s, longest_gra
 from pool_master.core.leases.lease import LeaseTable, LeaseTimes
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
+from pool_master.core.rules.memory_update import unreserved_memory_alerts
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import TlsCertificate
 from pool_master.core.vm.templates import make_default_templates
@@ -497,9 +498,11 @@ class Master:
             url=self._parts.url,
             certificate=self._parts.certificate(),
             is_takeover=election.is_takeover,
+            reserves_static_max=True,
         )
         for known in pool.pools.values():
-            return [elected, *make_default_templates(pool, known.ref, known.uuid)]
+            templates = make_default_templates(pool, known.ref, known.uuid)
+            return [elected, *templates, *unreserved_memory_alerts(pool)]
         identity = self._parts.sources.new_id()
         created = ev.PoolCreated(
             pool=PoolRef(derive_ref(identity, "pool")),

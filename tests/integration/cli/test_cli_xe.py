@@ -59,6 +59,8 @@ def test_a_vms_life_as_an_administrator_of_xenserver_types_it(xe: Xe) -> None:
     xe(
         f"vm-memory-limits-set uuid={web} static-min=64MiB dynamic-min=96MiB dynamic-max=96MiB static-max=128MiB"
     )
+    xe(f"vm-param-set uuid={web} memory-overcommit=16MiB")
+    assert xe(f"vm-list uuid={web} params=memory-overcommit --minimal") == str(16 << 20)
     network = xe("network-list --minimal").split(",")[0]
     pif, office = (
         xe("pif-list device=eth0 --minimal").split(",")[0],

@@ -1,5 +1,6 @@
 """Messages that make, copy, change and destroy VMs, as XenAPI's reference has them (1.2, 1.5, 3)."""
 
+from dataclasses import replace
 from typing import Any
 
 from tests.property.reference.rules import (
@@ -58,7 +59,7 @@ class Making(Rules):
 
         def effect(new: Any) -> None:
             values = {**vars(source), "power_state": HALTED, "host": NULL, "blocked": {}, **changes}
-            self.vms[new] = Vm(**values)
+            self.vms[new] = replace(Vm(**values), overcommit=0)
             self.learn_devices(new)
             numbers = [(x.number, x.is_drive, x.unpluggable) for x in self.vbds_of(new)]
             wanted = [(x.number, x.is_drive, x.unpluggable) for x in self.vbds_of(ref)]
@@ -215,10 +216,18 @@ class Making(Rules):
         wanted = (vm.memory[0], least, most, vm.memory[3])
         if sorted(wanted) != list(wanted):
             return refused("MEMORY_CONSTRAINT_VIOLATION_ORDER")
-        rise = least - vm.memory[1]
+        rise = self.needs(replace(vm, memory=wanted)) - self.needs(vm)
         if vm.power_state == RUNNING and rise > self.free(vm.host):
             return refused("HOST_NOT_ENOUGH_FREE_MEMORY")
         return Foreseen(effect=lambda _answer: setattr(vm, "memory", wanted))
+
+    def vm_set_memory_overcommit(self, ref: str, amount: str) -> Foreseen:
+        """XenAPI reference 1.6."""
+        vm = self.vms[ref]
+        rise = self.needs(replace(vm, overcommit=int(amount))) - self.needs(vm)
+        if vm.host in self.hosts and rise > self.free(vm.host):
+            return refused("HOST_NOT_ENOUGH_FREE_MEMORY")
+        return Foreseen(effect=lambda _answer: setattr(vm, "overcommit", int(amount)))
 
     def vm_set_memory_limits(
         self, ref: str, low: str, high: str, least: str, most: str

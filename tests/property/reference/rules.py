@@ -57,6 +57,7 @@ class Vm:
         0,
     )  # static_min, dynamic_min, dynamic_max, static_max
     overhead: int = 0
+    overcommit: int = 0
     vcpus_max: int = 1
     vcpus: int = 1
     params: dict[str, str] = field(default_factory=dict)
@@ -188,7 +189,8 @@ class Rules:
 
     def needs(self, vm: Vm) -> int:
         """XenAPI reference 1.6, memory accounting."""
-        return max(vm.memory[0], min(vm.memory[1], vm.memory[3])) + vm.overhead
+        least = max(vm.memory[0], min(vm.memory[1], vm.memory[3]))
+        return max(least, vm.memory[3] - vm.overcommit) + vm.overhead
 
     def devices_of(self, vm: str) -> list[Vbd | Vif]:
         return [*self.vbds_of(vm), *self.vifs_of(vm)]

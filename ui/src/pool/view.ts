@@ -156,9 +156,10 @@ export function nameOf(ref: Ref): string {
   return "";
 }
 
-/** What the pool reserves for a VM, in bytes: the dynamic minimum, within the static range. */
+/** What the pool reserves for a VM, in bytes: its static maximum less its overcommit, but at least its dynamic minimum. */
 export function memoryOf(vm: Vm): number {
-  return Math.max(vm.memory_static_min, Math.min(vm.memory_static_max, vm.memory_dynamic_min));
+  const minimum = Math.max(vm.memory_static_min, Math.min(vm.memory_static_max, vm.memory_dynamic_min));
+  return Math.max(minimum, vm.memory_static_max - vm.memory_overcommit);
 }
 
 /** Why the VM's power state may be out of date; "" if its host responds. */

@@ -23,6 +23,7 @@ from tests.support.facts import (
     a_pool,
     host_described,
     host_ref,
+    overcommitted,
     vm_created,
     vm_started,
 )
@@ -224,12 +225,16 @@ def test_more_memory_for_a_vm_that_is_to_run_is_guarded(method: str, mib: tuple[
     example.when_called(f"VM.{method}", VM, *values).then_so()
 
 
-def test_dynamic_memory_counts_by_its_minimum_which_is_guarded_while_the_vm_runs() -> None:
+def test_overcommitted_memory_counts_by_its_minimum_which_is_guarded_while_the_vm_runs() -> None:
     wide = {"memory_static_max": 7000 * MIB, "memory_dynamic_max": 7000 * MIB}
     wish = {"ha_restart_priority": "restart", "ha_always_run": True}
     small = vm_created(VM, **{**memory(1000), **wide, **wish})
-    example = tolerating(1, *guests(1, 1, 4000), small, vm_started(host=HOST_2), hosts=2)
+    trusted = small, overcommitted(7000 * MIB), vm_started(host=HOST_2)
+    example = tolerating(1, *guests(1, 1, 4000), *trusted, hosts=2)
     assert example.pool.record.ha_plan_exists_for == 1
+    example.when_called("VM.set_memory_overcommit", VM, 0).then_refused(
+        "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN"
+    )
     example.when_called("VM.set_memory_dynamic_min", VM, 5000 * MIB).then_refused(
         "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN"
     )

@@ -45,6 +45,7 @@ from tests.support.facts import (
     host_described,
     inventory,
     live_host,
+    overcommitted,
     running,
     vm_created,
 )
@@ -74,10 +75,13 @@ def code_at(example: Example, host: HostRef = HOST) -> str | None:
 # --- memory
 
 
-def test_a_vm_needs_its_dynamic_minimum_and_overhead() -> None:
-    vm = a_vm(memory_dynamic_min=256 * MIB).vm()
+@pytest.mark.parametrize(("overcommit", "reserved"), [(0, 512), (100, 412), (256, 256), (999, 256)])
+def test_a_vm_needs_its_static_maximum_less_its_overcommit_but_at_least_its_dynamic_minimum(
+    overcommit: int, reserved: int
+) -> None:
+    vm = a_vm(memory_dynamic_min=256 * MIB).and_given(overcommitted(overcommit * MIB)).vm()
     assert memory_overhead(vm) == OVERHEAD
-    assert memory_needed(vm) == 256 * MIB + OVERHEAD
+    assert memory_needed(vm) == reserved * MIB + OVERHEAD
 
 
 @pytest.mark.parametrize(("asked", "given_"), [(64, 128), (256, 256), (1024, 512)])

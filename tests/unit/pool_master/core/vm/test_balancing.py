@@ -1,15 +1,26 @@
-"""VMs with dynamic memory share what their host has: as many start as their minimums fit, and the others give back."""
+"""Overcommitted VMs share what their host has: as many start as their minimums fit, and the others give back."""
 
 from typing import Any
 
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all
+from pool_master.core.rules.balloons import balloon_target, share_on
 from pool_master.core.rules.placement import MIB, memory_overhead
 from pool_master.core.state.task import Operation
 from pool_master.core.vm.balancing import decide_balloons
 from shared.protocol.messages import SetDomainMemory, StartDomain
 from shared.xenapi.refs import TaskRef
-from tests.support.facts import GIB, OTHER_VM, OTHER_VM_UUID, VM, a_pool, vm_created, vm_started
+from tests.support.facts import (
+    GIB,
+    HOST,
+    OTHER_VM,
+    OTHER_VM_UUID,
+    VM,
+    a_pool,
+    overcommitted,
+    vm_created,
+    vm_started,
+)
 from tests.support.spec import Example, given
 
 MASTER = ev.Actor(ev.ActorKind.MASTER, "master1")
@@ -26,8 +37,10 @@ def a_full_host(**other: Any) -> Example:
     return given(
         *a_pool(1),
         vm_created(**DYNAMIC),
+        overcommitted(6 * GIB),
         vm_started(memory_actual=7 * GIB),
         vm_created(OTHER_VM, OTHER_VM_UUID, **(DYNAMIC | other)),
+        overcommitted(6 * GIB, OTHER_VM),
     )
 
 
@@ -70,6 +83,15 @@ def test_where_only_minimums_fit_each_guest_has_its_own() -> None:
     assert isinstance(command.action, StartDomain)
     assert command.action.config.memory_target == 6900 * MIB
     assert list(balanced(example).values()) == [GIB]
+
+
+def test_a_balloon_never_takes_memory_that_is_reserved_for_its_guest() -> None:
+    example = a_full_host(memory_dynamic_max=3 * GIB, memory_static_max=3 * GIB)
+    example.and_given(vm_started(vm=OTHER_VM, memory_actual=GIB))
+    example.when_called("VM.set_memory_overcommit", OTHER_VM, 0).then_so()
+    share = share_on(example.pool, HOST)
+    assert balloon_target(example.vm(OTHER_VM), share) == 3 * GIB
+    assert GIB < balloon_target(example.vm(), share) < 5 * GIB
 
 
 def test_memory_that_is_not_dynamic_is_left_alone() -> None:

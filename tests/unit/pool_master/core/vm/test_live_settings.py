@@ -27,6 +27,7 @@ from tests.support.facts import (
     MIB,
     VM,
     a_pool,
+    overcommitted,
     paused,
     running,
     seen,
@@ -206,7 +207,7 @@ def free(example: Example) -> int:
 
 
 def test_a_higher_minimum_is_reserved_from_the_promise_on_and_given_back_if_it_fails() -> None:
-    example = a_guest()
+    example = a_guest().and_given(overcommitted(GIB))
     before = free(example)
     example.when_called("VM.set_memory_dynamic_min_live", VM, 512 * MIB).then_so()
     assert free(example) == before - 384 * MIB
@@ -215,7 +216,7 @@ def test_a_higher_minimum_is_reserved_from_the_promise_on_and_given_back_if_it_f
 
 
 def test_a_lower_minimum_is_free_only_once_it_is_done() -> None:
-    example = a_guest()
+    example = a_guest().and_given(overcommitted(GIB))
     before = free(example)
     example.when_called("VM.set_memory_dynamic_min_live", VM, 64 * MIB).then_so()
     assert free(example) == before
@@ -225,7 +226,7 @@ def test_a_lower_minimum_is_free_only_once_it_is_done() -> None:
 
 def test_a_minimum_that_the_host_has_no_memory_for_is_refused_in_kib() -> None:
     sizes = {"memory_static_max": 16 * GIB, "memory_dynamic_max": 16 * GIB}
-    example = a_guest(**sizes)
+    example = a_guest(**sizes).and_given(overcommitted(16 * GIB))
     overhead = memory_overhead(example.vm())
     needed, available = (9 * GIB + overhead) // 1024, 8 * GIB // 1024
     example.when_called("VM.set_memory_dynamic_min_live", VM, 9 * GIB).then_refused(

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-J7LQ4Z5W.js";import"./chunk-TJISB4MX.js";import"./chunk-GEMFLHNM.js";import"./chunk-FKUR2G2W.js";import"./chunk-S2THWDRQ.js";import"./chunk-I6N3VMLM.js";import"./chunk-5L2K2BCI.js";import"./chunk-XHZWJJ24.js";import"./chunk-UEVS2FZA.js";export{a as CreateVm,c as images,b as isos};
