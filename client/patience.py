@@ -61,10 +61,13 @@ def _wait_for_master(client: PoolClient) -> None:
             return
 
 
-def patiently(target: Target, ask: Callable[[PoolClient], T], *, seconds_max: float) -> T:
+def patiently(
+    target: Target, ask: Callable[[PoolClient], T], *, seconds_max: float, final_code: str = ""
+) -> T:
     """Return the first answer that is no error.
 
     Raises:
+        Refused: the pool responds with the error `final_code`, which is not retried.
         Failed: there is none in time; the text says how the last try ended.
     """
     deadline = time.monotonic() + seconds_max
@@ -73,6 +76,8 @@ def patiently(target: Target, ask: Callable[[PoolClient], T], *, seconds_max: fl
             with logged_in(target) as client:
                 return ask(client)
         except (Failed, Refused, Unreachable) as error:
+            if isinstance(error, Refused) and error.code == final_code:
+                raise
             if time.monotonic() > deadline:
                 raise Failed(f"after {seconds_max:.0f} s: {error}") from error
         time.sleep(LOOK_S)

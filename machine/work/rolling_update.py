@@ -34,6 +34,7 @@ BACK_S_MAX: Final = 300.0
 LED_AGAIN_S_MAX: Final = 60.0
 # After that its VMs stay where they are: the next machine needs no less room.
 RETURN_S_MAX: Final = 900.0
+NOT_LEADER: Final = "HOST_IS_SLAVE"
 
 T = TypeVar("T")
 
@@ -140,9 +141,14 @@ class RollingUpdate:
     def _put_back(self, before: Machine) -> None:
         """Put a machine whose update has failed into service again, with its VMs; or say that they are elsewhere."""
         try:
-            patiently(self._target, partial(_assert_live, before), seconds_max=LED_AGAIN_S_MAX)
+            is_live = partial(_assert_live, before)
+            patiently(self._target, is_live, seconds_max=LED_AGAIN_S_MAX, final_code=NOT_LEADER)
             self._bring_back(before)
         except CliError as error:
+            if isinstance(error, Refused) and error.code == NOT_LEADER:
+                # This process may call only its own master, and the installation waits for its exit.
+                self._terminal.say(f"{before.name}: the new leader continues the update")
+                return
             self._terminal.say(
                 f"{before.name} is out of service, and VMs that it had are on other hosts: {error}."
                 f" Once it works, let the update go on; `vmpool host enable {before.name}` only lets VMs start there again",

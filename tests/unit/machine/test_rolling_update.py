@@ -1,0 +1,37 @@
+"""An update that is stopped on a master that has transferred the leadership."""
+
+from typing import NoReturn
+
+import pytest
+
+from client import patience
+from client.errors import Interrupted, Refused, Unreachable
+from client.output.render import Terminal
+from client.settings import Target
+from machine.work.rolling_update import RollingUpdate
+from pool_master.core.hosts.machines import Machine
+
+TARGET = Target(servers=("https://n1",), user="", password="", ca_file="", is_insecure=False)
+HOST = Machine(name="n1", address="", versions=frozenset(), system="", host="h", is_enabled=True)
+
+
+def test_a_former_leader_does_not_wait_to_put_its_host_back_into_service(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The installation of the package restarts vmpool-machine, which waits for this process."""
+    responses = [Unreachable("the master restarts"), Refused(["HOST_IS_SLAVE", "n2"])]
+
+    def log_in(_target: Target) -> NoReturn:
+        assert responses, "the update still waits for a master that does not lead"
+        raise responses.pop(0)
+
+    def interrupt(_update: RollingUpdate, _machine: Machine) -> NoReturn:
+        raise Interrupted("stopped")
+
+    monkeypatch.setattr(patience, "logged_in", log_in)
+    monkeypatch.setattr(patience, "LOOK_S", 0.0)
+    monkeypatch.setattr(RollingUpdate, "_next", lambda _update: HOST)
+    monkeypatch.setattr(RollingUpdate, "_update", interrupt)
+    with pytest.raises(Interrupted):
+        RollingUpdate(TARGET, "99.0", print, Terminal(), in_place=False).run()
+    assert "the new leader continues" in "".join(capsys.readouterr())
