@@ -178,26 +178,39 @@ def _password(
         return options.password
     named = options.password_file or os.environ.get("VMPOOL_PASSWORD_FILE", "")
     user = str(options.user or held.get("user") or USER_DEFAULT)
-    path = Path(named) if named else data / str(held.get("password_file") or "")
-    if not named and not held.get("password_file"):
-        if all(server.startswith("unix:") for server in servers):
-            return ""  # local root needs none
-        if not held and servers == (SERVER_DEFAULT,) and MACHINE_FOLDER.is_dir():
-            raise Misused(_why_no_pool_is_known())
-        if not may_prompt:
-            raise Misused(f"the password of {user} is not known: use --password-file")
-        return _asked(user)
+    if named:
+        return password_in(_read_password_file(Path(named)), user)
+    if held.get("password_file"):
+        text = _read_password_file(data / str(held["password_file"]))
+        # On a master, the file has root's password, which is wrong for `--user anna`.
+        if user == held.get("user", user) or _listed_password(text, user) is not None:
+            return password_in(text, user)
+    if all(server.startswith("unix:") for server in servers):
+        return ""  # local root needs none
+    if not held and servers == (SERVER_DEFAULT,) and MACHINE_FOLDER.is_dir():
+        raise Misused(_why_no_pool_is_known())
+    if not may_prompt:
+        raise Misused(f"the password of {user} is not known: use --password-file")
+    return _asked(user)
+
+
+def _read_password_file(path: Path) -> str:
     with failing_as(f"the password file {path} cannot be read"):
-        return password_in(path.read_text(), user)
+        return path.read_text()
 
 
 def password_in(text: str, user: str) -> str:
     """Return a user's password: the file is that alone, or the master's own file of lines user:role:password."""
-    lines = [line for line in text.splitlines() if line]
-    for line in lines:
+    listed = _listed_password(text, user)
+    return next(filter(None, text.splitlines()), "") if listed is None else listed
+
+
+def _listed_password(text: str, user: str) -> str | None:
+    """Return the password in the line user:role:password of this user, if there is such a line."""
+    for line in text.splitlines():
         if line.startswith(f"{user}:") and line.count(":") >= 2:  # as the master reads it
             return line.split(":", 2)[2]
-    return lines[0] if lines else ""
+    return None
 
 
 def _why_no_pool_is_known() -> str:

@@ -51,6 +51,23 @@ def test_the_masters_own_password_file_gives_the_users_line(data: Path) -> None:
     assert settings.target_of(settings.GlobalOptions()).password == "two:with:colons"
 
 
+@pytest.mark.parametrize(
+    ("content", "password"),
+    [
+        ("of anna\n", "typed"),
+        ("anna:pool-admin:of anna\n", "typed"),
+        ("anna:pool-admin:of anna\nbob:vm-admin:of bob\n", "of bob"),
+    ],
+)
+def test_the_stored_password_is_not_sent_for_another_user(
+    data: Path, monkeypatch: pytest.MonkeyPatch, content: str, password: str
+) -> None:
+    (data / "secret").write_text(content)
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr("getpass.getpass", lambda *_, **__: "typed")
+    assert settings.target_of(settings.GlobalOptions(user="bob")).password == password
+
+
 def test_a_folder_that_belongs_to_somebody_else_is_not_believed(
     data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
