@@ -181,7 +181,8 @@ def assert_console(master: BootedMachine, host: BootedMachine, *, is_socket: boo
 
 
 def revoked_on(machine: BootedMachine) -> set[int]:
-    return {*map(int, (machine.folder / ETC / SERIALS_NAME).read_text().split())}
+    file = machine.folder / ETC / SERIALS_NAME  # Version 0.1.0 does not write it.
+    return {*map(int, file.read_text().split())} if file.exists() else set()
 
 
 def assert_qemu_has_only_its_own_key(machine: BootedMachine) -> None:

@@ -1,18 +1,13 @@
 """A real OpenLDAP says who may log in, and the pool with which role."""
 
 import asyncio
-import socket
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
 
 import msgspec
 import pytest
 
-from deploy.lab.hosts import default_cache
 from machine.config.certificates import Authority
-from machine.config.machine_files import Identity
 from pool_master.core.api.external_auth import EnableExternalAuth, directory_config
 from pool_master.core.log import subject_events as sev
 from pool_master.core.state.changed import changed
@@ -26,103 +21,17 @@ from pool_master.shell.sessions.directory import DirectoryUnavailable, LdapDirec
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import SessionAuthenticationFailed, XenApiError
 from shared.xenapi.refs import PoolRef, SubjectRef
-from tests.support.linux.image import LinuxUnavailable
-from tests.support.linux.packages import library_environment, unpacked_package
 from tests.support.logins import LoginPool, empty_store
-from tests.support.parallel import free_port
-from tests.support.pool import until
+from tests.support.slapd import SUFFIX, running_slapd
 from tests.support.spec import given
 from tests.unit.pool_master.shell.sessions.test_accounts import OLD_HASH, subject
-
-SUFFIX: Final = "dc=example,dc=org"
-
-CONFIG: Final = """
-include {schema}/core.schema
-include {schema}/cosine.schema
-include {schema}/inetorgperson.schema
-modulepath {root}/usr/lib/ldap
-moduleload back_mdb
-TLSCertificateFile {folder}/certificate.pem
-TLSCertificateKeyFile {folder}/key.pem
-allow bind_anon_dn
-database mdb
-suffix "dc=example,dc=org"
-directory {folder}/data
-access to * by users read by anonymous auth
-"""
-PEOPLE: Final = """
-dn: dc=example,dc=org
-objectClass: dcObject
-objectClass: organization
-o: example
-dc: example
-
-dn: uid=anna,dc=example,dc=org
-objectClass: inetOrgPerson
-uid: anna
-cn: Anna
-sn: A
-userPassword: correct horse
-
-dn: uid=bert,dc=example,dc=org
-objectClass: inetOrgPerson
-uid: bert
-cn: Bert
-sn: B
-userPassword: battery staple
-
-dn: cn=Kim (ops)\\, Jürgen,dc=example,dc=org
-objectClass: inetOrgPerson
-uid: kim
-cn: Kim (ops), Jürgen
-sn: K
-userPassword: grüne Äpfel
-
-dn: cn=reader,dc=example,dc=org
-objectClass: person
-cn: reader
-sn: R
-userPassword: only for searches
-
-dn: cn=Operations,dc=example,dc=org
-objectClass: groupOfNames
-cn: Operations
-member: uid=anna,dc=example,dc=org
-member: cn=Kim (ops)\\, Jürgen,dc=example,dc=org
-"""
 
 
 @pytest.fixture(scope="module")
 def settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
     """The `config` of pool.enable_external_auth for a running slapd, by ldaps:// and StartTLS."""
-    try:
-        root = unpacked_package("slapd", default_cache())
-    except LinuxUnavailable as error:
-        pytest.skip(str(error))
-    slapd, env = root / "usr/sbin/slapd", library_environment(root)
-    folder, port = tmp_path_factory.mktemp("ldap"), free_port()
-    (folder / "data").mkdir()
-    authority = Authority.make("test")
-    own = Identity.new()
-    (folder / "certificate.pem").write_text(authority.sign(["127.0.0.1"], own.public_tls))
-    (folder / "key.pem").write_bytes(own.tls)
-    config = folder / "slapd.conf"
-    config.write_text(CONFIG.format(schema=root / "etc/ldap/schema", root=root, folder=folder))
-    subprocess.run([slapd, "-T", "add", "-f", config], env=env, input=PEOPLE, text=True, check=True)
-    urls = f"ldaps://127.0.0.1:{port} ldap://127.0.0.1:{free_port()}"
-    server = subprocess.Popen([slapd, "-f", config, "-h", urls, "-d", "0"], env=env)
-
-    def answers() -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
-    try:
-        until(answers, what="slapd answers")
-        account = {"user": f"cn=reader,{SUFFIX}", "pass": "only for searches"}
-        yield {"url": urls, "ca-certificate": authority.certificate, "base": SUFFIX, **account}
-    finally:
-        server.terminate()
-        server.wait()
+    with running_slapd(tmp_path_factory.mktemp("ldap")) as config:
+        yield config
 
 
 @pytest.fixture(autouse=True)

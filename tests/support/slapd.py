@@ -1,0 +1,108 @@
+"""An OpenLDAP server with a few users and one group."""
+
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from deploy.lab.hosts import default_cache
+from machine.config.certificates import Authority
+from machine.config.machine_files import Identity
+from tests.support.linux.image import LinuxUnavailable
+from tests.support.linux.packages import library_environment, unpacked_package
+from tests.support.parallel import free_port
+from tests.support.pool import until
+
+SUFFIX: Final = "dc=example,dc=org"
+
+CONFIG: Final = """
+include {schema}/core.schema
+include {schema}/cosine.schema
+include {schema}/inetorgperson.schema
+modulepath {root}/usr/lib/ldap
+moduleload back_mdb
+TLSCertificateFile {folder}/certificate.pem
+TLSCertificateKeyFile {folder}/key.pem
+allow bind_anon_dn
+database mdb
+suffix "dc=example,dc=org"
+directory {folder}/data
+access to * by users read by anonymous auth
+"""
+PEOPLE: Final = """
+dn: dc=example,dc=org
+objectClass: dcObject
+objectClass: organization
+o: example
+dc: example
+
+dn: uid=anna,dc=example,dc=org
+objectClass: inetOrgPerson
+uid: anna
+cn: Anna
+sn: A
+userPassword: correct horse
+
+dn: uid=bert,dc=example,dc=org
+objectClass: inetOrgPerson
+uid: bert
+cn: Bert
+sn: B
+userPassword: battery staple
+
+dn: cn=Kim (ops)\\, Jürgen,dc=example,dc=org
+objectClass: inetOrgPerson
+uid: kim
+cn: Kim (ops), Jürgen
+sn: K
+userPassword: grüne Äpfel
+
+dn: cn=reader,dc=example,dc=org
+objectClass: person
+cn: reader
+sn: R
+userPassword: only for searches
+
+dn: cn=Operations,dc=example,dc=org
+objectClass: groupOfNames
+cn: Operations
+member: uid=anna,dc=example,dc=org
+member: cn=Kim (ops)\\, Jürgen,dc=example,dc=org
+"""
+
+
+@contextmanager
+def running_slapd(folder: Path, address: str = "127.0.0.1") -> Iterator[dict[str, str]]:
+    """Run slapd with ldaps:// and StartTLS, and yield the `config` of pool.enable_external_auth."""
+    try:
+        root = unpacked_package("slapd", default_cache())
+    except LinuxUnavailable as error:
+        pytest.skip(str(error))
+    slapd, env = root / "usr/sbin/slapd", library_environment(root)
+    port = free_port()
+    (folder / "data").mkdir()
+    authority = Authority.make("test")
+    own = Identity.new()
+    (folder / "certificate.pem").write_text(authority.sign([address], own.public_tls))
+    (folder / "key.pem").write_bytes(own.tls)
+    config = folder / "slapd.conf"
+    config.write_text(CONFIG.format(schema=root / "etc/ldap/schema", root=root, folder=folder))
+    subprocess.run([slapd, "-T", "add", "-f", config], env=env, input=PEOPLE, text=True, check=True)
+    urls = f"ldaps://{address}:{port} ldap://{address}:{free_port()}"
+    server = subprocess.Popen([slapd, "-f", config, "-h", urls, "-d", "0"], env=env)
+
+    def answers() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex((address, port)) == 0
+
+    try:
+        until(answers, what="slapd answers")
+        account = {"user": f"cn=reader,{SUFFIX}", "pass": "only for searches"}
+        yield {"url": urls, "ca-certificate": authority.certificate, "base": SUFFIX, **account}
+    finally:
+        server.terminate()
+        server.wait()
