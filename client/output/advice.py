@@ -223,6 +223,8 @@ def explain(refusal: Refused) -> str:
     known = of_one or ADVICE.get(refusal.code)
     if words[:2] == ["SR_BACKEND_FAILURE", "DISK_LOCKED"]:
         known = DISK_LOCKED_ADVICE
+    if refusal.code == "SESSION_AUTHENTICATION_FAILED" and ": " in words[-1]:
+        known = "{1} cannot log in: {2}."  # The reason includes its own advice.
     if refusal.description[2:] == [ENROLMENT_REQUIRED]:
         known = "{2}."
     if known is not None:

@@ -248,3 +248,12 @@ def test_every_command_in_advice_exists_once_the_names_are_in_it(name: str) -> N
         for arguments in named(text):
             assert wrong(vmpool, arguments) == "", text
             assert " or " not in arguments, text
+
+
+def test_a_failed_login_blames_the_password_only_if_the_pool_gives_no_advice() -> None:
+    def explained(reason: str) -> str:
+        return explain(Refused(["SESSION_AUTHENTICATION_FAILED", "anna", reason]))
+
+    assert explained("wrong user or password").endswith("Check --user and --password-file.")
+    reason = "the recovery code is wrong or was already used: try another one"
+    assert explained(reason).endswith(f"anna cannot log in: {reason}.")
