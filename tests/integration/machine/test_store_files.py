@@ -4,6 +4,7 @@ import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -116,7 +117,9 @@ def test_a_log_of_which_nats_server_just_removes_a_file_is_still_there(
 ) -> None:
     (folder,) = store.glob(f"jetstream/*/streams/{TOPICS.log_stream}/msgs")
     (removed := folder / "0.blk").symlink_to("what is listed, and gone when it is read")
-    monkeypatch.setattr(time, "sleep", lambda _: removed.unlink())
+    # Only for this module: `subprocess` also sleeps, while it waits for `nats-server --version`.
+    clock = SimpleNamespace(**vars(time) | {"sleep": lambda _: removed.unlink()})
+    monkeypatch.setattr(store_files, "time", clock)
     state = StoreFiles(store, gapless=TOPICS.log_stream).look()
     assert (state.damage, state.ends[TOPICS.log_stream]) == ("", RECORDS)
 
