@@ -6,7 +6,6 @@ import os
 import shutil
 import socket
 import subprocess
-import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from ipaddress import ip_address
@@ -21,6 +20,7 @@ from host_agent.core.networks.filter_state import Tap
 from host_agent.shell.networks import enforcement, frame_filter, probes
 from shared.protocol.frame_filter import Attachment, FilterPolicy, GuestNic, SyncFrameFilter
 from tests.support.lab import frames as f
+from tests.support.pool import until
 
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0 or not shutil.which("nft"), reason="requires root and nftables"
@@ -38,6 +38,12 @@ _CLONE_NEWNET: Final = 0x40000000
 
 def ip(*commands: str) -> None:
     subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
+
+
+def is_forwarding() -> bool:
+    """Return whether both cables pass frames. The kernel handles a new carrier asynchronously."""
+    links = subprocess.check_output(["ip", "-details", "link", "show", "type", "veth"], text=True)
+    return (links.count("state UP"), links.count("state forwarding")) == (4, 2)
 
 
 def wire(name: str) -> socket.socket:
@@ -59,6 +65,7 @@ def network(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
             for port, end in (("vnet0", "guest"), ("eth0", "switch")):
                 ip(f"link add {port} type veth peer name {end}", f"link set {end} arp off up")
                 ip(f"link set {port} master br0 up")
+            until(is_forwarding, what="the kernel has activated all links")
             yield
         finally:
             assert libc.setns(original.fileno(), _CLONE_NEWNET) == 0
@@ -102,24 +109,21 @@ def apply_filter(directory: Path) -> None:
 @contextmanager
 def answering(end: str, address: str) -> Iterator[None]:
     """Answer the probes for an address at one end."""
-    stop = threading.Event()
+    receive: Callable[..., object] = probes._receive
 
-    def answer(source: socket.socket) -> None:
-        source.settimeout(0.02)
-        while not stop.is_set():
-            with suppress(TimeoutError):
+    # In the prober's own thread, so that the answer does not depend on the scheduler.
+    def answer_and_receive(selector: object) -> object:
+        with suppress(BlockingIOError):
+            while True:
                 if source.recv(2048)[28:42] == bytes(10) + ip_address(address).packed:
                     reply = f.arp(address, operation=2)
                     source.send(f.frame(f.ARP, reply, to="02:00:00:00:00:02"))
+        return receive(selector)
 
-    with wire(end) as source:
-        thread = threading.Thread(target=answer, args=(source,))
-        thread.start()
-        try:
-            yield
-        finally:
-            stop.set()
-            thread.join()
+    with wire(end) as source, pytest.MonkeyPatch.context() as patch:
+        source.setblocking(False)
+        patch.setattr(probes, "_receive", answer_and_receive)
+        yield
 
 
 def claimable(end: str = "guest") -> set[str]:
@@ -129,12 +133,12 @@ def claimable(end: str = "guest") -> set[str]:
         return f.passing(frames, guest.send, bridge)
 
 
-def is_received(end: str, bridge: str) -> bool:
+def is_received(end: str, bridge: str, timeout_s: float = 20.0) -> bool:
     """Return whether a datagram from one end reaches a service of the host."""
     mac = enforcement.read_links(()).by_name[bridge].mac
     with socket.socket(type=socket.SOCK_DGRAM) as service, wire(end) as sender:
         service.bind(("", 7999))
-        service.settimeout(0.3)
+        service.settimeout(timeout_s)
         sender.send(f.frame(f.IPV4, f.udp("10.0.0.66", OWN, 7999), to=mac))
         with suppress(TimeoutError):
             return service.recv(1) == b""
@@ -170,7 +174,6 @@ def test_a_tap_device_cannot_have_the_mac_of_a_master(tmp_path: Path) -> None:
     apply_filter(tmp_path)
     with wire("br0") as host, wire("switch") as switch:
         sent = f.frame(0x88B6, bytes(46), source="02:00:00:00:00:02", to=MASTER_MAC)
-        switch.settimeout(2)
         host.send(sent)
         while switch.recv(2048) != sent:
             pass
@@ -193,7 +196,7 @@ def test_guest_only_bridges_are_closed_without_nftables_for_bridges(
     ip("link add xapi0 up group 7463 type bridge", "link set vnet0 master xapi0")
     assert is_received("guest", "xapi0")
     apply_filter(tmp_path)
-    assert not is_received("guest", "xapi0")
+    assert not is_received("guest", "xapi0", timeout_s=0.3)
 
 
 def test_a_new_tap_device_answers_no_arp_request_while_nft_runs(

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -173,18 +174,19 @@ async def test_a_server_that_stalls_gets_no_password_and_is_disconnected(
     scheme: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(directory_module, "SERVER_TIMEOUT_S", 1)
-    received = bytearray()
+    received, is_disconnected = bytearray(), asyncio.Event()
 
     async def stall(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        received.extend(await reader.read())
-        writer.close()
+        with closing(writer):
+            received.extend(await reader.read())
+        is_disconnected.set()
 
     async with await asyncio.start_server(stall, "127.0.0.1") as server:
         urls = (f"{scheme}://127.0.0.1:{server.sockets[0].getsockname()[1]}",)
         directory = LdapDirectory(DirectoryConfig(urls=urls, user_dn="uid={}", group_base=SUFFIX))
         with pytest.raises(DirectoryUnavailable):
             await directory.groups_of("anna", "correct horse")
-        await asyncio.sleep(0.05)
+        await asyncio.wait_for(is_disconnected.wait(), 60)
     assert b"correct horse" not in received
 
 
