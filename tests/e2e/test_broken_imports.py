@@ -10,6 +10,7 @@ import pytest
 
 from tests.e2e.sdk.test_disk_transfers import CONTENT, ask, attach, has_ended, new_disk
 from tests.e2e.test_redirected_imports import begin_put, place_for
+from tests.support.disks import assert_same_disks
 from tests.support.pool import RunningPool, until
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
@@ -37,10 +38,10 @@ def test_half_a_vm_is_removed_when_it_cannot_arrive_any_more(
     attach(xenapi, vm, disk)
     assert ask(pool, "PUT", "/import_raw_vdi", CONTENT, vdi=disk)[0] == 200
     archive = ask(pool, "GET", "/export", uuid=vm)[1]
-    before, task = {*xenapi.VDI.get_all()}, xenapi.task.create("", "")
+    before, task = xenapi.VDI.get_all_records(), xenapi.task.create("", "")
 
     def host_at_work() -> str:
-        for new in {*xenapi.VDI.get_all()} - before:
+        for new in {*xenapi.VDI.get_all()} - before.keys():
             if xenapi.VDI.get_missing(new):
                 (working,) = xenapi.VDI.get_current_operations(new)
                 return str(xenapi.host.get_name_label(xenapi.task.get_resident_on(working)))
@@ -54,5 +55,5 @@ def test_half_a_vm_is_removed_when_it_cannot_arrive_any_more(
             until(partial(has_ended, after, task), what="the task ends")
             assert after.task.get_status(task) == "failure"
             assert after.task.get_error_info(task)
-            assert {*after.VDI.get_all()} == before
+            assert_same_disks(after, before)
             assert after.VM.get_by_name_label("broken") == [vm]

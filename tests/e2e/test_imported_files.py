@@ -11,6 +11,7 @@ import pytest
 
 from shared.xenapi.xva import END, tar_file
 from tests.e2e.sdk.test_disk_transfers import CONTENT, SIZE, ask, attach, get, new_disk, put
+from tests.support.disks import assert_same_disks
 from tests.support.ovf import ovf
 from tests.support.pool import RunningPool
 
@@ -30,10 +31,10 @@ def imported(pool: RunningPool, xenapi: Any, name: str, content: bytes) -> str:
 
 def refused(pool: RunningPool, xenapi: Any, name: str, content: bytes, **query: str) -> str:
     """Why a file is not imported, of which nothing stays."""
-    disks, task = len(xenapi.VDI.get_all()), xenapi.task.create("Import", "")
+    disks, task = xenapi.VDI.get_all_records(), xenapi.task.create("Import", "")
     status, _ = ask(pool, "PUT", "/import_file", content, name=name, task_id=task, **query)
     assert status == 409
-    assert len(xenapi.VDI.get_all()) == disks
+    assert_same_disks(xenapi, disks)
     code, why = xenapi.task.get_error_info(task)
     assert code == "IMPORT_ERROR"
     return str(why)

@@ -12,6 +12,7 @@ from urllib.parse import urlencode, urlsplit
 import pytest
 
 from tests.e2e.sdk.test_disk_transfers import CONTENT, SIZE, ask, attach, get, has_ended, new_disk
+from tests.support.disks import assert_same_disks
 from tests.support.pool import RunningPool, until
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
@@ -97,7 +98,7 @@ def test_half_a_vm_leaves_nothing(pool: RunningPool, xenapi: Any, make_vm: Any) 
     attach(xenapi, vm, disk)
     assert ask(pool, "PUT", "/import_raw_vdi", CONTENT, vdi=disk)[0] == 200
     archive = ask(pool, "GET", "/export", uuid=vm)[1]
-    disks = len(xenapi.VDI.get_all())
+    disks = xenapi.VDI.get_all_records()
     broken = (
         archive[: len(archive) // 2],
         archive.replace(CONTENT[:64], bytes(64)),
@@ -112,7 +113,7 @@ def test_half_a_vm_leaves_nothing(pool: RunningPool, xenapi: Any, make_vm: Any) 
             assert b"IMPORT_ERROR" in connection.recv(4096)
         until(partial(has_ended, xenapi, task), what="the task ends")
         assert xenapi.task.get_error_info(task)[0].startswith("IMPORT_ERROR")
-        assert len(xenapi.VDI.get_all()) == disks
+        assert_same_disks(xenapi, disks)
 
 
 def test_a_disk_s_content_goes_to_its_host_under_a_task_that_is_named_there(

@@ -39,6 +39,7 @@ from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, ask_at, attach
 from tests.e2e.test_update import target_of
 from tests.support.backup_store import BackedUpVm, flip_guest_byte
 from tests.support.cli import argv, told, vmpool
+from tests.support.disks import assert_same_disks
 from tests.support.linux.small_guest import allow_small_guest, make_disk
 from tests.support.pool import RunningPool, running_pool, until
 from tests.support.vms import vm_record
@@ -141,7 +142,7 @@ def test_a_damaged_backup_is_restored_only_by_force_and_the_next_backup_is_full(
     vmpool(pool, "backup", "run", "--vm", "kept", "--to", str(tmp_path))
     first, second = store.backups()
     flip_guest_byte(store.image(first, first.disks[0]), 5)
-    before = (xenapi.VM.get_all(), xenapi.VDI.get_all())
+    vms, disks = xenapi.VM.get_all(), xenapi.VDI.get_all_records()
     named = f"backup {first.made} is damaged"
 
     def restore(*options: str) -> str:
@@ -151,7 +152,8 @@ def test_a_damaged_backup_is_restored_only_by_force_and_the_next_backup_is_full(
     refusal = restore("--from", str(tmp_path))
     assert named in refusal
     assert f"affected restore points: {first.made}, {second.made}" in refusal
-    assert (xenapi.VM.get_all(), xenapi.VDI.get_all()) == before
+    assert xenapi.VM.get_all() == vms
+    assert_same_disks(xenapi, disks)
     for name, source in (("direct", ("--from", str(tmp_path))), ("by pool", ())):
         assert ": 0-65535." in restore("--force", "--name", name, *source)
         (copy,) = xenapi.VM.get_by_name_label(name)
@@ -246,7 +248,7 @@ def test_a_backup_that_is_stopped_leaves_nothing_and_harms_none(
     store, terminal = Store(tmp_path / "backups"), Terminal(is_json=True)
     store.begin()
     first = back_up(client, terminal, vm, store)
-    disks, kept = xenapi.VDI.get_all(), xenapi.VM.get_snapshots(vm)
+    disks, kept = xenapi.VDI.get_all_records(), xenapi.VM.get_snapshots(vm)
 
     def stopped(*_: Any, **__: Any) -> None:
         raise KeyboardInterrupt
@@ -257,7 +259,9 @@ def test_a_backup_that_is_stopped_leaves_nothing_and_harms_none(
 
     assert store.backups() == [first]
     assert [path.name for path in (store.folder / first.vm).iterdir()] == [first.made]
-    assert (xenapi.VDI.get_all(), xenapi.VM.get_snapshots(vm)) == (disks, kept)
+    assert xenapi.VM.get_snapshots(vm) == kept
+    assert xenapi.VDI.get_snapshots(disk_of(xenapi, vm)) == [disk_of(xenapi, *kept)]
+    assert_same_disks(xenapi, disks)
 
 
 def test_a_full_disk_here_is_no_pool_that_does_not_respond(

@@ -22,6 +22,7 @@ import pytest
 from shared.xenapi.refs import role_ref
 from tests.support import ovf as written
 from tests.support.cli import argv, environment, hear_ctrl_c, vmpool
+from tests.support.disks import assert_same_disks
 from tests.support.pool import RunningPool, refusal, until
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
@@ -275,11 +276,11 @@ def test_an_exported_vm_is_imported_with_equal_disks(
     finally:
         xenapi.VM.destroy(copy)
 
-    disks = len(xenapi.VDI.get_all())
+    disks = xenapi.VDI.get_all_records()
     for broken in (archive[:-MIB], archive.replace(CONTENT[:64], bytes(64))):
         status, text = ask(pool, "PUT", "/import", broken)
         assert (status, text[:12]) == (409, b"IMPORT_ERROR")
-    assert len(xenapi.VDI.get_all()) == disks, "a failed import leaves nothing"
+    assert_same_disks(xenapi, disks)
 
 
 def test_an_export_of_a_vm_that_is_cancelled_ends_for_all_its_disks(
@@ -394,10 +395,11 @@ def test_a_damaged_ova_leaves_nothing_in_the_pool(
     # In the text that describes the disk, where only the checksum tells.
     content[last.offset_data + 600] ^= 1
     file.write_bytes(content)
-    before = xenapi.VDI.get_all()
+    before = xenapi.VDI.get_all_records()
     refused = vmpool(pool, "vm", "import", str(file), code=1).stderr
     assert "torn-disk2.vmdk is damaged" in refused
-    assert (xenapi.VDI.get_all(), xenapi.VM.get_by_name_label("torn")) == (before, [vm])
+    assert xenapi.VM.get_by_name_label("torn") == [vm]
+    assert_same_disks(xenapi, before)
 
 
 def test_all_vms_of_a_file_are_imported_or_none_or_those_that_are_chosen(
@@ -407,10 +409,11 @@ def test_all_vms_of_a_file_are_imported_or_none_or_those_that_are_chosen(
     second = f'</VirtualSystem><VirtualSystem ovf:id="db">{hardware}'
     (tmp_path / "shop.ovf").write_bytes(written.ovf(disks="ab", after=second))
     (tmp_path / "a.img").write_bytes(b"a" * MIB)
-    before = xenapi.VDI.get_all()
+    before = xenapi.VDI.get_all_records()
     run = partial(vmpool, pool, "vm", "import", str(tmp_path / "shop.ovf"))
     assert "b.img is missing" in run(code=1).stderr
-    assert (xenapi.VDI.get_all(), xenapi.VM.get_by_name_label("vm")) == (before, [])
+    assert xenapi.VM.get_by_name_label("vm") == []
+    assert_same_disks(xenapi, before)
 
     (tmp_path / "b.img").write_bytes(b"b" * MIB)
     assert "--only mail: the file has vm, db" in run("--only", "mail", code=2).stderr
@@ -432,7 +435,7 @@ def test_a_cloud_image_becomes_a_vm_with_its_settings(
     image, settings, seed = (tmp_path / name for name in ("debian.qcow2", "user.yml", "seed.iso"))
     subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", image, "4M"], check=True)
     settings.write_text("#cloud-config\npackages: [nginx]\n")
-    disks = [xenapi.VDI.get_name_label(ref) for ref in xenapi.VDI.get_all()]
+    disks = xenapi.VDI.get_all_records()
 
     options = ("--size", "8MiB", "--cloud-init", str(settings), "--name", "Web für Oslo")
     sr = homes["host1"]
@@ -451,7 +454,7 @@ def test_a_cloud_image_becomes_a_vm_with_its_settings(
     xenapi.VM.snapshot(vm, "before")
     vmpool(pool, "vm", "destroy", uuid, "--disks")
     assert uuid not in {xenapi.VM.get_uuid(ref) for ref in xenapi.VM.get_all()}
-    assert [xenapi.VDI.get_name_label(ref) for ref in xenapi.VDI.get_all()] == disks
+    assert_same_disks(xenapi, disks)
 
 
 def test_ctrl_c_ends_an_import_and_leaves_no_disk(
