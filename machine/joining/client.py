@@ -31,6 +31,8 @@ from shared.process.trust import why_refused
 from shared.xenapi.paths import AUTHORITY_PATH
 
 ANSWER_S_MAX: Final = 10.0
+# The master may first have to ask the leader about the token.
+JOIN_TIMEOUT_S: Final = 90.0
 ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024
 OK: Final = 200
 
@@ -63,7 +65,9 @@ def join(
     )
     body = msgspec.json.encode(request)
     headers = {SIGNATURE: identity.master.sign(body).decode()}
-    answered = _request(token.address, JOIN_PATH, context, body, headers)
+    with contextlib.closing(connection_to(token.address, context)) as connection:
+        connection.timeout = JOIN_TIMEOUT_S
+        answered = _asked(connection, JOIN_PATH, body, headers)
     return _member_answer(token.address, answered)
 
 

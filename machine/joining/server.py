@@ -66,8 +66,8 @@ from shared.xenapi.paths import AUTHORITY_PATH
 REFUSED: Final = 403
 BODY_BYTES_MAX: Final = 64 * 1024
 BODY_S_MAX: Final = 30.0
-# Shorter than the time for which the joining machine waits.
-LEADER_TIMEOUT_S: Final = 4.0
+# Longer than a master waits for an election, and shorter than the joining machine's JOIN_TIMEOUT_S.
+LEADER_TIMEOUT_S: Final = 20.0
 # Each service needs one or two a year, and one for each change of address.
 CERTIFICATES_MAX: Final = 3_000
 
