@@ -497,4 +497,5 @@ def test_an_upload_to_a_host_is_cancelled_when_its_user_is_removed(
         until(lambda: xenapi.VDI.get_current_operations(disk), what="the upload has begun")
         xenapi.subject.destroy(pool.call("session.get_subject", session, session))
         until(lambda: not xenapi.VDI.get_current_operations(disk), what="the upload ends")
-    assert xenapi.task.get_status(task) == "cancelled"
+    # Not the task's status: an upload that is cancelled while the host opens the disk can fail.
+    assert xenapi.event.get_log({"ref": task, "type": "CancelRequested"})
