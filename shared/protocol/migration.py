@@ -75,6 +75,8 @@ class Arrival(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     `source` is the other host's address. `files` are disks, as domains name them, and kernels; `networks` are bridges, and
     networks of libvirt's. `authority` is that of the other host's pool, if it is another one.
+    `memory_max` is the static maximum that another pool has declared for the VM (bytes). It is None
+    within a pool, where guests that version 0.1.0 started with larger NUMA cells must still migrate.
     """
 
     vm_uuid: str
@@ -82,3 +84,4 @@ class Arrival(Struct, frozen=True, kw_only=True, omit_defaults=True):
     files: tuple[str, ...] = ()
     networks: tuple[str, ...] = ()
     authority: HostsAuthority = HostsAuthority()
+    memory_max: int | None = None

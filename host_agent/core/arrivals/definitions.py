@@ -47,6 +47,9 @@ _PROGRAM: Final = re.compile(r"/usr/(bin|libexec)/qemu-(system-\w+|kvm)", re.ASC
 _FIRMWARE: Final = re.compile(r"/usr/share(/\w[\w.-]*)+", re.ASCII)
 _GROUP: Final = "/machine"
 _NVRAM: Final = "/var/lib/libvirt/qemu/nvram"
+# libvirt writes memory sizes in KiB, and rounds a running guest's size up to whole MiB.
+_KIB: Final = re.compile(r"\d{1,16}", re.ASCII)
+_ROUNDING_BYTES: Final = 1024 * 1024
 
 
 def with_own_images(data: bytes, call: Call, images: Images) -> bytes:
@@ -152,6 +155,28 @@ def _assert_own(domain: Element, arrival: Arrival, console: str) -> None:
             raise NotAllowed(f"a disk by {value}")
         if ("/" in value or name in _FILES) and not _is_known(tag, value, owned):
             raise NotAllowed(f"{tag} names {value}")
+    if arrival.memory_max is not None:
+        _assert_memory_reserved(domain, arrival.memory_max)
+
+
+def _assert_memory_reserved(domain: Element, memory_max: int) -> None:
+    """Refuse a guest that has more memory than the static maximum in its record (ADR 75)."""
+    sizes = [_memory_bytes(each, "".join(each.itertext())) for each in domain.iterfind("memory")]
+    cells = [
+        _memory_bytes(each, each.get("memory", "")) for each in domain.iterfind("cpu/numa/cell")
+    ]
+    size = max([*sizes, sum(cells)])
+    if size > memory_max + _ROUNDING_BYTES:
+        raise NotAllowed(
+            f"the guest has {size} bytes of memory, but its memory_static_max is {memory_max}:"
+            " shut the VM down and migrate it again"
+        )
+
+
+def _memory_bytes(element: Element, number: str) -> int:
+    if element.get("unit", "KiB") != "KiB" or not _KIB.fullmatch(number):
+        raise NotAllowed("the guest's memory size is not a number of KiB")
+    return int(number) * 1024
 
 
 def _values(domain: Element) -> Iterator[tuple[str, str, str]]:

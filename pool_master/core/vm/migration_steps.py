@@ -214,7 +214,8 @@ def arrivals(pool: Pool, host: HostRef, vm_uuid: str) -> tuple[Arrival, ...]:
         disks = _disks_there(pool, operation, vm)
         if isinstance(operation.arguments, args.Incoming):
             arrival = arrival_of(pool, vm, host, source=operation.arguments.address, disks=disks)
-            return (replace(arrival, authority=operation.arguments.authority),)
+            authority, memory_max = operation.arguments.authority, vm.config.memory_static_max
+            return (replace(arrival, authority=authority, memory_max=memory_max),)
         source = pool.hosts[vm.resident_on].address
         return (arrival_of(pool, vm, host, source=source, disks=disks),)
     return ()

@@ -60,6 +60,28 @@ def test_the_announced_guest_arrives() -> None:
     arrive(cookie=cookie, finishes=True, others={"destination_name": domain_name(VM)})
 
 
+def test_a_guest_from_another_pool_has_at_most_its_declared_memory() -> None:
+    def arrive_with(memory: str, arrival: Arrival) -> None:
+        xml = XML.replace(f'<memory unit="b">{1 << 30}</memory>', memory)
+        call = read_call(arriving(Procedure.PREPARE, {"destination_xml": xml}, ""), DRIVER)
+        assert_expected(call, arrival, CONSOLE)
+
+    declared = replace(ARRIVAL, memory_max=(1 << 30) - 4096)
+    rounded = "<memory unit='KiB'>1048576</memory>"
+    cell = "<cell cpus='0' memory='524288' unit='KiB'/>"
+    arrive_with(rounded, declared)
+    arrive_with(f"{rounded}<cpu><numa>{cell * 2}</numa></cpu>", declared)
+    for larger in (
+        "<memory unit='KiB'>2097152</memory>",
+        "<memory unit='GiB'>2</memory>",
+        "<memory>1048576<digit>0</digit></memory>",
+        f"{rounded}<cpu><numa>{cell * 3}</numa></cpu>",
+    ):
+        arrive_with(larger, ARRIVAL)
+        with pytest.raises(NotAllowed, match="memory"):
+            arrive_with(larger, declared)
+
+
 def test_a_guest_with_uefi_and_an_adopted_one_s_devices_arrives() -> None:
     adopted = replace(CONFIG, kernel="", has_vtpm=True, uefi=UefiConfig())
     xml = domain_xml(adopted, DomainEmulation(driver="qemu"))

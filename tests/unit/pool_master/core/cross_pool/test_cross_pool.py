@@ -133,6 +133,7 @@ def test_the_host_there_lets_only_this_guest_in_with_what_it_has_there() -> None
     pools.host_there_works()
     (arrival,) = arrivals(pools.there.pool, HOST_3, VM_UUID)
     assert arrival.source == pools.here.pool.hosts[HOST].address
+    assert arrival.memory_max == pools.here.vm().config.memory_static_max
     assert [file.rpartition("/")[0] for file in arrival.files] == ["/srv/disks"]
 
 
