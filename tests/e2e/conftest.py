@@ -44,7 +44,11 @@ def simulated_pool(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running
 
 @pytest.fixture(scope="package")
 def embedded_pool() -> Iterator[RunningPool]:
-    """One host with QEMU, and disks in files."""
+    """One host with QEMU, and disks in files.
+
+    Create its VMs with `--network none`. The host sees this machine's bridges, including the
+    temporary ones of other workers' labs.
+    """
     pytest.importorskip("libvirt")
     if os.geteuid() != 0 or shutil.which("qemu-system-x86_64") is None:
         pytest.skip("an embedded QEMU driver needs root and qemu-system-x86_64")

@@ -21,7 +21,7 @@ def test_of_a_running_guest_only_the_last_snapshots_and_their_disks_are_left(
     embedded_pool: RunningPool, kind: str
 ) -> None:
     pool = embedded_pool
-    uuid = made(pool, "busy")
+    uuid = made(pool, "busy", "--network", "none")
     with pool.session() as xenapi:
         vm, before = xenapi.VM.get_by_uuid(uuid), {*xenapi.VDI.get_all()}
         disk = new_disk(xenapi)
