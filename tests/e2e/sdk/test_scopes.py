@@ -88,6 +88,11 @@ def test_a_scope_is_changed_from_the_command_line(
     assert row() == ("vm-operator", ["group:shop", "folder:/test"])
     vmpool(pool, "user", "set", "anna", "--role", "pool-operator", "--whole-pool")
     assert row() == ("pool-operator", [])
+    vmpool(pool, "user", "set", "anna", "--role", "pool-admin")
+    demotion = ("user", "set", "anna", "--role", "vm-admin", "--scope", "tag:web")
+    refused = vmpool(pool, "--user", "anna", "--password", PASSWORD, *demotion, code=2)
+    assert "your own role and scope" in refused.stderr
+    assert row() == ("pool-admin", [])
     xenapi.VM_group.destroy(group)
 
 
