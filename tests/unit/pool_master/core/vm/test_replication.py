@@ -113,6 +113,19 @@ def _done(example: Example, operation: StorageOperationRecord) -> None:
     example.when_host_says(body, number=number).then_so()
 
 
+def _fail(example: Example, operation: StorageOperationRecord, code: str, *parameters: str) -> None:
+    """Let the operation's host report this error."""
+    failed = CommandFailed(
+        command_id=operation.command_id,
+        task=operation.task,
+        vm_uuid="",
+        incarnation=0,
+        code=code,
+        parameters=parameters,
+    )
+    example.when_host_says(failed, number=1 if operation.host == HOST else 2).then_so()
+
+
 def work(example: Example) -> list[HostAction]:
     """The hosts carry out what they were told, which is returned."""
     told: list[HostAction] = []
@@ -175,14 +188,7 @@ def test_a_single_copy_is_begun_anew_if_its_snapshot_fails() -> None:
     example = ordered().when_called("VM.replicate", VM, NULL, NULL, 0, 0).then_so()
     step(example)
     (operation,) = example.pool.in_flight(StorageOperationRecord).values()
-    failed = CommandFailed(
-        command_id=operation.command_id,
-        task=operation.task,
-        vm_uuid="",
-        incarnation=0,
-        code="VM_BAD_POWER_STATE",
-    )
-    example = example.when_host_says(failed).then_so()
+    _fail(example, operation, "VM_BAD_POWER_STATE")
     step(example)
     assert record(example, "VM", VM)["replication"]["problem"] == "VM_BAD_POWER_STATE"
     go_on(example.after(EVERY))
@@ -214,16 +220,7 @@ def test_half_a_copy_is_none_and_is_made_anew() -> None:
             _done(example, operation)
         step(example)
     for operation in running.values():
-        failed = CommandFailed(
-            command_id=operation.command_id,
-            task=operation.task,
-            vm_uuid="",
-            incarnation=0,
-            code="VDI_IO_ERROR",
-            parameters=("the transfer broke off",),
-        )
-        number = 2 if operation.kind is StorageTask.IMPORT else 1
-        example = example.when_host_says(failed, number=number).then_so()
+        _fail(example, operation, "VDI_IO_ERROR", "the transfer broke off")
     step(example)
     assert replicas_of(example.pool, example.vm()) == []
     assert "broke off" in record(example, "VM", VM)["replication"]["problem"]
@@ -241,14 +238,7 @@ def _fail_next(example: Example, kind: StorageTask) -> None:
         step(example)
         for operation in example.pool.in_flight(StorageOperationRecord).values():
             if operation.kind is kind:
-                failed = CommandFailed(
-                    command_id=operation.command_id,
-                    task=operation.task,
-                    vm_uuid="",
-                    incarnation=0,
-                    code="VDI_IO_ERROR",
-                )
-                example.when_host_says(failed, number=1 if operation.host == HOST else 2).then_so()
+                _fail(example, operation, "VDI_IO_ERROR")
                 step(example)
                 return
         work(example)
