@@ -135,7 +135,7 @@ class Caller:
         return Context(command_id=self.command_id, now=now, actor=self.actor, label=self.label)
 
     def proposal(self, decide: Callable[[Pool], list[Event]]) -> Proposal:
-        """Return what the writer is asked to decide for the call.
+        """Return the proposal that submits this call's decision to the log writer.
 
         The proposal fails if the user's account has changed since the call began. Otherwise a slow
         call, such as `session.change_password`, could undo the change that revoked its session.
