@@ -291,7 +291,9 @@ def test_a_vm_can_be_installed_from_an_iso_dropped_on_the_web_ui(
     page.get_by_label("Name", exact=True).fill("from the dropped")
     page.get_by_label("Install from").select_option(name)
     page.get_by_role("button", name="Create", exact=True).click()
-    page.get_by_role("complementary", name="from the dropped").wait_for()
+    panel = page.get_by_role("complementary", name="from the dropped")
+    # The browser logs an error if the VM stops while the console is still connecting.
+    panel.get_by_text("Press Ctrl+Alt to release the keyboard.").wait_for()
 
     (vm,) = xenapi.VM.get_by_name_label("from the dropped")
     drives = [vbd for vbd in xenapi.VM.get_VBDs(vm) if xenapi.VBD.get_type(vbd) == "CD"]
