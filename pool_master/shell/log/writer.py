@@ -42,6 +42,7 @@ from pool_master.core.rules.internal_errors import describe_exception, internal_
 from pool_master.core.state.pool import Pool
 from pool_master.shell.log.pool_clock import PoolClock
 from pool_master.shell.log.rate_limit import WriteRateLimiter
+from pool_master.shell.log.sentences import describe_cause
 from pool_master.shell.log.stream import EventLog, LogConflict, LogUnavailable
 from pool_master.shell.process.metrics import Metrics
 from shared.process.background import shield
@@ -541,7 +542,7 @@ def _decide_and_check(
     except Exception as error:
         # A bug in one decision must not fail the other proposals or the writer.
         log.exception("writer.decision_failed", cause=proposal.cause)
-        raise InternalError(f"{proposal.cause}: {type(error).__name__}") from error
+        raise InternalError(f"{describe_cause(proposal.cause)}: {type(error).__name__}") from error
 
 
 def encoded_size(proposal: Proposal, events: list[Event]) -> int:

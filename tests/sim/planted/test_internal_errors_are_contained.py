@@ -16,9 +16,10 @@ from pool_master.shell.election.registry import MasterRegistry
 from pool_master.shell.hosts.commands import CommandSender
 from pool_master.shell.hosts.failure_detector import FailureDetector
 from pool_master.shell.hosts.unbound_lists import UnboundLists
+from pool_master.shell.leader import reconcile_loop
 from pool_master.shell.leader.notifier import Notifier
 from pool_master.shell.leader.outgoing import OutgoingVms
-from pool_master.shell.leader.reconcile_loop import ReconcileLoop
+from pool_master.shell.leader.reconcile_loop import Controller, ReconcileLoop
 from pool_master.shell.log.publisher import EventPublisher
 from vmpool.simulator.runs import simulation
 from vmpool.simulator.scenarios.player import play
@@ -45,11 +46,11 @@ AS_AN_AGENT_IS_KILLED: Final = (
 
 
 class _Planted(Exception):
-    """What nobody foresees."""
+    """An exception that no product code expects."""
 
 
 def fails_first(patch: pytest.MonkeyPatch, place: Any, name: str) -> list[str]:
-    """Let a function fail once; what is returned names it as soon as it has."""
+    """Make a function fail once, and return a list that receives its name when it has failed."""
     function, failed = getattr(place, name), list[str]()
 
     def fails(*arguments: Any, **named: Any) -> Any:
@@ -82,3 +83,15 @@ def test_simulation_detects_a_non_fatal_internal_error(monkeypatch: pytest.Monke
     assert "internal error" in seen
     assert "_Planted" in seen
     assert ALERT == "INTERNAL_ERROR"
+
+
+def test_alert_names_a_failed_controller_by_its_display_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def fail(*_arguments: Any) -> Any:
+        raise _Planted
+
+    controllers = (*reconcile_loop.CONTROLLERS, Controller("room on storage", fail))
+    monkeypatch.setattr(reconcile_loop, "CONTROLLERS", controllers)
+    (seen,) = play(load_scenario("leader-killed")).differences
+    assert "storage overcommitment: failed because of an internal error" in seen
