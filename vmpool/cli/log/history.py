@@ -112,14 +112,14 @@ class NameResolver:
 
     def __init__(self, client: PoolClient) -> None:
         self._client = client
-        self._names: dict[str, str] = {NULL: "nobody"}
+        self._names: dict[str, str] = {NULL: "none"}
         self._lookups = 0
         self._is_loaded = False
 
     def __call__(self, ref: str) -> str:
         """Return the object's name, or the reference itself if the name is unknown.
 
-        NULL is named "nobody". The first call fetches the names of all VMs, hosts and the pool. Up
+        NULL is named "none". The first call fetches the names of all VMs, hosts and the pool. Up
         to `LOOKUPS_MAX` other references are looked up in the log. Results are cached, and client
         errors are suppressed.
         """

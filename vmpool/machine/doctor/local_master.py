@@ -73,7 +73,7 @@ def check_api_port(port: int, unit: str, *, has_tls: bool = True) -> Iterator[Fi
     match probe_api_port(port, has_tls=has_tls):
         case "vmpool":
             yield Finding("ok", f"vmpool serves the API on port {port}")
-        case "nobody":
+        case "none":
             text = (
                 f"nothing listens on the API port {port}: {unit} is not running, or is "
                 "waiting to start"

@@ -30,7 +30,7 @@ def assert_ports_free(*, is_host: bool) -> None:
     Raises:
         DeployError: such a port is in use.
     """
-    if probe_api_port(API_PORT) == "another":
+    if probe_api_port(API_PORT) == "other":
         raise DeployError(_port_in_use_message(API_PORT))
     for port in (*_MASTER_PORTS, *_HOST_PORTS * is_host):
         if is_port_taken(port):
@@ -67,10 +67,10 @@ def _is_vmpool_process(pid: str) -> bool:
     return f"/{ETC}/" in command or command.endswith("\0pool\0run\0")
 
 
-def probe_api_port(port: int, *, has_tls: bool = True) -> Literal["vmpool", "nobody", "another"]:
+def probe_api_port(port: int, *, has_tls: bool = True) -> Literal["vmpool", "none", "other"]:
     """Request /health on a local port, and return which kind of process responds.
 
-    The result is "nobody" if the connection is refused, and "another" for anything but vmpool.
+    The result is "none" if the connection is refused, and "other" for anything but vmpool.
     """
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=RESPONSE_TIMEOUT_S)
     if has_tls:
@@ -84,10 +84,10 @@ def probe_api_port(port: int, *, has_tls: bool = True) -> Literal["vmpool", "nob
         is_ours = b"is_leader" in connection.getresponse().read()
         connection.close()
     except ConnectionRefusedError:
-        return "nobody"
+        return "none"
     except (OSError, http.client.HTTPException):
-        return "another"
-    return "vmpool" if is_ours else "another"
+        return "other"
+    return "vmpool" if is_ours else "other"
 
 
 def describe_listener(port: int) -> str:
