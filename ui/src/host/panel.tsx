@@ -48,13 +48,13 @@ function Actions({ host }: { host: HostView }) {
   const isEvacuating = Object.values(host.current_operations).includes("evacuate");
   return (
     <>
-      <button onClick={() => showPlan("failure")}>Simulate failure</button>
+      <button title="Preview where the VMs would restart if this host failed. Nothing is changed." onClick={() => showPlan("failure")}>Simulate failure</button>
       <RequirePermission method="host.disable">
         {host.live && Object.entries(EVACUATION_ACTIONS).map(([kind, { label }]) => (
           <button key={kind} onClick={() => showPlan(kind as Plan["kind"])}>{label}…</button>
         ))}
         {host.enabled ? (
-          <button onClick={() => void callAndReport(`Disable ${name}`, "host.disable", host.ref)}>Disable</button>
+          <button title="Prevent new VMs from starting on this host. Running VMs keep running." onClick={() => void callAndReport(`Disable ${name}`, "host.disable", host.ref)}>Disable</button>
         ) : (
           <button
             disabled={isEvacuating}
@@ -120,11 +120,11 @@ function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
       <dl class="properties">
         {[...moves].map(([destination, vms]) => (
           <div key={destination}>
-            <dt>{nameOf(destination)}</dt>
+            <dt>To {nameOf(destination)}</dt>
             <dd>
               {[...Map.groupBy(vms, (vm) => reasons.get(vm.ref))].map(([reason, vms]) => (
                 <p key={reason}>
-                  {formatNames(vms, LISTED_NAMES_MAX)} <span class="detail">{reason}</span>
+                  {formatNames(vms, LISTED_NAMES_MAX)} {reason && <span class="detail">({reason})</span>}
                 </p>
               ))}
             </dd>
@@ -132,7 +132,7 @@ function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
         ))}
         {[...Map.groupBy(unplaced, ({ reason }) => reason)].map(([reason, vms]) => (
           <div key={reason} class="problem">
-            <dt>No host</dt>
+            <dt>No destination</dt>
             <dd>
               {formatNames(vms.map(({ vm }) => vm), LISTED_NAMES_MAX)}: {reason}
             </dd>
@@ -146,6 +146,7 @@ function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
             : "High availability is disabled, so the VMs would have to be started manually."}
         </p>
       )}
+      {action && <p class="detail">{action.description}</p>}
       {action && (
         <button
           class="primary"

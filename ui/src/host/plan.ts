@@ -8,11 +8,11 @@ import { call, ApiError, sleep } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { pluralize, hosts, pool, type HostView } from "../pool/view";
 
-/** The actions that evacuate a host: the button label, the API method, and its parameters after the host. */
+/** The actions that evacuate a host: the button label, the API method, its parameters after the host, and a description. */
 export const EVACUATION_ACTIONS = {
-  evacuate: { label: "Evacuate", method: "host.evacuate", parameters: [] },
-  reboot: { label: "Reboot", method: "host.reboot", parameters: ["migrate"] },
-  shutdown: { label: "Shut down", method: "host.shutdown", parameters: ["migrate"] },
+  evacuate: { label: "Evacuate", method: "host.evacuate", parameters: [], description: "Migrates all VMs to other hosts. No VM starts on the host until you enable it again." },
+  reboot: { label: "Reboot", method: "host.reboot", parameters: ["migrate"], description: "Migrates all VMs to other hosts, then reboots the host." },
+  shutdown: { label: "Shut down", method: "host.shutdown", parameters: ["migrate"], description: "Migrates all VMs to other hosts, then shuts down the host." },
 };
 
 export interface Plan {

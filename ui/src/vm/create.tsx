@@ -62,7 +62,7 @@ export function CreateVm() {
         </div>
         {getsNewDisk(template) && <StorageSelect source={source.value} />}
         {/* The key recreates the list when the networks have loaded, which selects the first one. */}
-        <Select label="Network" name="network" key={records.network.value.size} options={[...optionsOf(records.network.value.values()), ["", "none"]]} />
+        <Select label="Network" name="network" key={records.network.value.size} options={[...optionsOf(records.network.value.values()), ["", "No network"]]} />
         <Field label="Description" name="description" />
         <Checkbox name="start" defaultChecked>Start after creation</Checkbox>
         <div class="buttons">
@@ -88,7 +88,7 @@ function Source({ selected }: { selected: Signal<string> }) {
         Install from
         <span class="row">
           <select name="source" onChange={(event) => (selected.value = event.currentTarget.value)}>
-            <option value="">none</option>
+            <option value="">No media</option>
             <optgroup label="ISO files"><Options of={optionsOf(isos())} /></optgroup>
             <optgroup label="Disk images (copied)"><Options of={optionsOf(images())} /></optgroup>
           </select>

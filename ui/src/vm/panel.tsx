@@ -104,7 +104,7 @@ function HostSelect({ vm }: { vm: Vm }) {
       aria-label={`${label} host`}
       disabled={!action}
       title={action ? "" : whyUnavailable(vm, "pool_migrate")}
-      options={moves.map(({ host, action }) => [host.ref, host.name_label, !action])}
+      options={moves.map(({ host, action }) => [host.ref, host.ref === vm.resident_on ? `${host.name_label} (current host)` : host.name_label, !action])}
       onPick={(hostRef) => {
         const { action } = moves.find(({ host }) => host.ref === hostRef) ?? {};
         if (action) void performAction(vm, action);
