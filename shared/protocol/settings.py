@@ -263,7 +263,7 @@ MAINTENANCE: Final = Setting(
     values=WINDOW,
     default=None,
     doc="the period in which alerts about the object are recorded but not sent; set by "
-    "`vmpool message silence`",
+    "`vmpool alert silence`",
 )
 RECIPIENTS: Final = Setting(
     key="mail-destination",

@@ -58,7 +58,8 @@ GROUPS: Final = {
     "network": "commands.network:app",
     "group": "commands.group:app",
     "schedule": "commands.schedule:app",
-    "message": "commands.message:app",
+    "alert": "commands.alert:app",
+    "message": "commands.alert:app",
     "task": "commands.task:app",
     "master": "commands.master:app",
     "user": "commands.user:app",
@@ -123,8 +124,8 @@ COMMANDS: Final = {
     "support-bundle": "log.support_bundle:support_bundle",
     "sim": "sim.command:sim",
 }
-# Commands that --help omits: an internal one, and the old name of `vm restore-points`.
-HIDDEN: Final = frozenset({"work", "copies"})
+# Commands that --help omits: an internal one, and the old names of `vm restore-points` and `alert`.
+HIDDEN: Final = frozenset({"work", "copies", "message"})
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -292,7 +293,8 @@ def app_for(words: list[str], prefix: str = "") -> "typer.Typer":
         if each in COMMANDS:
             app.command(each, hidden=each in HIDDEN, rich_help_panel=section)(_load(COMMANDS[each]))
         elif each in GROUPS:
-            app.add_typer(_load_group(each, command, prefix), name=each, rich_help_panel=section)
+            group = _load_group(each, command, prefix)
+            app.add_typer(group, name=each, hidden=each in HIDDEN, rich_help_panel=section)
     return _unwrap_help(app)
 
 

@@ -19,7 +19,7 @@ HELP_SECTIONS: Final = {
     "VMs, storage and networks": ("vm", "vdi", "sr", "network", "group"),
     "Pool and hosts": ("status", "pool", "host", "master", "ha"),
     "Snapshots, backups and disaster recovery": ("schedule", "backup", "site"),
-    "Monitoring": ("top", "message", "task", "events", "audit"),
+    "Monitoring": ("top", "alert", "task", "events", "audit"),
     "Troubleshooting": ("why", "doctor", "log", "support-bundle"),
     "Access control": ("user", "token", "totp", "directory"),
     "Trials and development": ("up", "seed-demo", "sim", "lab"),

@@ -46,6 +46,12 @@ def run(words: list[str], **environment: str) -> tuple[str, set[str]]:
     return printed, set(modules.split())
 
 
+def test_the_old_name_of_the_alert_command_works_but_is_not_listed() -> None:
+    assert "silence" in run(["message", "--help"])[0]
+    first_words = {word for line in run(["--help"])[0].splitlines() for word in line.split()[:2]}
+    assert first_words & {"alert", "message"} == {"alert"}
+
+
 def test_the_version_is_printed_without_importing_commands() -> None:
     printed, modules = run(["--version"])
     assert printed == f"vmpool {installed_version()}"

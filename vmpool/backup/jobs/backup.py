@@ -48,7 +48,7 @@ from vmpool.client.pool_client import NULL, PoolClient, open_client
 from vmpool.client.progress import BackgroundProgress, Progress
 from vmpool.client.settings import Target
 
-SEE_ALERTS: Final = "See `vmpool message list` for the reasons"
+SEE_ALERTS: Final = "See `vmpool alert list` for the reasons"
 
 
 def run_backup_job(pool: Target, job: BackupTargetJob) -> str:

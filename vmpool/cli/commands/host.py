@@ -119,7 +119,7 @@ def list_hosts(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     listing = table("NAME", "STATE", "VMS", "RESERVED", "TOTAL", "ADDRESS", "UUID", right=right)
     for row in rows:
         listing.add_row(
-            Text.assemble(row.name, (" master", "cyan") if row.is_master else ""),
+            Text.assemble(row.name, (" leader", "cyan") if row.is_master else ""),
             Text.assemble(
                 state_text(row.state, row.status),
                 "" if row.has_watchdog else (NO_WATCHDOG, "yellow"),

@@ -115,7 +115,7 @@ def render_status(pool: view.PoolView, server: str, terminal: Terminal) -> Group
         *rejected_host_lines(pool.rejected_hosts),
     ]
     for host, srs in pool.without_storage.items():
-        text = f"{host} cannot use {', '.join(srs)}. See `vmpool message list` for the reason."
+        text = f"{host} cannot use {', '.join(srs)}. See `vmpool alert list` for the reason."
         parts.append(Text(text, style="bold red"))
     for host, networks in pool.without_network.items():
         text = f"{host} is not connected to {', '.join(networks)}: VMs using them cannot run there."

@@ -31,7 +31,7 @@ def check_pool(directory: Path) -> Iterator[Finding]:
         records["network"], records["PIF"], hosts, lost
     ).items():
         advice = (
-            "check `vmpool message list` for the cause; to connect the host's own network, "
+            "check `vmpool alert list` for the cause; to connect the host's own network, "
             f"run `vmpool network bridge` on {host}"
         )
         yield Finding("wrong", f"{host} is not connected to {', '.join(names)}", advice)

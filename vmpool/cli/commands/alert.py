@@ -1,4 +1,4 @@
-"""`vmpool message`: manages the pool's alerts (XenAPI class `message`)."""
+"""`vmpool alert`: manages the pool's alerts (XenAPI class `message`)."""
 
 from datetime import UTC, datetime
 from typing import Annotated
@@ -19,7 +19,7 @@ STYLES = {1: "bold red", 2: "red", 3: "yellow"}
 
 
 @app.command("list")
-def list_messages(
+def list_alerts(
     context: typer.Context,
     *,
     priority: Annotated[
@@ -59,7 +59,7 @@ def list_messages(
 @app.command()
 def dismiss(
     context: typer.Context,
-    messages: Annotated[
+    alerts: Annotated[
         list[str] | None,
         typer.Argument(
             metavar="[ALERT]...", help="UUIDs or references of the alerts. Default: all alerts."
@@ -71,7 +71,7 @@ def dismiss(
     """Delete alerts that you have read."""
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
-        refs = [find(client, "message", text) for text in messages or ()]
+        refs = [find(client, "message", text) for text in alerts or ()]
         refs = refs or client.call("message.get_all")
         client.call("message.destroy_many", refs)
     terminal.print_json({"dismissed": len(refs)})
