@@ -26,7 +26,7 @@ def in_every_fabric(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[
 
 TO_B = MigrateDomain(destination_host="b", destination_uri="simulated://b", migrate_uri="127.0.0.1")
 
-# There, and nobody has let it run yet.
+# The guest has arrived, and has not been unpaused yet.
 HANDED_OVER = [("b", "paused")]
 
 

@@ -97,7 +97,7 @@ def age_pool(nights: Iterable[Fault | None], *, seed: int) -> None:
 
 
 def _run_night(workload: Workload, checks: Checks, fault: Fault | None) -> None:
-    """Let the nightly jobs run under a fault. Without one, all of them must succeed."""
+    """Run the nightly jobs under a fault. Without a fault, all of them must succeed."""
     if fault is Fault.CLOCK_JUMP:
         before = checks.restore_points()
         _log(workload, jump_clock(workload))

@@ -59,7 +59,7 @@ def test_a_vm_is_installed_from_a_file_that_was_put_into_the_library(
     assert xenapi.VDI.get_virtual_size(xenapi.VBD.get_VDI(disk)) == str(2 * GIB)
     iso = xenapi.VBD.get_VDI(drive)
     assert xenapi.VDI.get_name_label(iso) == "debian.iso"
-    # On a running VM, and on a halted one.
+    # First on a running VM, and then on a halted VM.
     for _ in range(2):
         xenapi.VBD.eject(drive)
         assert xenapi.VBD.get_empty(drive)
@@ -80,7 +80,7 @@ def test_a_vm_is_used_reverted_copied_and_moved(pool: RunningPool, xenapi: Any, 
     with raw_console(pool.server, place, headers=f"Cookie: session_id={session}\r\n") as screen:
         screen.read_until(b"simulated guest")
     pool.call("session.logout", session)
-    # At once, while a real guest would still boot.
+    # Reboot immediately, while a real guest would still be booting.
     xe("vm-reboot vm=shop")
     xenapi.VM.clean_shutdown(vm)
 
@@ -128,7 +128,7 @@ def test_a_host_is_evacuated_stays_disabled_and_returns(
     uuids = [xenapi.VM.get_uuid(vm) for vm in vms]
     for vm in vms:
         xenapi.VM.start_on(vm, host, False, False)
-    # One that cannot go keeps all where they are.
+    # If one VM cannot migrate, no VM is migrated.
     xenapi.VM.pause(vms[0])
     why = ["VM_BAD_POWER_STATE", vms[0], "running", "paused"]
     assert xenapi.host.get_vms_which_prevent_evacuation(host) == {vms[0]: why}
@@ -146,7 +146,7 @@ def test_a_host_is_evacuated_stays_disabled_and_returns(
     assert refusal(xenapi.VM.pool_migrate, vms[0], host, {})[0] == "HOST_DISABLED"
     xenapi.host.enable(host)
     xenapi.VM.pool_migrate(vms[0], host, {})
-    # Without its optional parameters, as older clients call it.
+    # Omit the optional parameters, as older clients do.
     xenapi.host.evacuate(host)
     assert homes(pool, uuids) == ["host2"] * 4
     xenapi.host.enable(host)

@@ -16,9 +16,9 @@ pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there 
 
 NOTHING = "OpaqueRef:NULL"
 FIRST = os.urandom(MIB)
-# The XXH64 of half a KiB of zeros; XenServer writes it so.
+# The XXH64 of 512 zero bytes, in XenServer's notation.
 LAST, LAST_XXH64 = bytes(512), b"8BBF7F68E8C3B87C"
-# With members that vmpool does not know, and numbers as text.
+# The record has fields that vmpool does not know, and numbers as strings.
 VM = {
     "name_label": "from Xen",
     "name_description": "<kept>",
@@ -92,7 +92,7 @@ def test_a_vm_of_xcp_ng_gets_devices_with_which_it_boots(pool: RunningPool, xena
     archive = (
         tar_file("ova.xml", index())
         + tar_file("Ref:3/00000000", FIRST)
-        # An empty one keeps the connection alive, and takes the next number.
+        # An empty chunk keeps the connection alive, and uses up the next number.
         + tar_file("Ref:3/00000001", b"")
         + tar_file("Ref:3/00000001.xxhash", b"EF46DB3751D8E999")
         + tar_file("Ref:3/00000004", LAST)
@@ -105,7 +105,7 @@ def test_a_vm_of_xcp_ng_gets_devices_with_which_it_boots(pool: RunningPool, xena
     (vm,) = re.findall(r"OpaqueRef:[\w-]+", xenapi.task.get_result(task))
     record = xenapi.VM.get_record(vm)
     assert (record["name_label"], record["name_description"]) == ("from Xen", "<kept>")
-    # It is Windows, which has drivers for these.
+    # The guest is Windows, which has drivers for these devices.
     assert (record["platform"]["disk_type"], record["platform"]["nic_type"]) == ("sata", "e1000")
     disks = {xenapi.VBD.get_type(vbd): xenapi.VBD.get_VDI(vbd) for vbd in record["VBDs"]}
     assert get(pool, vdi=disks["Disk"])[1] == FIRST + bytes(2 * MIB) + LAST

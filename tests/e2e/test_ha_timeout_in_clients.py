@@ -117,7 +117,10 @@ def test_all_clients_count_down_to_the_failover(browser: Any, ha_pool: RunningPo
             assert TIMEOUT_S_MAX / 2 < first < TIMEOUT_S_MAX * 1.2
             for words in (("status",), ("host", "list"), ("why", "host2"), ("why", "web")):
                 assert seconds_in(vmpool(pool, *words).stdout) <= first
-            until(lambda: seconds_in(badge.inner_text()) < first, what="the page counts down")
+            until(
+                lambda: seconds_in(badge.inner_text()) < first,
+                what="the web UI shows the countdown",
+            )
             assert "Running? host unresponsive" in vmpool(pool, "vm", "list").stdout
             page.get_by_role("img", name="Running? host unresponsive").wait_for()
             assert (

@@ -21,7 +21,7 @@ DISK = CONTENT.ljust(SIZE, b"\0")
 
 
 def imported(pool: RunningPool, xenapi: Any, name: str, content: bytes) -> str:
-    """What a file of this name has become."""
+    """Import a file under this name, and return the result."""
     task = xenapi.task.create("Import", "")
     assert ask(pool, "PUT", "/import_file", content, name=name, task_id=task) == (200, b"")
     assert xenapi.task.get_status(task) == "success"
@@ -105,7 +105,7 @@ def test_a_small_ova_cannot_expand_without_limit(
     packed = sparse(tmp_path)
     first = packed.index(b"a.img\0")
     header = bytearray(packed[first : first + 512])
-    # GNU's own form: the real size, in base 256, and the sum of the header's bytes.
+    # GNU tar's format: the real size in base 256, and the checksum of the header.
     header[483:495] = b"\x80" + (1 << 62).to_bytes(11, "big")
     header[148:156] = b" " * 8
     header[148:156] = b"%06o\0 " % sum(header)

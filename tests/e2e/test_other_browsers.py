@@ -16,7 +16,7 @@ from tests.support.input_devices import HAS_FOCUS
 from tests.support.pool import RunningPool, until
 from tests.support.webdriver.drivers import missing_packages
 
-# Whether the mouse would meet an element in its middle, without scrolling.
+# Returns whether a click on the center of an element would reach it without scrolling.
 IS_IN_FRONT: Final = """element => {
     const { x, y, width, height } = element.getBoundingClientRect();
     return element.contains(document.elementFromPoint(x + width / 2, y + height / 2));
@@ -55,7 +55,7 @@ def test_web_ui_smoke_test(page: Any, xenapi: Any, hosts: dict[str, str], make_v
     page.get_by_role("link", name="at rest").click()
     page.get_by_role("complementary", name="at rest").wait_for()
     other = page.get_by_role("link", name="at work")
-    until(lambda: other.evaluate(IS_IN_FRONT), what="the other one is still in sight")
+    until(lambda: other.evaluate(IS_IN_FRONT), what="the other element is still visible")
     other.click()
     panel = page.get_by_role("complementary", name="at work")
     panel.wait_for()

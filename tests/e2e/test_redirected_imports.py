@@ -20,7 +20,7 @@ from tests.support.pool import RunningPool, until
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
 
-# It announces so much if it does not know how much it will send.
+# The length that the client announces if it does not know how much it will send.
 UNKNOWN_LENGTH = 1 << 50
 
 

@@ -160,7 +160,7 @@ def test_cancelling_does_not_keep_a_machine_whose_keys_may_be_revoked(
 
 
 def joined(store: PlanStore, uuid: str) -> None:
-    """Let the second machine of the plan be a host that lives."""
+    """Make the second machine of the plan a live host."""
     store.change(
         lambda plan: replace(
             plan, machines=[plan.machines[0], replace(plan.machines[1], uuid=uuid)]
@@ -188,12 +188,18 @@ def test_a_machine_stays_while_a_client_gets_a_disk_from_it(
         task = xenapi.Async.pool.eject(home)
         removing = machine.submit(carry_on, pool, client, store)
         doing = "waiting until its disk transfers have finished"
-        until(lambda: xenapi.task.get_name_description(task) == doing, what="it waits")
+        until(
+            lambda: xenapi.task.get_name_description(task) == doing,
+            what="the task reports that it is waiting",
+        )
         xenapi.task.cancel(task)
         removing.result()
     assert xenapi.task.get_status(task) == "cancelled"
     assert xenapi.host.get_enabled(home)
-    until(lambda: not xenapi.VDI.get_current_operations(disk), what="nobody reads it")
+    until(
+        lambda: not xenapi.VDI.get_current_operations(disk),
+        what="the disk has no operation in progress",
+    )
     xenapi.VDI.destroy(disk)
 
 
@@ -211,7 +217,10 @@ def test_cancelling_in_time_keeps_the_machine(
     carry_on(pool, client, store)
     assert client.call("task.get_status", task) == "cancelled"
     assert store.read().member(uuid)
-    until(lambda: not xenapi.host.get_current_operations(host), what="it is not being emptied")
+    until(
+        lambda: not xenapi.host.get_current_operations(host),
+        what="the host is no longer being evacuated",
+    )
     assert xenapi.VM.get_power_state(vm) == "Running"
     assert xenapi.host.get_enabled(host)
 
@@ -220,7 +229,7 @@ def test_cancelling_in_time_keeps_the_machine(
 def test_the_web_ui_shows_a_removals_effects_progress_and_remaining_steps(
     page: Any, client: PoolClient, xenapi: Any, hosts: dict[str, str], homes: dict[str, str]
 ) -> None:
-    """Here nobody does it: the test says what the leader's machine would."""
+    """No removal runs: the test reports the progress as the leader's machine would."""
     disk = new_disk(xenapi, sr=homes["host2"])
     (record,) = client.call("pool.get_all")
     uuid = client.call("host.get_uuid", hosts["host2"])
@@ -238,7 +247,7 @@ def test_the_web_ui_shows_a_removals_effects_progress_and_remaining_steps(
     plan.get_by_text("These disks will become inaccessible: 1 disk in own").wait_for()
     plan.get_by_role("button", name="Remove now").click()
 
-    (asked,) = until(lambda: removals(client), what="it is to leave")
+    (asked,) = until(lambda: removals(client), what="the removal is requested")
     client.call("pool.report_ejection", asked.task, 0.5, "waits until its lease ends")
     region(page, "Removing host2").get_by_text("until its lease ends").wait_for()
 
@@ -259,7 +268,7 @@ def test_a_removal_is_shown_also_if_its_caller_waits_for_the_end(
     page.get_by_role("link", name="host2", exact=True).click()
     with open_client(target_of(pool)) as caller, ThreadPoolExecutor() as elsewhere:
         removing = elsewhere.submit(caller.call, "pool.eject", hosts["host2"])
-        (asked,) = until(lambda: removals(client), what="it is to leave")
+        (asked,) = until(lambda: removals(client), what="the removal is requested")
         try:
             region(page, "Removing host2").wait_for()
         finally:
@@ -279,7 +288,7 @@ def test_a_master_only_machine_is_removed_from_the_web_uis_list_of_masters(
     page.get_by_role("button", name=f"Remove {name}").click()
     page.get_by_role("dialog").get_by_role("button", name="Remove").click()
 
-    (asked,) = until(lambda: removals(client), what="it is to leave")
+    (asked,) = until(lambda: removals(client), what="the removal is requested")
     assert asked.machine == UUID
     client.call("task.end_work", asked.id)
     page.get_by_role("dialog", name=f"Removed {name}").wait_for()

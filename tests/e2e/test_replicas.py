@@ -34,8 +34,9 @@ def test_a_vm_fails_over_to_its_replica_on_another_host(
     vmpool(pool, "vm", "failover", "replicated")
     assert xenapi.VM.get_resident_on(vm) == hosts[there]
     xenapi.VM.hard_shutdown(vm)
-    # The pool itself begins with one: the next must not follow while the disks are read.
-    until(lambda: xenapi.VM.get_replication(vm).get("moment"), what="the first copy is complete")
+    # The pool starts the first replication automatically. The next one must not start while the
+    # disks are read.
+    until(lambda: xenapi.VM.get_replication(vm).get("moment"), what="the first replica is complete")
     copied(pool, xenapi, here)
     assert [xenapi.VBD.get_VDI(vbd) for vbd in xenapi.VM.get_VBDs(vm)] == disks
     assert [xenapi.VDI.get_SR(disk) for disk in disks] == [new, new]
@@ -48,7 +49,10 @@ def test_a_vm_fails_over_to_its_replica_on_another_host(
     kept = [xenapi.VBD.get_VDI(vbd) for vbd in xenapi.VM.get_VBDs(lost)]
     assert [get(pool, vdi=vdi)[1][: len(CONTENT)] for vdi in kept] == [CONTENT, CONTENT]
     vmpool(pool, "vm", "replicate", "replicated", "--stop", "--delete-replica", "--yes")
-    until(lambda: xenapi.VM.get_snapshots(vm) == [lost], what="only what nobody else has is kept")
+    until(
+        lambda: xenapi.VM.get_snapshots(vm) == [lost],
+        what="only the snapshot with the unreplicated data remains",
+    )
     vmpool(pool, "vm", "destroy", vm, "--disks", "--yes")
 
 
@@ -65,7 +69,10 @@ def test_a_running_vm_migrates_to_its_replica_on_a_host_that_does_not_reach_its_
     assert xenapi.VM.get_resident_on(vm) == hosts[there]
     (vbd,) = xenapi.VM.get_VBDs(vm)
     assert xenapi.VDI.get_SR(xenapi.VBD.get_VDI(vbd)) == new
-    until(lambda: xenapi.VM.get_replication(vm).get("host") == here, what="copies go the other way")
+    until(
+        lambda: xenapi.VM.get_replication(vm).get("host") == here,
+        what="the replication is reversed",
+    )
     orders = ("audit", "--vm", vm, "--type", "VmReplicationOrdered")
     assert len(json_output(pool, *orders)) == 1, "it has not waited for another copy"
     xenapi.VM.hard_shutdown(vm)
@@ -78,7 +85,7 @@ def test_a_running_vm_migrates_to_its_replica_on_a_host_that_does_not_reach_its_
     assert "remains" in vmpool(pool, "vm", "replicate", "commuter", "--stop").stdout
     vmpool(pool, "vm", "replicate", "commuter", "--stop", "--delete-replica", code=1)
     vmpool(pool, "vm", "replicate", "commuter", "--stop", "--delete-replica", "--yes")
-    until(lambda: not xenapi.VM.get_replication(vm), what="its copies are deleted")
+    until(lambda: not xenapi.VM.get_replication(vm), what="the VM's replicas are deleted")
     vmpool(pool, "vm", "destroy", vm, "--disks", "--yes")
 
 
@@ -91,7 +98,7 @@ def test_enabling_replication_of_a_raw_disk_shows_the_cost_of_each_replica(
     said = vmpool(pool, "vm", "replicate", "unshared", "--to", there).stderr
     assert "because journal is raw" in " ".join(said.split())
     vmpool(pool, "vm", "replicate", "unshared", "--stop", "--delete-replica", "--yes")
-    until(lambda: not xenapi.VM.get_replication(vm), what="its copies are deleted")
+    until(lambda: not xenapi.VM.get_replication(vm), what="the VM's replicas are deleted")
     vmpool(pool, "vm", "destroy", vm, "--disks", "--yes")
 
 
@@ -108,5 +115,5 @@ def copied(pool: RunningPool, xenapi: Any, host: str) -> Any:
             not any(busy) and sum(not name.startswith("replicated until ") for name in names) == 2
         )
 
-    until(is_tidy, what="the last copy is deleted")
+    until(is_tidy, what="the last replica is deleted")
     return order

@@ -186,7 +186,7 @@ def test_the_web_ui_creates_a_schedule_and_assigns_it_to_a_vm(
 
     page.keyboard.press("Escape")
     card.get_by_role("button", name="Run now").click()
-    (snapshot,) = until(lambda: xenapi.VM.get_snapshots(vm), what="it has a snapshot")
+    (snapshot,) = until(lambda: xenapi.VM.get_snapshots(vm), what="the VM has a snapshot")
     card.get_by_role("button", name="Remove").click()
     page.get_by_role("dialog").get_by_role("button", name="Remove").click()
     until(lambda: not xenapi.VMSS.get_by_name_label("workdays"), what="the schedule is gone")

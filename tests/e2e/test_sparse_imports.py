@@ -21,7 +21,7 @@ from tests.support.pool import RunningPool, until
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
 
 SIZE = 8 * MIB
-# Longer than what is moved at once, and than what comes with a request's header.
+# Longer than one transfer chunk, and than the data that arrives with a request's header.
 PARTS = {512: os.urandom(700), 2 * MIB: bytes(4096) + os.urandom(MIB + 512), SIZE - 512: b"e" * 512}
 CONTENT = bytearray(SIZE)
 for place, data in PARTS.items():
@@ -99,7 +99,7 @@ def test_an_image_s_holes_are_not_sent(pool: RunningPool, xenapi: Any, tmp_path:
 def test_a_programs_output_is_imported_into_a_disk(
     pool: RunningPool, xenapi: Any, tmp_path: Path
 ) -> None:
-    """It can be read only once, and nobody knows its length."""
+    """The output can be read only once, and its length is unknown."""
     disk, image, pipe = new_disk(xenapi, SIZE), tmp_path / "disk.raw", tmp_path / "pipe"
     image.write_bytes(CONTENT)
     os.mkfifo(pipe)

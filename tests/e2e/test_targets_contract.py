@@ -155,7 +155,10 @@ def source(pool: RunningPool, xenapi: Any, homes: dict[str, str], make_vm: Any) 
         yield Source(pool, client, vm)
         if client.call("VM.get_replication", vm):
             vmpool(pool, "vm", "replicate", vm, "--stop", "--delete-replica", "--yes")
-            until(lambda: not client.call("VM.get_replication", vm), what="its replicas are gone")
+            until(
+                lambda: not client.call("VM.get_replication", vm),
+                what="the VM's replicas are deleted",
+            )
         destroy_with_disks(client, [*client.call("VM.get_snapshots", vm), vm])
 
 
@@ -199,7 +202,7 @@ def replicas_in(source: Source, other: RunningPool) -> Iterator[Written]:
     # replicate.
     source.client.call("VM.replicate_to_pool", source.vm, "attic")
     with open_client(resolve_target(options_from_directory(other.data))) as there:
-        # Else that pool deletes old replicas while this test does.
+        # Otherwise that pool would delete old replicas concurrently with this test.
         (own,) = there.call("pool.get_all")
         there.set_other_config_key("pool", own, SITE_REPLICA_RETENTION.key, "1")
 

@@ -38,7 +38,7 @@ from vmpool.machine.jobs.pool_update import run_update
 from vmpool.machine.jobs.rolling_update import RollingUpdate
 from vmpool.machine.joining.plan_store import PLAN, PlanStore
 
-# More than connections hold that nobody reads.
+# More data than the buffers of an unread connection can hold.
 UNREAD_BYTES: Final = 32 << 20
 
 
@@ -83,7 +83,7 @@ def test_an_update_that_fails_leaves_its_machine_in_service_with_its_vms(
         host["enabled"] and EVACUATED_FOR_UPDATE.key not in host["other_config"] for host in hosts
     )
 
-    # One that is broken off leaves that to the next, also to one that goes back.
+    # An interrupted update leaves this step to the next update, even if that is a rollback.
     xenapi.host.disable(home, True)
     xenapi.host.add_to_other_config(home, EVACUATED_FOR_UPDATE.key, "")
     update(PRODUCT["vmpool"])
@@ -208,7 +208,9 @@ def test_a_machine_that_cannot_install_the_package_stops_the_update_which_says_w
 
     def fail() -> None:
         """Answer like the machine whose turn it is."""
-        order = until(lambda: store.read().installation.machine, what="it is told")
+        order = until(
+            lambda: store.read().installation.machine, what="a machine is ordered to install"
+        )
         assert xenapi.VM.get_resident_on(vm) != home.host
         assert store.read().member(order) == store.read().member(f"m{home.address.split('.')[-1]}")
         failed = replace(store.read().installation, problem="no space")
@@ -229,7 +231,7 @@ def test_a_machine_that_cannot_install_the_package_stops_the_update_which_says_w
 
 
 def plan_of(root: Path, addresses: list[str]) -> PlanStore:
-    """What a master keeps of a pool with machines at these addresses."""
+    """Store a master's plan of a pool with machines at these addresses."""
     machines = [Machine(name=f"m{each.split('.')[-1]}", address=each) for each in addresses]
     plan = replace(new_plan("test", 1), machines=machines)
     (root / PLAN).parent.mkdir(parents=True)

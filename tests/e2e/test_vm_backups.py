@@ -364,7 +364,7 @@ def test_the_pool_backs_up_vms_itself_and_continues_when_its_master_has_died(
     why = "Backups: the share does not respond"
     xenapi.message.create("VM_BACKUP_FAILED", 3, "Pool", xenapi.pool.get_uuid(own), why)
     task = xenapi.Async.VM_backup.run([])
-    until(xenapi.VM_backup.get_all, what="the first backup is made")
+    until(xenapi.VM_backup.get_all, what="the first backup exists")
 
     pool.kill("master")
 
@@ -381,7 +381,7 @@ def test_the_pool_backs_up_vms_itself_and_continues_when_its_master_has_died(
         again = "Backups: backups succeed again"
         until(
             lambda: any(text.startswith(again) for text in messages(after, "VM_BACKED_UP")),
-            what="people hear that they need not care any more",
+            what="an alert reports that backups succeed again",
         )
         restored = after.VM_backup.restore(after.VM_backup.get_by_name_label("kept")[0])
         assert get(pool, vdi=disk_of(after, restored)) == (200, CONTENT.ljust(SIZE, b"\0"))
@@ -401,12 +401,14 @@ def test_the_queue_shows_what_waits_and_a_backup_that_is_cancelled_there_ends(
         first, second = (xenapi.Async.VM_backup.run([vm]) for _ in range(2))
         until(
             lambda: [[x["name"], x["status"]] for x in xenapi.task.get_work()] == expected,
-            what="the folder is scanned",
+            what="the job queue has the expected jobs",
         )
         assert "waiting" in vmpool(pool, "task", "queue").stdout
         xenapi.task.cancel(first)
-        until(lambda: xenapi.task.get_status(first) == "cancelled", what="it is cancelled")
-    until(lambda: not xenapi.task.get_work(), what="the second has had its turn")
+        until(
+            lambda: xenapi.task.get_status(first) == "cancelled", what="the first task is cancelled"
+        )
+    until(lambda: not xenapi.task.get_work(), what="the second job has finished")
     assert (xenapi.task.get_status(second), len(store.backups())) == ("success", 1)
     xenapi.pool.set_backup_schedule(own, {})
 

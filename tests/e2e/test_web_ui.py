@@ -34,21 +34,22 @@ from vmpool.backup.store.directory import Store
 pytestmark = needs_browser
 
 GIB: Final = 1 << 30
-# How many colours the first drawing on the page has.
+# Counts the colours of the first canvas on the page.
 COLOURS: Final = """() => {
     const canvas = document.querySelector("canvas");
     const pixels = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
     return new Set(new Uint32Array(pixels.data.buffer)).size;
 }"""
 
-# How many pixels of a screen of text are lit.
+# Counts the lit pixels of a text console.
 LIT: Final = """() => {
     const canvas = document.querySelector(".console canvas");
     const pixels = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
     return new Uint32Array(pixels.data.buffer).filter((pixel, _, [first]) => pixel !== first).length;
 }"""
 CURSOR_PIXELS: Final = 8 * 16
-# Ctrl and Alt as Firefox and WebKit tell of them on Linux: a key that goes up counts as held still.
+# Sends Ctrl and Alt as Firefox and WebKit report them on Linux: a key that is being released still
+# counts as pressed.
 LEAVE: Final = """element => {
     const down = [["keydown", "Control", 1, 0], ["keydown", "Alt", 1, 1]];
     const up = [["keyup", "Alt", 1, 1], ["keyup", "Control", 1, 0]];
@@ -56,11 +57,12 @@ LEAVE: Final = """element => {
         element.dispatchEvent(new KeyboardEvent(name, { key, ctrlKey, altKey, bubbles: true }));
 }"""
 
-# What is wider than its place: the page itself, or what stands in front of it on a phone.
+# Lists the elements that overflow horizontally: the page itself, or a panel that covers it on a
+# phone.
 TOO_WIDE: Final = """() => [document.documentElement, ...document.querySelectorAll("aside, main, dialog")]
     .filter((element) => element.scrollWidth > element.clientWidth).map((element) => element.localName)"""
-# What opens each view, and what is there once all of it is shown. Each is reached from the one
-# before.
+# The control that opens each view, and a selector that matches once the view is complete. Each view
+# is reached from the previous one.
 VIEWS: Final = (
     ("button", "Replicate to host", "[aria-label='Replication of read aloud']"),
     ("link", "History", ".event-list li"),
@@ -94,14 +96,14 @@ def test_a_vm_is_migrated_and_shut_down_by_dragging_it(
     shown.drag_to(region(page, "Host host2"))
 
     region(page, "Host host2").get_by_role("link", name="dragged").wait_for()
-    until(lambda: xenapi.VM.get_resident_on(vm) == hosts["host2"], what="it runs on host2")
+    until(lambda: xenapi.VM.get_resident_on(vm) == hosts["host2"], what="the VM runs on host2")
 
     region(page, "Host host2").get_by_role("link", name="dragged").hover()
     page.mouse.down()
     region(page, "Host host1").hover()
     region(page, "Not running").hover()  # which may appear only now
     page.mouse.up()
-    until(lambda: xenapi.VM.get_power_state(vm) == "Halted", what="it is shut down")
+    until(lambda: xenapi.VM.get_power_state(vm) == "Halted", what="the VM is halted")
 
 
 def test_actions_follow_what_is_done_elsewhere(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
@@ -109,7 +111,7 @@ def test_actions_follow_what_is_done_elsewhere(page: Any, xenapi: Any, make_vm: 
     region(page, "Not running").get_by_role("link", name="followed").click()
     panel = page.get_by_role("complementary", name="followed")
     pause = panel.get_by_role("button", name="Pause")
-    until(panel.get_by_role("button", name="Start").is_enabled, what="the page knows all of it")
+    until(panel.get_by_role("button", name="Start").is_enabled, what="the Start button is enabled")
     assert not pause.count(), "it does not run"
 
     xenapi.VM.start(vm, False, False)
@@ -117,7 +119,7 @@ def test_actions_follow_what_is_done_elsewhere(page: Any, xenapi: Any, make_vm: 
     panel.get_by_role("button", name="Shut down").wait_for()
     panel.get_by_role("button", name="More").click()
     pause.click()  # waits until it is enabled
-    until(lambda: xenapi.VM.get_power_state(vm) == "Paused", what="it is paused")
+    until(lambda: xenapi.VM.get_power_state(vm) == "Paused", what="the VM is paused")
 
 
 def test_going_back_closes_the_open_dialog(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
@@ -169,15 +171,15 @@ def test_the_keyboard_of_a_phone_types_to_a_screen(
         page.get_by_role("button", name="Graphical", exact=True).click()
         page.get_by_role("button", name="Keyboard").click()
         page.get_by_text("Press Ctrl+Alt to release").wait_for()  # which is open, then
-        until(lambda: page.evaluate(LIT) > CURSOR_PIXELS, what="somebody can log in")
+        until(lambda: page.evaluate(LIT) > CURSOR_PIXELS, what="the console shows the login prompt")
         before = page.evaluate(LIT)
 
         page.keyboard.type("Ada")
-        until(lambda: page.evaluate(LIT) > before, what="the name is there")
+        until(lambda: page.evaluate(LIT) > before, what="the console shows the typed name")
         for _ in "Ada":
             page.keyboard.press("Backspace")
 
-        until(lambda: page.evaluate(LIT) == before, what="it is gone")
+        until(lambda: page.evaluate(LIT) == before, what="the typed name is erased")
 
 
 @pytest.mark.skipif(
@@ -188,20 +190,20 @@ def test_an_arrow_key_in_the_list_of_hosts_migrates_nothing_before_one_is_chosen
 ) -> None:
     vm = make_vm("arrowed")
     xenapi.VM.start_on(vm, hosts["host1"], False, False)
-    # Not among those that do not run, from where it may be taken before the key is down.
+    # Do not use the link under "Not running", which may be removed before the key is pressed.
     region(page, "Host host1").get_by_role("link", name="arrowed").press("Enter")
 
-    # Before the page knows that it runs, the list takes no keys.
+    # The list ignores keys until the web UI knows that the VM is running.
     ways = page.get_by_label("Migrate to host")
-    until(ways.is_enabled, what="it can migrate")
-    # In a closed list, browsers would choose host2 by that.
+    until(ways.is_enabled, what="the VM can migrate")
+    # In a closed list, browsers would select host2 on this key press.
     ways.press("ArrowDown")
     if BROWSER == "webkit":
         page.keyboard.press("Space")  # there, the page cannot open it
     page.keyboard.press("End")
     page.keyboard.press("Enter")
 
-    until(lambda: xenapi.VM.get_resident_on(vm) == hosts["host3"], what="it is on host3")
+    until(lambda: xenapi.VM.get_resident_on(vm) == hosts["host3"], what="the VM runs on host3")
     assert len(xenapi.event.get_log({"ref": vm, "type": "VmMigrated"})) == 1
 
 
@@ -224,7 +226,7 @@ def test_a_vm_goes_back_to_a_snapshot(page: Any, xenapi: Any, make_vm: MakeVm) -
 
     page.get_by_role("link", name="Overview").click()
     page.get_by_text("a mistake").wait_for(state="detached")
-    until(lambda: xenapi.VM.get_power_state(vm) == "Running", what="it runs again")
+    until(lambda: xenapi.VM.get_power_state(vm) == "Running", what="the VM runs again")
     for snapshot in xenapi.VM.get_snapshots(vm):
         xenapi.VM.destroy(snapshot)
 
@@ -260,10 +262,10 @@ def test_a_disk_is_enlarged_where_its_storage_is_shown(page: Any, xenapi: Any) -
     page.get_by_label("New size (GiB)").fill("3")
     page.get_by_role("dialog").get_by_role("button", name="Resize").click()
 
-    until(lambda: int(xenapi.VDI.get_virtual_size(disk)) == 3 * GIB, what="it has 3 GiB")
+    until(lambda: int(xenapi.VDI.get_virtual_size(disk)) == 3 * GIB, what="the disk has 3 GiB")
     page.get_by_role("button", name="Delete small").click()
     page.get_by_role("dialog").get_by_role("button", name="Delete").click()
-    until(lambda: disk not in xenapi.VDI.get_all(), what="it is deleted")
+    until(lambda: disk not in xenapi.VDI.get_all(), what="the disk is deleted")
 
 
 @pytest.mark.parametrize(("name", "sr"), [("tiny.iso", ""), ("kept.iso", "ISO library")])
@@ -283,9 +285,9 @@ def test_a_vm_can_be_installed_from_an_iso_dropped_on_the_web_ui(
     if sr:
         form.get_by_label("Destination").select_option(sr)
     form.dispatch_event("drop", {"dataTransfer": dropped})
-    until(lambda: xenapi.VDI.get_by_name_label(name), what="the disk is there")
+    until(lambda: xenapi.VDI.get_by_name_label(name), what="the disk exists")
     (disk,) = xenapi.VDI.get_by_name_label(name)
-    until(lambda: not xenapi.VDI.get_missing(disk), what="it has its content")
+    until(lambda: not xenapi.VDI.get_missing(disk), what="the disk's content is uploaded")
 
     page.get_by_role("button", name="New VM").click()
     page.get_by_label("Name", exact=True).fill("from the dropped")
@@ -299,7 +301,7 @@ def test_a_vm_can_be_installed_from_an_iso_dropped_on_the_web_ui(
     drives = [vbd for vbd in xenapi.VM.get_VBDs(vm) if xenapi.VBD.get_type(vbd) == "CD"]
     assert [xenapi.VBD.get_VDI(drive) for drive in drives] == [disk]
     assert sr in {"", xenapi.SR.get_name_label(xenapi.VDI.get_SR(disk))}
-    until(lambda: xenapi.VM.get_power_state(vm) == "Running", what="it runs")
+    until(lambda: xenapi.VM.get_power_state(vm) == "Running", what="the VM runs")
     xenapi.VM.hard_shutdown(vm)
     xenapi.VM.destroy(vm)
 
@@ -344,7 +346,8 @@ def test_a_webhook_for_alerts_is_tried_and_its_address_stays_out_of_the_log(
     alerts.get_by_label("Webhook").fill("http://127.0.0.1:7464/hidden")
     alerts.get_by_role("button", name="Save and send test").click()
 
-    # Nothing here could receive it: the masters' own network is not open to whoever may set this.
+    # The webhook cannot be received here, because users who may set it must not reach the masters'
+    # own network.
     alerts.get_by_text("webhook: 127.0.0.1 belongs to this pool").wait_for()
     (pool,) = xenapi.pool.get_all()
     log = str(xenapi.event.get_log({"ref": pool, "type": "MapKeySet", "bookkeeping": "true"}))
@@ -371,7 +374,7 @@ def test_a_setting_of_the_pool_is_changed_by_its_name_and_a_wrong_one_refused(
     (pool,) = xenapi.pool.get_all()
     until(
         lambda: xenapi.pool.get_other_config(pool).get("return-after-s") == "60",
-        what="the setting of the pool",
+        what="the pool setting is saved",
     )
 
 
@@ -459,7 +462,7 @@ def test_a_vm_is_protected_and_high_availability_turned_on(
     page.get_by_role("button", name="Edit").click()
     page.get_by_label("Protect with high availability").check()
     page.get_by_role("button", name="Save").click()
-    until(lambda: xenapi.VM.get_ha_restart_priority(vm) == "restart", what="it is protected")
+    until(lambda: xenapi.VM.get_ha_restart_priority(vm) == "restart", what="the VM is protected")
     (pool,) = xenapi.pool.get_all()
 
     page.get_by_role("link", name="Pool", exact=True).click()
@@ -469,11 +472,11 @@ def test_a_vm_is_protected_and_high_availability_turned_on(
     turn_off.wait_for()
     assert xenapi.pool.get_ha_enabled(pool)
     failures = xenapi.pool.get_ha_host_failures_to_tolerate
-    until(lambda: failures(pool) == "1", what="room is kept for one host")
+    until(lambda: failures(pool) == "1", what="the pool tolerates one host failure")
     turn_off.click()
     page.get_by_role("dialog").get_by_text("No running VM is protected").wait_for()
     page.get_by_role("dialog").get_by_role("button", name="Disable").click()
-    until(lambda: not xenapi.pool.get_ha_enabled(pool), what="it is off again")
+    until(lambda: not xenapi.pool.get_ha_enabled(pool), what="HA is disabled again")
     xenapi.pool.set_ha_host_failures_to_tolerate(pool, "0")
 
 
@@ -501,7 +504,8 @@ def test_replication_to_another_host_is_enabled_changed_and_disabled(
     changed = xenapi.VM.get_replication(vm)
     assert (changed["sr"], changed["every"], changed["max_loss"]) == (order["sr"], "300", "600")
     until(
-        lambda: xenapi.VM.get_replication(vm)["is_as_ordered"] == "true", what="it is copied anew"
+        lambda: xenapi.VM.get_replication(vm)["is_as_ordered"] == "true",
+        what="the replication matches its new settings",
     )
 
     page.get_by_role("button", name="Edit replication").click()
@@ -517,7 +521,7 @@ def test_replication_to_another_host_is_enabled_changed_and_disabled(
             xenapi.VDI.destroy(disk)
         return disk not in xenapi.VDI.get_all()
 
-    until(is_deleted, what="its disk is deleted")
+    until(is_deleted, what="the replica's disk is deleted")
 
 
 def test_a_schedule_asks_before_it_prunes_the_backups_in_a_new_target(
@@ -537,7 +541,10 @@ def test_a_schedule_asks_before_it_prunes_the_backups_in_a_new_target(
         page.get_by_role("dialog").get_by_text("delete 2 of the 3 backups").wait_for()
         assert xenapi.pool.get_backup_schedule(pool)["time"] == ""
         page.get_by_role("button", name="Apply and delete").click()
-        until(lambda: xenapi.pool.get_backup_schedule(pool)["time"], what="it has its time")
+        until(
+            lambda: xenapi.pool.get_backup_schedule(pool)["time"],
+            what="the backup schedule has a time",
+        )
     finally:
         xenapi.pool.set_backup_schedule(pool, {})
 
@@ -551,24 +558,27 @@ def test_a_vm_is_backed_up_and_restored(
     form.get_by_label("NFS share").fill(str(tmp_path))
     form.get_by_role("button", name="Save").click()
 
-    until(lambda: any("place" in x for x in xenapi.VM.get_all_copies()), what="it is scheduled")
+    until(
+        lambda: any("place" in x for x in xenapi.VM.get_all_copies()),
+        what="the VM's backup is scheduled",
+    )
     page.get_by_role("link", name="Pool", exact=True).click()
     page.get_by_text("Backups: none yet").first.wait_for()
     assert not page.get_by_text("up to date").count(), "no VM has a restore point"
     page.get_by_role("link", name="Backups", exact=True).click()
 
-    # By keyboard from here on.
+    # The remaining steps use the keyboard.
     page.get_by_role("button", name="Back up kept").press("Enter")
     page.get_by_role("button", name="Restore kept").press("Enter")
     page.get_by_label("Name of the new VM").fill("as it was")
     page.keyboard.press("Enter")
 
-    until(lambda: xenapi.VM.get_by_name_label("as it was"), what="it is restored")
+    until(lambda: xenapi.VM.get_by_name_label("as it was"), what="the backup is restored")
     row = page.get_by_role("listitem").filter(has=page.get_by_label("Backup of kept"))
     assert "not tested" in row.inner_text()
     page.get_by_role("button", name="Pin backup of kept").press("Enter")
     page.get_by_role("button", name="Unpin backup of kept").wait_for()
-    until(lambda: not jobs_of(xenapi, "backups"), what="all is done")
+    until(lambda: not jobs_of(xenapi, "backups"), what="all backup jobs have finished")
 
     page.get_by_role("button", name="Add schedule").click()
     form.get_by_label("Name").fill("databases")
@@ -576,13 +586,13 @@ def test_a_vm_is_backed_up_and_restored(
     form.locator("[name=every_hours]").select_option("1 hour")
     form.get_by_role("button", name="Save").click()
     page.get_by_role("button", name="Back up now databases").click()
-    until(lambda: len(xenapi.VM_backup.get_all()) > 1, what="it is backed up there, too")
-    until(lambda: not jobs_of(xenapi, "backups"), what="all is done")
+    until(lambda: len(xenapi.VM_backup.get_all()) > 1, what="the VM has a second backup")
+    until(lambda: not jobs_of(xenapi, "backups"), what="all backup jobs have finished")
     for name in ("Edit databases", "Edit"):
         page.get_by_role("button", name=name, exact=True).click()
         page.get_by_role("button", name="Delete schedule").click()
         page.get_by_role("dialog").get_by_role("button", name="Delete schedule").click()
-    until(lambda: not xenapi.VM_backup.get_all(), what="the pool makes no more backups")
+    until(lambda: not xenapi.VM_backup.get_all(), what="the pool has stopped making backups")
 
 
 def test_a_task_is_cancelled(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
@@ -624,8 +634,8 @@ def test_logging_in_at_a_provider_returns_to_the_open_view(
     browser: Any, simulated_pool: RunningPool, make_vm: MakeVm
 ) -> None:
     make_vm("awaited")
-    # The provider's part is in tests/integration/http/test_oidc.py; this is what its last step
-    # answers.
+    # tests/integration/http/test_oidc.py covers the provider. This is the response to its last
+    # step.
     done = session_handoff_page(simulated_pool.log_in())
     context = new_context(browser)
     page = context.new_page()
@@ -678,7 +688,7 @@ def test_a_vm_is_made_changed_cloned_and_deleted(page: Any, xenapi: Any) -> None
     panel.get_by_label("Tags").fill("new, small")
     panel.get_by_role("button", name="Save").click()
     panel.get_by_role("link", name="small", exact=True).wait_for()
-    until(lambda: xenapi.VM.get_VCPUs_max(vm) == "3", what="it has its CPUs")
+    until(lambda: xenapi.VM.get_VCPUs_max(vm) == "3", what="the VM has three CPUs")
 
     panel.get_by_role("button", name="More").click()
     panel.get_by_role("button", name="Clone").click()
@@ -690,7 +700,7 @@ def test_a_vm_is_made_changed_cloned_and_deleted(page: Any, xenapi: Any) -> None
         shown.get_by_role("button", name="Delete").click()
         page.get_by_role("dialog").get_by_role("button", name="Delete").click()
         page.get_by_role("link", name=name).wait_for(state="detached")
-    until(lambda: disk not in xenapi.VDI.get_all(), what="its disk is gone too")
+    until(lambda: disk not in xenapi.VDI.get_all(), what="the VM's disk is deleted too")
 
 
 def test_the_web_ui_shows_the_pool_as_it_was(
@@ -749,11 +759,11 @@ def test_a_host_shows_where_its_vms_would_go(
     page.get_by_role("button", name="Evacuate…").click()
     page.get_by_role("button", name="Evacuate now").click()
 
-    until(lambda: xenapi.VM.get_resident_on(vm) != hosts["host3"], what="it has moved")
+    until(lambda: xenapi.VM.get_resident_on(vm) != hosts["host3"], what="the VM has left host3")
     page.get_by_text("It is disabled and accepts no new VMs since").click()
     page.get_by_text("Enable it when the maintenance is finished").wait_for()
     page.get_by_role("button", name="Enable", exact=True).click()
-    until(lambda: xenapi.host.get_enabled(hosts["host3"]), what="it takes VMs again")
+    until(lambda: xenapi.host.get_enabled(hosts["host3"]), what="host3 is enabled again")
 
 
 def test_the_effect_on_vms_is_shown_before_an_update_and_before_a_host_is_removed(
@@ -839,7 +849,7 @@ def test_the_web_ui_has_no_accessibility_barriers(page: Any, xenapi: Any, make_v
 def test_the_screen_of_a_real_guest_is_shown(browser: Any) -> None:
     if os.geteuid() != 0 or shutil.which("qemu-system-x86_64") is None:
         pytest.skip("an embedded QEMU driver needs root and qemu-system-x86_64")
-    # The path of QEMU's socket may have 107 characters.
+    # The path of QEMU's socket is limited to 107 characters.
     with (
         tempfile.TemporaryDirectory(prefix="v") as folder,
         running_pool(Path(folder), hosts=1, hypervisor="embed") as pool,
@@ -853,5 +863,7 @@ def test_the_screen_of_a_real_guest_is_shown(browser: Any) -> None:
             page.get_by_role("link", name="seen").click()
             page.get_by_role("link", name="Console").click()
             page.locator(".console canvas").wait_for()
-            until(lambda: page.evaluate(COLOURS) > 1, what="its firmware has written something")
+            until(
+                lambda: page.evaluate(COLOURS) > 1, what="the console shows the firmware's output"
+            )
         xenapi.VM.hard_shutdown(vm)

@@ -32,7 +32,7 @@ PASSWORD: Final = "correct horse"
 def colleague(
     request: pytest.FixtureRequest, browser: Any, xenapi: Any, simulated_pool: RunningPool
 ) -> Iterator[Any]:
-    """The page of somebody with a role: who may only look, unless the test says another."""
+    """The page of a user with a role, which is read-only unless the test specifies another."""
     (role,) = xenapi.role.get_by_name_label(request.param)
     user = xenapi.subject.create({"subject_identifier": "vera", "other_config": {}})
     xenapi.subject.set_password(user, PASSWORD)
@@ -43,7 +43,7 @@ def colleague(
 
 
 def introduce(here: Any, own: str, there: Any, name: str) -> None:
-    """Let the pool of one page copy VMs to that of the other."""
+    """Allow the pool of one page to replicate VMs to the pool of the other."""
     for page in (here, there):
         page.get_by_role("link", name="Pool", exact=True).click()
     there.get_by_role("button", name="Invite pool…").click()
@@ -143,7 +143,7 @@ def test_a_user_who_may_manage_vms_creates_one(
             [xenapi.VM.get_power_state(vm) for vm in xenapi.VM.get_by_name_label("hers")]
             == ["Running"]
         ),
-        what="it runs",
+        what="the VM runs",
     )
     vmpool(pool, "vm", "stop", "hers", "--force")
     vmpool(pool, "vm", "destroy", "hers", "--disks", "--yes")
@@ -157,19 +157,19 @@ def test_a_vm_fails_over_to_its_replica_on_another_host(
     vm = make_vm("spare")
     attach(xenapi, vm, new_disk(xenapi, sr=here))
     (host,) = xenapi.host.get_by_name_label(there)
-    # As if it had been reverted to an earlier copy: then all its snapshots are marked as copies
-    # are.
+    # Simulate a revert to an earlier replica, after which all snapshots of the VM are marked as
+    # replicas.
     xenapi.VM.add_to_other_config(vm, REPLICATES, "earlier")
     xenapi.VM.replicate(vm, host, "OpaqueRef:NULL", 0, 0)
-    until(lambda: xenapi.VM.get_replication(vm).get("moment"), what="there is a copy")
+    until(lambda: xenapi.VM.get_replication(vm).get("moment"), what="the VM has a replica")
     page.get_by_role("link", name="spare").click()
     page.get_by_role("button", name="Fail over to replica").click()
     page.get_by_role("dialog").get_by_role("button", name="Fail over").click()
 
-    until(lambda: xenapi.VM.get_resident_on(vm) == host, what="it runs there")
+    until(lambda: xenapi.VM.get_resident_on(vm) == host, what="the VM runs on the replica's host")
     xenapi.VM.hard_shutdown(vm)
     xenapi.VM.stop_replication(vm, True)
-    until(lambda: not xenapi.VM.get_replication(vm), what="no copies are made any more")
+    until(lambda: not xenapi.VM.get_replication(vm), what="the replication has stopped")
     for snapshot in xenapi.VM.get_snapshots(vm):
         vmpool(pool, "vm", "destroy", xenapi.VM.get_uuid(snapshot), "--disks", "--yes")
     vmpool(pool, "vm", "destroy", "spare", "--disks", "--yes")
@@ -231,7 +231,7 @@ def test_one_more_machine_is_added(page: Any, xenapi: Any) -> None:
     assert command == "sudo vmpool pool join 10.0.0.1/0f/token-1"
     dialog.get_by_role("button", name="Done").click()
 
-    # As vmpool-machine does for one that has joined.
+    # Create the host as vmpool-machine does for a machine that has joined.
     host = xenapi.host.create(str(uuid4()), "newcomer", "", "newcomer", "192.0.2.9")
     region(page, "Host newcomer").get_by_text("joining").wait_for()
 
@@ -248,7 +248,7 @@ def test_a_disk_that_a_vm_has_lost_is_attached_to_another(
     page.get_by_role("link", name="heir").click()
     page.get_by_role("link", name="Devices", exact=True).click()
     page.get_by_label("Attach disk").select_option("heirloom")
-    until(lambda: len(xenapi.VM.get_VBDs(vm)) == 1, what="the VM has it")
+    until(lambda: len(xenapi.VM.get_VBDs(vm)) == 1, what="the VM has the disk")
     xenapi.VM.destroy(vm)
     xenapi.VDI.destroy(disk)
 

@@ -72,12 +72,12 @@ def test_a_vm_gets_a_tag_a_disk_and_an_interface(page: Any, xenapi: Any, make_vm
     region(page, "Not running").get_by_role("link", name="equipped").click()
     page.get_by_label("New tag").fill("web")
     page.get_by_label("New tag").press("Enter")
-    until(lambda: xenapi.VM.get_tags(vm) == ["web"], what="it has its tag")
+    until(lambda: xenapi.VM.get_tags(vm) == ["web"], what="the VM has the tag")
 
     page.get_by_role("link", name="Devices").click()
     until(
         page.get_by_label("Network for new interface").input_value,
-        what="the page knows the networks",
+        what="the web UI has loaded the networks",
     )
     page.get_by_role("button", name="Add disk").click()
     page.get_by_role("button", name="Remove equipped disk").wait_for()
@@ -87,5 +87,5 @@ def test_a_vm_gets_a_tag_a_disk_and_an_interface(page: Any, xenapi: Any, make_vm
     (vbd,) = xenapi.VM.get_VBDs(vm)
     sr = xenapi.VDI.get_SR(xenapi.VBD.get_VDI(vbd))
     page.goto(f"{page.url.partition('#')[0]}#sr={xenapi.SR.get_uuid(sr)}&tab=usage")
-    # An empty disk takes no room.
+    # An empty disk uses no space.
     region(page, "Storage usage").get_by_text("No space is in use.").wait_for()

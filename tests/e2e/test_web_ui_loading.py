@@ -97,7 +97,7 @@ def test_a_vm_is_dragged_before_its_allowed_operations_are_loaded(
         shown = region(page, "Not running").get_by_role("link", name="early")
         shown.drag_to(region(page, "Host host2"))
 
-        until(lambda: xenapi.VM.get_resident_on(vm) == hosts["host2"], what="it runs there")
+        until(lambda: xenapi.VM.get_resident_on(vm) == hosts["host2"], what="the VM runs on host2")
 
 
 def test_a_request_made_while_the_master_dies_is_executed_once(
@@ -120,10 +120,12 @@ def test_a_request_made_while_the_master_dies_is_executed_once(
         page.get_by_role("button", name="More").click()
         snapshot.wait_for()
         page.route("**/jsonrpc", lose_answer)
-        with page.expect_event("requestfailed"):  # Playwright answers only while it is waited for
+        with page.expect_event(
+            "requestfailed"
+        ):  # Playwright handles events only during its own waits
             snapshot.click()
 
-        until(lambda: xenapi.VM.get_snapshots(vm), what="there is a snapshot")
+        until(lambda: xenapi.VM.get_snapshots(vm), what="the VM has a snapshot")
         page.get_by_role("link", name="Snapshots").click()
         page.get_by_role("button", name="Revert to").wait_for()
         page.wait_for_timeout(1_000)  # for another one
@@ -154,7 +156,7 @@ def test_leaving_while_a_vm_is_created_needs_confirmation(page: Any) -> None:
 def test_leaving_while_all_machines_are_shut_down_needs_confirmation(
     page: Any, xenapi: Any, make_vm: MakeVm
 ) -> None:
-    """Without the page, the machines would stay on after their VMs."""
+    """If the web UI is closed, the machines stay on after their VMs have stopped."""
     xenapi.VM.start(make_vm("going off"), False, False)
     page.route(
         "**/jsonrpc",

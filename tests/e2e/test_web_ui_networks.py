@@ -44,8 +44,8 @@ def test_a_call_whose_response_is_lost_runs_once_and_its_result_is_shown(
     form.get_by_label("Type").select_option("host")
     form.get_by_role("button", name="Add").click()
 
-    # The form is empty again once the page knows that it is done.
-    until(lambda: not form.get_by_label("New network").input_value(), what="it is done")
+    # The form is cleared once the web UI knows that the network was created.
+    until(lambda: not form.get_by_label("New network").input_value(), what="the form is cleared")
     assert lost
     (network,) = xenapi.network.get_by_name_label("between guests")
     xenapi.network.destroy(network)
@@ -89,5 +89,5 @@ def test_a_bond_is_added_on_all_hosts_and_leaves_nothing_when_it_is_deleted(
     bonded.get_by_role("button", name="Delete network bonded").click()
     page.get_by_role("dialog").get_by_role("button", name="Delete").click()
 
-    until(lambda: len(xenapi.PIF.get_all()) == before, what="its interfaces are free again")
+    until(lambda: len(xenapi.PIF.get_all()) == before, what="the number of PIFs is as before")
     assert xenapi.Bond.get_all() == []

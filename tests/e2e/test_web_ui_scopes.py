@@ -35,7 +35,7 @@ def test_a_user_has_the_vms_that_an_administrator_gives_and_no_others(
             assert "payroll" not in open_view(hers, view).first.inner_text()
         hers.get_by_role("link", name="shop-web").first.click()
         hers.get_by_role("complementary").get_by_role("button", name="Start", exact=True).click()
-        until(lambda: xenapi.VM.get_power_state(web) == "Running", what="it runs")
+        until(lambda: xenapi.VM.get_power_state(web) == "Running", what="the VM runs")
 
         hers.get_by_role("button", name="New VM").click()
         dialog = hers.get_by_role("dialog")

@@ -88,7 +88,8 @@ def test_incremental_backups_follow_on_each_other_in_a_replica(
     orchestra.put("/import_raw_vdi/", difference, format="vhd", vdi=copy)
     assert get(pool, vdi=copy) == (200, LATER.ljust(SIZE, b"\0"))
 
-    # Where it can, it reads these blocks by NBD instead. There may be more than have changed.
+    # Where possible, Xen Orchestra reads these blocks over NBD instead. The list may include
+    # unchanged blocks.
     assert (listed := orchestra.changed_blocks(first, second)) >= {*changed}
     assert {**whole, **orchestra.read(second, listed)} == {**whole, **changed}
 
@@ -193,7 +194,7 @@ def test_it_restarts_a_host_s_agent_under_the_guests(xenapi: Any, make_vm: Any) 
     xenapi.host.restart_agent(host)
     until(
         lambda: started_at() > before and xenapi.host.get_enabled(host),
-        what="it is there again, as Xen Orchestra looks for it",
+        what="the host has restarted and is enabled, which Xen Orchestra waits for",
         timeout_s=60.0,
     )
     assert xenapi.VM.get_power_state(vm) == "Running"

@@ -74,7 +74,7 @@ def define_anything(chance: random.Random) -> None:
 
 
 def adopt_anything(chance: random.Random) -> None:
-    """Give a domain the hardware of somebody's choice: it gets no file of the host, and no program."""
+    """Adopt a domain with arbitrary hardware, which must get no file or executable of the host."""
     hardware = tostring(_element(chance, "domain", 0), encoding="unicode")
     if chance.random() < 0.2:
         hardware = damaged(chance, hardware.encode()).decode(errors="replace")

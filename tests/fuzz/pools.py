@@ -77,7 +77,7 @@ LARGEST: Final = tuple(
 )
 # Nearly fills an object.
 MUCH: Final = {"x": "x" * (OBJECT_BYTES_MAX - 8_000)}
-# They wait by themselves, or end what the next input needs.
+# These methods block, or end the session that the next input needs.
 LEFT_OUT: Final = ("event.from", "event.next", "session.logout", "session.login_with_password")
 
 

@@ -59,7 +59,10 @@ class AskedHost:
         return {name: int(url.rpartition(":")[2]) for name, url in urls.items()} | {"nbd": port}
 
     def send_anything(self, chance: random.Random) -> None:
-        """Send something to one of the ports: the connection ends, and the server goes on."""
+        """Send arbitrary data to a port.
+
+        The connection must end, and the server must keep running.
+        """
         name = chance.choice(("stream", "peers", "nbd"))
         data = getattr(self, f"_for_{name}")(chance)
         if chance.random() < 0.4:

@@ -34,8 +34,7 @@ from tests.support.spec import bind
 from vmpool.simulator.clients.client import NEW_VM
 
 ROOT: Final = Path(__file__).parents[2]
-# To somebody who takes these as they are, the marked part is a line, command, option, path or
-# member of its own.
+# Without escaping, the marked part becomes a separate line, command, option, path or member.
 HOSTILE: Final = (
     "a;evil>f;",
     "$(evil)",

@@ -22,7 +22,7 @@ from shared.protocol.messages import CommandBatch, HostCommand, LeaseReply, Repo
 from tests.fuzz.inputs import damaged, text, value_of
 from tests.support.http import TIMEOUT_S, FakeApi, raw, serving
 
-# Whoever sends less than announced, or waits for more, is not waited for.
+# Short timeouts for clients that send less than they announced, or that wait for more.
 LIMITS: Final = HttpLimits(request_read_timeout_s=0.02, idle_timeout_s=0.02)
 CALL: Final = (
     b"<?xml version='1.0'?><methodCall><methodName>VM.get_all</methodName><params><param><value><string>OpaqueRef:1"

@@ -382,7 +382,7 @@ def _migrate(
 
 
 def exits(host: Hypervisor, vm_uuid: str, change: says.DomainChange) -> None:
-    """A guest ends, or reboots, by itself."""
+    """Make a guest exit or reboot on its own."""
     domain = host.domains[vm_uuid]
     if change is says.DomainChange.POWERED_OFF:
         host.domains[vm_uuid] = replace(domain, state=DomainState.SHUTOFF, domid=-1)

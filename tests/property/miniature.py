@@ -41,7 +41,7 @@ MEMORY: Final = 4 * GIB
 
 
 class PoolInMiniature(RuleBasedStateMachine):
-    """A pool of three hosts, with all that it needs to go on."""
+    """A pool of three hosts, with everything that it needs to make progress."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -124,7 +124,10 @@ def test_the_bound_of_large_pools_never_promises_what_a_full_play_would_not(
 
 @given(layout=layouts())
 def test_the_planner_is_exact_for_one_failure(layout: Layout) -> None:
-    """As long as nobody is homeless: where they go is a choice, and others may have left a plan."""
+    """This holds only if all VMs are placed.
+
+    Otherwise a different placement might have allowed a plan.
+    """
     if layout.unplaced or not any(layout.guests.values()):
         return
     expected = len(layout.guests) > 1 and bears_all_at_once(layout, 1)

@@ -86,7 +86,7 @@ class World:
         self.check()
 
     def look(self) -> None:
-        """The leader goes on with reverts whose VM is shut down."""
+        """Let the leader continue the reverts whose VMs are shut down."""
         if events := decide_reverts(self.pool, self.example.next_context("revert")):
             self.example.record(events, MASTER)
 

@@ -139,7 +139,10 @@ class Lists(RuleBasedStateMachine):
 
     @rule()
     def change_leader(self) -> None:
-        """What the old one has not written is lost, and it may go on granting leases."""
+        """Change the leader.
+
+        The old leader's unwritten events are lost, and it may continue to grant leases.
+        """
         self.writer.fall_behind()
         self.lead(self.writer.term + 1)
 

@@ -168,7 +168,7 @@ class WholePool:
         return [*self.cluster.internal_errors, *begun]
 
     def recovered(self, look: Callable[[], list[str]]) -> list[str]:
-        """Return what `look` finds wrong once it had the time to come right by itself."""
+        """Return the problems that `look` still finds after the time allowed for recovery."""
         deadline = self.loop.time() + RECOVER_S_MAX
         while (wrong := look()) and self.loop.time() < deadline:
             self.wait(1.0)

@@ -25,7 +25,10 @@ TURNS_S_MAX: Final = 60
 
 @dataclass(slots=True)
 class Link:
-    """What is between the pools: it breaks after so many calls, of which the last is `heard`, and stays so until mended."""
+    """The network link between the pools, which fails after a number of calls.
+
+    `is_heard` says whether the last call arrives. The link stays down until it is repaired.
+    """
 
     calls_left: int | None = None
     is_heard: bool = False
@@ -109,7 +112,7 @@ class Onlooker(SitesClient):
     """Sees a pool as it is, also while its masters take turns."""
 
     def call(self, method: str, *parameters: Any) -> Any:
-        """Return the answer of whoever leads next."""
+        """Return the response of the next leader, retrying while the pool is unreachable."""
         for _ in range(TURNS_S_MAX):
             try:
                 return super().call(method, *parameters)

@@ -29,7 +29,7 @@ def test_protected_vms_run_again_exactly_once(seed: int) -> None:
 
 @pytest.mark.skipif(ONE is not None, reason="another seed is wanted")
 def test_start_whose_response_was_lost_is_not_repeated() -> None:
-    # Its host loses power during two starts; a guest that had run and ended was built anew.
+    # Its host loses power during two starts. A guest that had run and exited used to be recreated.
     outcome = simulate(10_118, SimulationConfig(is_protected=True))
     assert not outcome.violations, str(outcome)
 

@@ -60,7 +60,7 @@ async def test_a_guest_with_a_full_disk_pauses_and_resumes_when_there_is_space(
         assert goes_on.observation.state is DomainState.RUNNING
         assert goes_on.observation.disk_error == ""
 
-        # One that somebody has paused is not let go on.
+        # A guest that a user has paused is not resumed.
         await hypervisor.pause(wanted.vm_uuid, 1)
         seen = await hypervisor.observe(wanted.vm_uuid)
         assert seen is not None

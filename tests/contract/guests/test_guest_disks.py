@@ -22,7 +22,7 @@ from tests.contract.storage.test_storage_contract import (
 
 
 def writes(path: Path) -> bool:
-    """Whether somebody else could write to the image now."""
+    """Return whether another process could write to the image now."""
     arguments = ["qemu-io", "-f", "qcow2", "-c", "write 0 4k", str(path)]
     said = subprocess.run(arguments, capture_output=True, text=True, check=False)
     assert said.returncode == 0 or "lock" in said.stderr, said.stderr

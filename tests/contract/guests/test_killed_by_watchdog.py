@@ -15,7 +15,10 @@ pytestmark = pytest.mark.libvirt
 
 
 async def killed_guest(hypervisor: Hypervisor) -> str:
-    """Start a guest, kill its process, and wait until libvirt knows; nobody listens meanwhile. Give its VM."""
+    """Start a guest, kill its process, wait until libvirt notices, and yield its VM.
+
+    No event listener runs meanwhile.
+    """
     guest = config()
     await hypervisor.start(guest, paused=False)
     os.kill(find_guests()[guest.vm_uuid], signal.SIGKILL)

@@ -58,7 +58,7 @@ async def seen(bridge: str, port: int, mac: str = MAC) -> PortProbeResult:
 
 @pytest.mark.usefixtures("machine")
 async def test_an_open_port_is_detected_in_a_network_without_addresses(bridge: str) -> None:
-    # Until it knows that nobody else has its address, a guest does not answer.
+    # A guest does not respond until duplicate address detection has finished.
     while not (await seen(bridge, 22)).is_open:
         pass
     assert not (await seen(bridge, 23)).is_open
@@ -67,7 +67,7 @@ async def test_an_open_port_is_detected_in_a_network_without_addresses(bridge: s
 
 @contextmanager
 def without_ipv6(machine: tuple[str, ...], folder: Path, *, is_static: bool) -> Iterator[None]:
-    """Let the machine have IPv4 alone: an address that nobody knows, or one that it asks for."""
+    """Give the machine only IPv4, with an unknown static address or one that it requests."""
     off = "echo 1 > /proc/sys/net/ipv6/conf/eth0/disable_ipv6"
     subprocess.run((*machine, "sh", "-c", off), check=True)
     script = folder / "configure"

@@ -81,13 +81,13 @@ async def test_a_guests_tpm_state_persists_until_it_is_discarded(tmp_path: Path)
         assert kept_now
         assert not own.exists()
 
-        # A snapshot has what it holds now, and whoever reverts to that gets it back.
+        # A snapshot stores the TPM's current state, and a revert restores it.
         snapshot = config().vm_uuid
         await hypervisor.copy_vtpm(guest.vm_uuid, snapshot)
         assert await held(folder, ReadVtpm(vm_uuid=snapshot)) == kept_now
         await hypervisor.discard_vtpm(snapshot)
 
-        # It sleeps with the guest, and is there again when it wakes.
+        # The TPM is suspended with the guest, and returns when the guest resumes.
         assert swtpms(guest.vm_uuid) == 0
         seen = await hypervisor.resume(guest.vm_uuid, 2, "image")
         assert seen.state is DomainState.PAUSED

@@ -92,7 +92,7 @@ class Bench:
             await image.write(offset, os.urandom(length))
 
     async def snapshot(self) -> tuple[str, str]:
-        """Go on in an overlay; return what was before, and a snapshot of it."""
+        """Continue in a new overlay, and return the previous image and a snapshot of it."""
         below, kept = self.top, await self.image(self.top)
         self.top = await self.image(below)
         return below, kept
@@ -545,7 +545,7 @@ async def test_differences_lead_from_one_snapshot_to_the_next(tmp_path: Path) ->
 async def test_a_differencing_image_without_a_parent_changes_only_its_target_disk(
     tmp_path: Path,
 ) -> None:
-    """Xen Orchestra writes such, and knows by itself what it is a difference to."""
+    """Xen Orchestra writes such images, and tracks their parents itself."""
     bench = Bench(tmp_path)
     _, _, after = await two_snapshots(bench)
     was, block = bench.digest(after), os.urandom(2 * MIB)

@@ -82,7 +82,10 @@ def merging(chain: list[Path]) -> Iterator[None]:
             ends = {"top-node": names[2], "base-node": names[3]}
             job = {"job-id": "merge", "device": names[0], "auto-finalize": False}
             call("block-commit", **job, **ends)
-            until(lambda: call("query-jobs")[0]["status"] == "pending", what="all is copied")
+            until(
+                lambda: call("query-jobs")[0]["status"] == "pending",
+                what="the block job has copied all data",
+            )
             yield
         finally:
             qemu.kill()

@@ -138,7 +138,7 @@ async def written(place: ImageOptions, folder: Path, byte: int) -> None:
 
 @contextlib.asynccontextmanager
 async def held(image: ImageOptions, folder: Path) -> AsyncIterator[None]:
-    """Somebody has it open: he reads half of it at once, and then so slowly that he never ends."""
+    """Hold the image open in a reader that reads half of it, and then too slowly to finish."""
     await written(image, folder, 7)
     is_open = asyncio.Event()
     # It says 0 % before it opens anything.
@@ -320,7 +320,7 @@ async def test_an_agent_that_stops_leaves_the_command_to_its_successor(
         await written(await host.image(source), tmp_path, 7)
         order = host.order(source)
         making = asyncio.create_task(host.storage.create_disks((order,), calm()))
-        # The draft is there, and what is to be in it is being written.
+        # The temporary file exists, and its content is being written.
         await asyncio.sleep(0.3)
         making.cancel()
         with contextlib.suppress(asyncio.CancelledError):

@@ -23,7 +23,7 @@ from tests.support.commands import runner_on
 from tests.support.nats import state_of
 
 VM = "11111111-1111-1111-1111-111111111111"
-# Whatever waits for such a process to end by itself takes at least so long.
+# A test that waits for such a process to exit on its own takes at least this long.
 SLEEPS_S = 60
 
 
@@ -96,7 +96,7 @@ async def test_nothing_is_left_of_the_disks_where_a_script_fails(tmp_path: Path)
 
 
 def is_running(pid: str) -> bool:
-    # Whoever takes in orphans may not have looked yet.
+    # The process that adopts orphans may not have reaped it yet.
     return state_of(int(pid)) not in {"", "X", "Z"}
 
 

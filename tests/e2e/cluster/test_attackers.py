@@ -46,7 +46,7 @@ STOLEN, VICTIM = "host3", "host1"
 ANSWER_S: Final = 0.3
 LONG: Final = bytes(7_000_000)
 FLOOD_S: Final = 20.0
-# Refused, not there, or not so.
+# The HTTP statuses of a request that is refused, not found or invalid.
 REFUSED: Final = (400, 401, 403, 404, 405, 409, 411, 500)
 
 
@@ -54,11 +54,11 @@ REFUSED: Final = (400, 401, 403, 404, 405, 409, 411, 500)
 def unharmed(cluster: RunningCluster) -> Iterator[str]:
     """Run a guest during the block; all is as it was after it. Give the VM's uuid."""
     vm, uuid = running_vm(cluster, "in danger")
-    before = what_there_is(cluster)
+    before = snapshot_of_objects(cluster)
     yield uuid
     assert guests(cluster)[uuid] == 1
     assert cluster.call_with_retry(lambda x: x.VM.get_power_state(vm)) == "Running"
-    assert what_there_is(cluster) == before
+    assert snapshot_of_objects(cluster) == before
     assert_one_history(cluster)
     foreign = [
         alert
@@ -68,8 +68,8 @@ def unharmed(cluster: RunningCluster) -> Iterator[str]:
     assert foreign == []
 
 
-def what_there_is(cluster: RunningCluster) -> dict[str, Any]:
-    """Return names and settings of all that somebody could change or take away."""
+def snapshot_of_objects(cluster: RunningCluster) -> dict[str, Any]:
+    """Return the names and settings of all objects that an attacker could change or delete."""
     fields = ("uuid", "name_label", "enabled", "power_state", "resident_on", "address", "location")
 
     def read(xenapi: Any) -> dict[str, Any]:
@@ -90,13 +90,14 @@ def test_a_stolen_nats_login_reaches_neither_log_nor_hosts_nor_consoles(
     own, victim = cluster.host_uuids[STOLEN], cluster.host_uuids[VICTIM]
     with unharmed(cluster) as vm:
         answered = asyncio.run(attack(cluster, who, own, victim, vm))
-    # Requests in its name may wait for its next commands; its agent ends them when it starts again.
+    # Requests made with the stolen identity may be waiting for the host's next commands. The agent
+    # ends them when it restarts.
     cluster.parts[STOLEN].kill()
     assert answered == []
 
 
 async def attack(cluster: RunningCluster, who: str, own: str, victim: str, vm: str) -> list[str]:
-    """Send whatever could do harm; return the topics on which somebody has answered who should not."""
+    """Send every harmful message, and return the subjects that wrongly produced a response."""
     async with intruder(cluster.nats_urls[0], cluster.nats_login(who)) as client:
         for subject, data, reply, headers in attacks(own, victim, TOPICS):
             await client.publish(subject, data, reply=reply, headers=headers or None)
@@ -146,7 +147,7 @@ def test_a_flood_of_long_messages_from_a_stolen_host_harms_no_other(
     running = {running_vm(cluster, name, on=name)[1]: [name] for name in ("host1", "host2")}
     before = alerts_named(cluster, "POOL_MASTER_TRANSITION")
     asyncio.run(flood(cluster, STOLEN))
-    # Without a lease they would have been stopped.
+    # The guests would have been stopped if their hosts had lost their leases.
     assert homes(cluster) == running
     assert alerts_named(cluster, "POOL_MASTER_TRANSITION") == before
     (alert,) = alerts_named(cluster, floods.ALERT)

@@ -36,7 +36,7 @@ pytestmark = pytest.mark.nats
 
 HARM: Final = Path(__file__).parents[2] / "support" / "crash"
 
-# The leading master itself, or its nats-server while the master does this.
+# The process to kill at each moment: the leader itself, or its nats-server.
 VICTIMS: Final = ("self", "nats")
 START_MOMENTS: Final = (
     "before_append:OperationAccepted",
@@ -81,15 +81,15 @@ class Bench:
                         return float(line.split()[1]) >= 2 * len(self.hosts)
             return False
 
-        until(is_steady, what="every host has a lease of this master")
+        until(is_steady, what="every host has a lease from this master")
 
     def arm(self, moment: str, victim: str) -> None:
-        """Let the victim (`self`, or a part of the pool) die at that moment."""
+        """Arrange for the victim (`self`, or a process of the pool) to die at the given moment."""
         pid = "self" if victim == "self" else str(self.pool.pids[victim])
         self._crash_file.write_text(f"{pid} {moment}")
 
     def is_armed(self) -> bool:
-        """Whether the moment has not come."""
+        """Return whether the crash is still pending."""
         return self._crash_file.exists()
 
     def call(self, method: str, *parameters: Any) -> "Outcome":
@@ -107,7 +107,7 @@ class Bench:
             except XenAPI.Failure as failure:
                 outcome.failure = list(failure.details)
             except OSError:
-                pass  # The connection was cut: the client knows nothing.
+                pass  # The connection was cut, so the client does not know the outcome.
             except Exception as error:  # noqa: BLE001 - http.client has many names for a cut connection
                 outcome.cut = repr(error)
 
@@ -145,7 +145,7 @@ class Bench:
 
 
 class Outcome:
-    """What became of a call."""
+    """The outcome of an API call."""
 
     def __init__(self) -> None:
         self.is_acknowledged = False
@@ -197,8 +197,9 @@ def check_history(told: list[dict[str, str]], full: list[dict[str, str]]) -> Non
 
 
 def go_through(stage: Bench, vm: str, outcome: Outcome) -> dict[str, Any]:
-    until(lambda: not stage.is_armed(), what="the crash comes")
-    # The call first: while the log is away it waits, and nothing of it can be seen.
+    until(lambda: not stage.is_armed(), what="the crash occurs")
+    # Wait for the call first. While the event log is unavailable, the call blocks and has no
+    # visible effect.
     outcome.thread.join(WAIT_TIMEOUT_S)
     assert not outcome.thread.is_alive(), "a client still waits for an operation that has ended"
     record = stage.settled(vm)
@@ -262,8 +263,8 @@ def crash_agents(stage: Bench, moments: Iterable[str]) -> None:
         stage.arm(moment, "self")
         outcome = stage.call("VM.pool_migrate", vm, stage.hosts[1], {})
         record = go_through(stage, vm, outcome)
-        # An agent that died before it began to move the guest says so: the guest stays, and the
-        # caller is told.
+        # An agent that died before it began the migration reports that. The guest stays on its
+        # host, and the caller gets an error.
         assert outcome.is_acknowledged or outcome.failure[:2] == ["VM_MIGRATE_FAILED", vm]
         assert record["power_state"] == "Running"
         assert record["resident_on"] == stage.hosts[1 if outcome.is_acknowledged else 0]

@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.skipif((reason := unavailable_reason()) is not None, reason=str(reason)),
 ]
 
-# What is promised for a quiet machine may take this much longer on another.
+# The factor by which a time limit for an idle machine is extended on a busy one.
 BUSY: Final = 1.5
 # The time within which a host is declared dead by an established leader, and by a new leader that
 # first waits for its predecessor's authority to expire.
@@ -66,7 +66,7 @@ def strike(tmp_path: Path, *faults: str) -> list[dict[str, Any]]:
 def test_the_pool_recovers_from_every_kind_of_fault_in_the_documented_time(tmp_path: Path) -> None:
     killed, stopped, both, dead, frozen, cut, full = strike(tmp_path, *FAULTS)
     assert killed["leader_s"] <= 5.0 * BUSY
-    # Sooner than anybody may follow one that has only fallen silent.
+    # Faster than any master may take over from a leader that is merely unresponsive.
     assert stopped["leader_s"] < TAKEOVER_TIMEOUT_S * (1.0 - CLOCK_DRIFT_MAX)
     assert both["leader_s"] <= 12.0 * BUSY
     for row in (dead, cut):
@@ -75,6 +75,6 @@ def test_the_pool_recovers_from_every_kind_of_fault_in_the_documented_time(tmp_p
         assert row["guest_s"] <= (NEW_S if is_new else STEADY_S) * BUSY
     assert (frozen["unanswered"], frozen["hosts_lost"]) == (0, 0)
     assert full["hosts_lost"] == 0
-    # A master that its disk has ended answers who still waits, and is back: it does not hold them
-    # until it is cut.
+    # A master that exits because of its disk responds to waiting clients and restarts. It does not
+    # block them until its connections are cut.
     assert full["recovered_s"] <= 8.0 * BUSY

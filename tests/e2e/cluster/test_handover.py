@@ -13,7 +13,7 @@ from tests.support.pool import refusal, until
 pytestmark = pytest.mark.nats
 
 EXIT_BROKEN_HISTORY = 3
-# The program of a later release, as far as masters see it: it reads and writes another format.
+# Simulates the master of a later release, which reads and writes a different log format.
 NEXT_RELEASE = (
     "import pool_master.core.log.hash_chain as records;"
     "records.LOG_FORMAT += 1;"
@@ -39,15 +39,17 @@ def test_a_newer_master_writes_only_once_every_living_one_reads_it(tmp_path: Pat
         second, third = (name for name in sorted(cluster.addresses) if name != first)
         upgrade(cluster, second)
         cluster.parts[first].kill()
-        # Whoever is quicker: of the two that are left it is the old one.
+        # Regardless of which is faster, the old master of the remaining two must win.
         assert until(cluster.leader, what="the old standby leads") == third
         upgrade(cluster, first)
         newer = dict.fromkeys((first, second), str(LOG_FORMAT + 1))
-        until(lambda: followers(cluster) == newer, what="the old one knows the new ones")
+        until(
+            lambda: followers(cluster) == newer, what="the old leader knows the upgraded standbys"
+        )
         with cluster.session() as xenapi:
             assert "no other master" in refusal(xenapi.pool.step_down_master, "")[1]
         assert cluster.parts[third].stop() == 0
-        assert until(cluster.leader, what="a new one leads") in {first, second}
+        assert until(cluster.leader, what="a new leader is elected") in {first, second}
         assert cluster.call_with_retry(lambda x: x.VM.get_name_label(vm)) == "of the old release"
 
         cluster.parts[third].start()

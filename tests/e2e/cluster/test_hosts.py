@@ -39,10 +39,11 @@ def started(cluster: RunningCluster, count: int = VMS, *, is_protected: bool = F
     return uuids
 
 
-def kept_back(cluster: RunningCluster) -> tuple[str, str]:
-    """Start one more VM on host1, which cannot leave before its shutdown is cancelled; return its uuid, and that task.
+def start_blocked_vm(cluster: RunningCluster) -> tuple[str, str]:
+    """Start another VM on host1, and return its UUID and the task of its pending shutdown.
 
-    However quick the others are, or slow whoever looks at them, the host is not empty before.
+    The VM cannot migrate until that shutdown is cancelled. The host therefore stays occupied,
+    however fast the other VMs migrate and however slowly the test polls.
     """
 
     def make(xenapi: Any) -> tuple[str, str]:
@@ -56,7 +57,7 @@ def kept_back(cluster: RunningCluster) -> tuple[str, str]:
 
 
 def have_left(cluster: RunningCluster, uuids: list[str]) -> bool:
-    """Whether each of them runs on one host, which is not host1."""
+    """Return whether each of the VMs runs on exactly one host, which is not host1."""
     where = homes(cluster)
     return all(len(where.get(uuid, [])) == 1 and "host1" not in where[uuid] for uuid in uuids)
 
@@ -65,12 +66,14 @@ def have_left(cluster: RunningCluster, uuids: list[str]) -> bool:
 
 
 def test_a_new_leader_continues_where_the_old_one_was_killed(cluster: RunningCluster) -> None:
-    last, shutdown = kept_back(cluster)
+    last, shutdown = start_blocked_vm(cluster)
     uuids = [*started(cluster), last]
     host = cluster.call_with_retry(lambda x: x.host.get_by_uuid(cluster.host_uuids["host1"]))
     leader = cluster.wait_for_leader()
     task = cluster.call_with_retry(lambda x: x.Async.host.evacuate(host, NULL, 1))
-    until(lambda: any("host1" not in x for x in homes(cluster).values()), what="one has left")
+    until(
+        lambda: any("host1" not in x for x in homes(cluster).values()), what="a VM has left host1"
+    )
     cluster.parts[leader].kill()
     assert not have_left(cluster, uuids)
     cluster.call_with_retry(lambda x: x.task.cancel(shutdown))
@@ -85,18 +88,18 @@ def test_a_new_leader_continues_where_the_old_one_was_killed(cluster: RunningClu
 
 
 def test_cancelling_stops_what_has_not_begun_and_nothing_else(cluster: RunningCluster) -> None:
-    last, _ = kept_back(cluster)
+    last, _ = start_blocked_vm(cluster)
     uuids = [*started(cluster), last]
     host = cluster.call_with_retry(lambda x: x.host.get_by_uuid(cluster.host_uuids["host1"]))
     task = cluster.call_with_retry(lambda x: x.Async.host.evacuate(host, NULL, 1))
     until(
         lambda: cluster.call_with_retry(lambda x: x.task.get_progress(task)) > 0,
-        what="one has left",
+        what="the evacuation has made progress",
     )
     cluster.call_with_retry(lambda x: x.task.cancel(task))
     until(
         lambda: cluster.call_with_retry(lambda x: x.task.get_status(task)) == "cancelled",
-        what="it is cancelled",
+        what="the task is cancelled",
     )
     resident = cluster.call_with_retry(
         lambda x: [*map(x.VM.get_uuid, x.host.get_resident_VMs(host))]
@@ -116,16 +119,16 @@ def test_protected_vms_run_elsewhere_and_a_host_that_returns_keeps_no_copy(
     cluster: RunningCluster,
 ) -> None:
     uuids = started(cluster, 3, is_protected=True)
-    # Frozen, the host's guests run on until its watchdog kills them.
+    # While the agent is frozen, its guests keep running until the watchdog kills them.
     with cluster.parts["host1"].frozen():
         until(
             lambda: have_left(cluster, uuids),
             what="all protected VMs run elsewhere alone",
         )
-        until(lambda: cluster.call_with_retry(all_run), what="the pool says so too")
+        until(lambda: cluster.call_with_retry(all_run), what="the pool reports all VMs as running")
     until(lambda: cluster.call_with_retry(are_hosts_live), what="the host has come back")
-    # What it was told before comes first: once it has started this one, it has started no other
-    # again.
+    # The host executes commands in order. Once it has started this VM, it is certain that it has
+    # restarted no other.
     started(cluster, 1)
     assert have_left(cluster, uuids)
 

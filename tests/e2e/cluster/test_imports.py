@@ -90,11 +90,11 @@ def test_a_standby_redirects_clients_to_the_leader(cluster: RunningCluster) -> N
     def are_the_leaders() -> bool:
         leader = cluster.addresses[cluster.wait_for_leader()]
         paths = ("/export?uuid=x", "/import?task_id=x")
-        with suppress(*MASTER_UNAVAILABLE_ERRORS):  # the lead may be changing
+        with suppress(*MASTER_UNAVAILABLE_ERRORS):  # the leader may be changing
             return places() == {f"302 https://{leader}{path}" for path in paths}
         return False
 
-    until(are_the_leaders, what="it names the leader")
+    until(are_the_leaders, what="the pool names the leader")
 
 
 @pytest.mark.nightly

@@ -25,7 +25,7 @@ def use(pool: RunningPool) -> None:
     ("seeds", "faults"),
     [
         (2, "none"),
-        # Each real pool's log leads to other runs, which may find what nobody has seen yet.
+        # Each real pool's log produces different runs, which may find new bugs.
         pytest.param(100, "", marks=pytest.mark.nightly, id="with faults"),
     ],
 )
@@ -38,7 +38,7 @@ def test_a_simulation_continues_from_the_exported_log_of_a_real_pool(
         told = vmpool(pool, "log", "export", str(file)).stdout
         lines = [json.loads(line) for line in file.read_text().splitlines()]
         assert f"{len(lines)} records" in told or lines
-        # The master's copy follows the log after a moment.
+        # The master's log replica lags briefly behind the event log.
         copied = until(
             lambda: vmpool(pool, "log", "export", "--from-replica").stdout.splitlines()[
                 : len(lines)

@@ -94,15 +94,16 @@ def test_a_log_that_every_server_has_lost_is_restored_from_the_log_replicas(
         until(lambda: cluster.call_with_retry(are_hosts_live), what="the hosts are back")
         assert cluster.call_with_retry(lambda x: x.VM.get_power_state(vm)) in {"Running", "Halted"}
         second = create(cluster, "after")
-        # A host that was without a lease for too long is given up first, and comes back then.
+        # A host that had no lease for too long is first declared dead, and then rejoins.
         until(
             lambda: cluster.call_with_retry(lambda x: starts(x, second, host)),
-            what="its host works",
+            what="the VM starts on its host",
         )
         assert guests(cluster)[cluster.call_with_retry(lambda x: x.VM.get_uuid(second))] == 1
         assert guests(cluster)[uuid] <= 1
         assert_one_history(cluster)
-        # The bucket's revisions began anew: a term made of them alone would go back.
+        # The bucket's revisions restarted from zero, so a term derived only from them would
+        # decrease.
         assert last_copied(cluster).term > term
 
 
@@ -128,27 +129,33 @@ def forget_copy(cluster: RunningCluster, master: str) -> None:
 def test_a_second_history_is_noticed_and_the_first_one_can_be_chosen(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "c", hosts=1) as cluster:
         vm = create(cluster, "of the first history")
-        # The last to lead has all of it in its copy; who only follows may lack the last moment.
+        # The last leader's log replica is complete. A standby's replica may lack the newest
+        # records.
         cluster.parts["master3"].stop()
         cluster.parts["master2"].stop()
-        until(lambda: cluster.leader() == "master1", what="the first has all of history")
+        until(
+            lambda: cluster.leader() == "master1",
+            what="master1, which has the complete log, is the leader",
+        )
         cluster.parts["master1"].stop()
         wipe_servers(cluster)
-        # given: a master without a copy has begun a new pool on empty servers
+        # given: a master without a log replica has started a new pool on empty servers
         forget_copy(cluster, "master2")
         cluster.parts["master2"].start()
-        until(lambda: cluster.leader() == "master2", what="it leads a new pool")
+        until(lambda: cluster.leader() == "master2", what="master2 is the leader of a new pool")
         label = "of the first history"
         assert cluster.call_with_retry(lambda x: x.VM.get_by_name_label(label)) == []
-        # A shorter history would be one that has lost something. How long the first is depends on
-        # how it went.
+        # A shorter history would count as data loss. The length of the first history varies between
+        # runs.
         for number in range(last_copied(cluster).position):
             create(cluster, f"of the second {number}")
         cluster.parts["master1"].start()
-        code = until(lambda: cluster.parts["master1"].exit_code, what="the first refuses")
+        code = until(
+            lambda: cluster.parts["master1"].exit_code, what="master1 refuses to run and exits"
+        )
         assert code == EXIT_BROKEN_HISTORY
         assert "the replica's record is intact" in cluster.parts["master1"].log.read_text()
-        # when: as the runbook has it
+        # when: the steps of the runbook are followed
         cluster.parts["master2"].stop()
         assert "contradicts the stream" in restore(cluster, "--dry-run", code=1)
         wipe_servers(cluster)
@@ -158,6 +165,6 @@ def test_a_second_history_is_noticed_and_the_first_one_can_be_chosen(tmp_path: P
         for name in cluster.addresses:
             cluster.parts[name].start()
         # then
-        until(cluster.leader, what="somebody leads")
+        until(cluster.leader, what="a leader is elected")
         assert cluster.call_with_retry(lambda x: x.VM.get_name_label(vm)) == "of the first history"
         assert_one_history(cluster)

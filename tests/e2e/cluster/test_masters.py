@@ -32,7 +32,7 @@ from vmpool.machine.config.machine_files import AUTHORITY_S
 
 pytestmark = pytest.mark.nats
 
-# A host's lease, the time in which its guests are killed without one, and some more.
+# The lease duration, plus the time to self-fence, plus a margin.
 LEASE_AND_FENCE_S: Final = LeaseTimes().dead_after_s() + 6.0
 TOPICS: Final = Topics("pool")
 FOREIGN: Final = b'{"type":"io.nats.jetstream.api.v1.stream_info_response"}'
@@ -46,12 +46,12 @@ def test_a_standby_names_the_leader_and_takes_over_all_that_is_in_flight(
 
     with ThreadPoolExecutor(2) as threads:
         host = cluster.call_with_retry(lambda x: x.host.get_all()[0])
-        # Its agent is away: the start is promised, and nobody can carry it out yet.
+        # The host's agent is down, so the start is accepted but cannot be executed yet.
         name = cluster.call_with_retry(lambda x: x.host.get_name_label(host))
         cluster.parts[name].kill()
         task = cluster.call_with_retry(lambda x: x.Async.VM.start_on(vm, host, False, False))
-        # These clients ask the next leader again: one is told what became of its call, the other
-        # what happens.
+        # These clients retry with the next leader. One receives the result of its call, and the
+        # other receives the events.
         call = threads.submit(
             cluster.call_with_retry, lambda x: x.VM.start_on(waiting, host, False, False)
         )
@@ -73,7 +73,7 @@ def test_a_standby_names_the_leader_and_takes_over_all_that_is_in_flight(
         lambda: cluster.call_with_retry(lambda x: ended_status(x, task)), what="the task ends"
     )
     assert ended == "success"
-    # References and tokens are those of the log, not of a master.
+    # References and event tokens come from the event log, so they are valid on every master.
     changes = cluster.call_with_retry(lambda x: changes_since(x, token, 5.0)["events"])
     assert {change["ref"] for change in changes} == {vm, waiting}
     uuids = cluster.call_with_retry(lambda x: [x.VM.get_uuid(ref) for ref in (vm, waiting)])
@@ -103,7 +103,8 @@ def ended_status(xenapi: Any, task: str) -> str:
     return "" if status in {"pending", "cancelling"} else str(status)
 
 
-# A debugger that stops a process's main thread alone, and returns what the process ends with.
+# A debugger that stops only the main thread of a process, and returns the exit status of that
+# process.
 HANG: Final = """
 import ctypes, os, sys
 pid, trace = int(sys.argv[1]), ctypes.CDLL(None).ptrace
@@ -122,7 +123,7 @@ def test_a_hanging_leader_exits_and_reports_where_it_hung(cluster: RunningCluste
     assert ended.stdout == b"1\n"
     # The stacks of all threads follow this header, so the end of the log may not include it.
     assert "Timeout (" in (cluster.data / "logs" / f"{first}.log").read_text()
-    until(lambda: cluster.leader() not in {"", first}, what="another one leads")
+    until(lambda: cluster.leader() not in {"", first}, what="another master is the leader")
     cluster.parts[first].start()
     until(lambda: first in cluster.standbys(), what="the old leader follows")
 
@@ -140,7 +141,7 @@ def test_a_frozen_leader_has_no_authority_when_it_wakes(
 ) -> None:
     first = cluster.wait_for_leader()
     with cluster.parts[first].frozen():
-        until(cluster.leader, what="another leads")
+        until(cluster.leader, what="another leader is elected")
         vm = create(cluster, "of the second term")
     until(lambda: first in cluster.standbys(), what="the old leader follows")
     assert cluster.call_with_retry(lambda x: x.VM.get_name_label(vm)) == "of the second term"
@@ -153,7 +154,7 @@ def test_the_death_of_one_nats_server_fails_no_call_and_fences_nobody(
     vm, uuid = running_vm(cluster, "steady")
     for name in ("nats1", "nats2", "nats3"):
         cluster.parts[name].kill()
-        # One call, by one client, without another try.
+        # A single call from a single client, without retries.
         with cluster.session() as xenapi:
             xenapi.VM.pause(vm)
             xenapi.VM.unpause(vm)
@@ -174,13 +175,14 @@ def test_quorum_loss_stops_writes_harms_no_guest_and_needs_no_operator(
         lost_at = time.monotonic()
         code, *_ = refusal(xenapi.VM.pause, vm)
         assert code in {"HOST_STILL_BOOTING", "HOST_IS_SLAVE"}, code
-    # Most of this time has passed until the refusal. The hosts see each other, and hold still.
+    # Most of this time has already passed while waiting for the refusal. The hosts can reach each
+    # other, so they do not self-fence.
     time.sleep(max(0.0, lost_at + LEASE_AND_FENCE_S - time.monotonic()))
     assert guests(cluster) == {uuid: 1}
 
     for name in ("nats1", "nats2"):
         cluster.parts[name].start()
-    until(cluster.leader, what="somebody leads again")
+    until(cluster.leader, what="a leader is elected again")
     until(
         lambda: cluster.call_with_retry(can_be_unpaused),
         what="the pool works again",
@@ -202,18 +204,21 @@ def can_be_unpaused(xenapi: Any) -> bool:
 
 def test_servers_with_empty_disks_are_filled_by_the_others(cluster: RunningCluster) -> None:
     vm = create(cluster, "kept")
-    # given: the majority is lost, but one disk of it is left
+    # given: the majority of the servers is lost, but one of their disks survives
     cluster.parts["nats2"].kill()
     lose_disk(cluster, "nats3")
     # when
     cluster.parts["nats2"].start()
     cluster.parts["nats3"].start()
-    until(lambda: cluster.current_replica_count() == 3, what="the third has it all again")
+    until(
+        lambda: cluster.current_replica_count() == 3,
+        what="all three log replicas are current again",
+    )
     for server in ("nats1", "nats2"):
         lose_disk(cluster, server)
         cluster.parts[server].start()
         until(lambda: cluster.current_replica_count() == 3, what=f"{server} has it all again")
-    # then: none of the disks is left on which it was written
+    # then: the data survives, although all disks to which it was first written are lost
     assert cluster.call_with_retry(lambda x: x.VM.get_name_label(vm)) == "kept"
     create(cluster, "after")
     assert_one_history(cluster)
@@ -224,7 +229,7 @@ def lose_disk(cluster: RunningCluster, server: str) -> None:
     shutil.rmtree(cluster.state(server))
 
 
-# --- accounts, which keep masters, hosts and listeners apart
+# --- NATS accounts, which separate masters, hosts and listeners
 
 
 def test_consoles_and_listeners_work_and_a_foreign_record_in_the_log_is_reported(
@@ -233,8 +238,8 @@ def test_consoles_and_listeners_work_and_a_foreign_record_in_the_log_is_reported
     vm, _ = running_vm(cluster, "guarded")
     assert_console_speaks(cluster, vm)
     until(lambda: asyncio.run(plant(cluster)), what="the record is in the log")
-    until(lambda: asyncio.run(hears_events(cluster)), what="a listener reads the events")
-    until(lambda: cluster.call_with_retry(alerts), what="people are told of the foreign record")
+    until(lambda: asyncio.run(can_read_events(cluster)), what="a listener reads the events")
+    until(lambda: cluster.call_with_retry(alerts), what="an alert reports the foreign record")
     cluster.call_with_retry(lambda x: x.VM.pause(vm))
     assert_one_history(cluster)
 
@@ -248,7 +253,7 @@ def assert_console_speaks(cluster: RunningCluster, vm: str) -> None:
 
 
 async def plant(cluster: RunningCluster) -> bool:
-    """Write into the log as nobody but a master can; say whether that was taken."""
+    """Write a foreign record with a master's credentials, and return whether it was accepted."""
     master = await cluster.nats_of("master1")
     try:
         return await master.publish(TOPICS.log, FOREIGN) > 0
@@ -258,8 +263,8 @@ async def plant(cluster: RunningCluster) -> bool:
         await master.close()
 
 
-async def hears_events(cluster: RunningCluster) -> bool:
-    """Whether a listener can read that the VM has started."""
+async def can_read_events(cluster: RunningCluster) -> bool:
+    """Return whether a listener can read the event of the VM's start."""
     listener = await cluster.nats_of("listener")
     try:
         kept = await listener.read(TOPICS.event_stream, after=0, limit=1000)
@@ -275,7 +280,7 @@ def alerts(xenapi: Any) -> list[str]:
     return [x["body"] for x in records if x["name"] == "LOG_FOREIGN_RECORD"]
 
 
-# --- the leadership handed over on purpose
+# --- leadership transfer
 
 
 def all_known(cluster: RunningCluster) -> str:
@@ -302,7 +307,7 @@ def test_a_leader_that_steps_down_is_followed_by_its_chosen_successor(
     assert told["leader"] not in {"", last}
     with cluster.session() as xenapi:
         assert refusal(xenapi.pool.step_down_master, "nobody")[0] == "HA_ABORT_NEW_MASTER"
-        # The leader's own machine: it goes on leading.
+        # The target is the leader's own machine, so the leader does not change.
         machine = cluster.wait_for_leader().replace("master", HOST)
         host = xenapi.host.get_by_uuid(cluster.host_uuids[machine])
         xenapi.pool.designate_new_master(host)
@@ -328,7 +333,7 @@ def test_a_connected_client_learns_from_its_dead_session_who_leads(cluster: Runn
         answer = thread.submit(refusal, next_events, [], token, 600.0)
         step_down(cluster)
         second = until(cluster.leader, what="a standby leads")
-        # The SDK has logged in again by itself.
+        # The SDK has logged in again automatically.
         assert answer.result(WAIT_TIMEOUT_S) == [
             "HOST_IS_SLAVE",
             host_of(cluster.addresses[second]),

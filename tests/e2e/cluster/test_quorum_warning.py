@@ -18,7 +18,7 @@ def test_the_cli_warns_but_accepts_the_setting(cluster: RunningCluster) -> None:
         return " ".join(vmpool_on(cluster, *words).split())
 
     assert "quorum" not in output("pool", "enable-ha", "--tolerate", "1")
-    # The pool has room for more failures than are configured, and the plan says so.
+    # The pool has capacity for more failures than are configured, and the plan reports that.
     assert WARNING in output("ha", "plan")
     assert WARNING in output("pool", "enable-ha", "--tolerate", "2")
     assert "This failure loses the quorum" in output(

@@ -30,20 +30,20 @@ pytestmark = [pytest.mark.nats, pytest.mark.nightly]
 def test_a_new_agent_takes_over_the_guests_of_the_old_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # given: time enough for an agent's start, on whatever machine
+    # given: timeouts that allow an agent to start even on a slow machine
     for name, value in LONG_TIMEOUTS.items():
         monkeypatch.setenv(name, value)
     with running_cluster(tmp_path / "c", masters=1, hosts=2) as cluster:
         vm, uuid = a_vm(cluster, "runs on")
         host = cluster.call_with_retry(lambda x: x.host.get_by_name_label("host1")[0])
-        until(lambda: cluster.call_with_retry(lambda x: starts(x, vm, host)), what="it runs")
+        until(lambda: cluster.call_with_retry(lambda x: starts(x, vm, host)), what="the VM starts")
         started = cluster.call_with_retry(
             lambda x: x.VM_metrics.get_start_time(x.VM.get_metrics(vm))
         )
         # when
         assert cluster.parts["host1"].stop() == 0
         cluster.parts["host1"].start()
-        # then: the new agent does what it is told, to the same guest
+        # then: the new agent executes commands on the same guest
         cluster.call_with_retry(lambda x: x.VM.pause(vm))
         cluster.call_with_retry(lambda x: x.VM.unpause(vm))
         assert guests(cluster) == {uuid: 1}
@@ -60,7 +60,7 @@ def test_a_pool_restored_from_a_backup_takes_over_the_running_guests(tmp_path: P
         refs = {name: vm for name, (vm, _) in vms.items()}
         for name in ("moves", "ends"):
             cluster.call_with_retry(partial(starts, vm=refs[name], host=host1))
-        # given: a backup, after which the pool goes on until all masters and servers are lost
+        # given: a backup, after which the pool keeps running until all masters and servers are lost
         assert_one_history(cluster)
         backup = tmp_path / "backup"
         config = cluster.config(cluster.wait_for_leader())
@@ -76,11 +76,11 @@ def test_a_pool_restored_from_a_backup_takes_over_the_running_guests(tmp_path: P
             for copy in cluster.state(name).glob("log.sqlite*"):
                 copy.unlink()
         wipe_servers(cluster)
-        # when: as the runbook has it, on one that had stood by or led, whichever
+        # when: the runbook is followed on any master, whether it was a standby or the leader
         config = cluster.config("master2")
         run_vmpool(cluster.data, "pool", "restore", str(backup), "--config", str(config), "--yes")
         cluster.parts["master2"].start()
-        # then: what the backup has as Halted cannot be started a second time, at no moment
+        # then: a VM that is Halted in the backup can never be started a second time
         start_again = partial(start_anywhere, vm=refs["starts"])
 
         def is_over() -> bool:
@@ -95,7 +95,7 @@ def test_a_pool_restored_from_a_backup_takes_over_the_running_guests(tmp_path: P
         nowhere = ("Halted", "OpaqueRef:NULL")
         assert told == {"moves": ("Running", host2), "starts": ("Running", host2), "ends": nowhere}
         assert homes(cluster) == was
-        # The hosts obey, and leave the guest alone that the backup does not know.
+        # The hosts execute commands, and do not touch the guest that is missing from the backup.
         for name in ("moves", "starts"):
             cluster.call_with_retry(partial(pause, vm=refs[name]))
         cluster.call_with_retry(partial(starts, vm=refs["ends"], host=host1))
@@ -130,17 +130,20 @@ def test_two_damaged_stores_of_three_are_repaired_while_the_pool_works(tmp_path:
         for number in range(20):
             create(cluster, f"before {number}")
         with kept_stores(cluster) as stores:
-            # given: damage to two, which the pool tells
+            # given: two damaged log stores, which the pool reports
             for server in ("nats1", "nats2"):
                 stores.damage(server, "bit")
-            until(lambda: cluster.call_with_retry(says_two), what="it says why nothing is mended")
-            # when: as the runbook has it
+            until(
+                lambda: cluster.call_with_retry(says_two),
+                what="the pool reports why it does not repair the stores",
+            )
+            # when: the steps of the runbook are followed
             for server in ("nats1", "nats2"):
                 stores.run_locked(stores.stop, server)
                 if server == "nats2":
                     shutil.rmtree(cluster.state(server) / "jetstream")
                 stores.run_locked(stores.start, server)
-            until(stores.are_intact, what="all have all records")
+            until(stores.are_intact, what="all log stores are intact")
         create(cluster, "after")
         assert_one_history(cluster)
 

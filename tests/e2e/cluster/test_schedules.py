@@ -54,21 +54,26 @@ def test_a_schedule_runs_once_if_the_leader_dies_when_it_is_due(cluster: Running
         vmss = xenapi.VMSS.create(record)
         xenapi.VM.set_snapshot_schedule(vm, vmss)
         xenapi.VM.add_to_other_config(vm, "start-at", f"{due:%H:%M}")
-    until(lambda: time.time() > due.timestamp() - 1, what="it is nearly time", timeout_s=90)
+    until(
+        lambda: time.time() > due.timestamp() - 1,
+        what="the scheduled time is less than a second away",
+        timeout_s=90,
+    )
     replace_leader(cluster)
 
     def state(xenapi: Any) -> tuple[str, int]:
         return xenapi.VM.get_power_state(vm), len(xenapi.VM.get_snapshots(vm))
 
     until(
-        lambda: cluster.call_with_retry(state) == ("Running", 1), what="the next leader does both"
+        lambda: cluster.call_with_retry(state) == ("Running", 1),
+        what="the next leader has started the VM and taken the snapshot",
     )
     cluster.call_with_retry(lambda x: x.VM.hard_shutdown(vm))
     replace_leader(cluster)
     with cluster.session() as xenapi:
         (first,) = xenapi.VM.get_snapshots(vm)
         assert xenapi.VM.get_is_vmss_snapshot(first)
-        # By the end of these runs, this leader has looked at all times more than once.
+        # By the end of these runs, this leader has checked every scheduled time more than once.
         assert xenapi.VMSS.snapshot_now(vmss) == ""
         assert state(xenapi) == ("Halted", 2)
         xenapi.VMSS.snapshot_now(vmss)

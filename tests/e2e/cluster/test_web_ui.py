@@ -20,7 +20,8 @@ FILE: Final = {
     "mimeType": "application/octet-stream",
     "buffer": os.urandom(1 << 20),
 }
-# Of an upload, in bytes a second: the leader dies in the middle of it, however slow the machine is.
+# The upload rate, in bytes per second. It is so low that the leader dies during the upload, however
+# slow the machine is.
 TRICKLE: Final = 10_000
 NOT_TOLD = {"TaskSucceeded", "VmGuestSeen", "VmLoadSeen"}
 
@@ -64,7 +65,7 @@ def wait_for_master_list(page: Page) -> None:
 
 
 def test_a_browser_that_trusts_no_other_master_gets_links_to_them(cluster: RunningCluster) -> None:
-    """Browsers refuse to ask a master whose certificate is its own before somebody has opened its page."""
+    """Browsers refuse requests to a master until the user accepts its self-signed certificate."""
     first = cluster.wait_for_leader()
     server = f"https://{cluster.addresses[first]}"
     others = [address for name, address in cluster.addresses.items() if name != first]
@@ -85,7 +86,7 @@ def test_a_browser_that_trusts_no_other_master_gets_links_to_them(cluster: Runni
 def test_a_reload_after_a_change_of_the_leader_asks_for_no_password(
     cluster: RunningCluster,
 ) -> None:
-    """The page comes from a master that follows by then, and does not know the session."""
+    """The web UI is reloaded from a master that is now a standby and does not know the session."""
     first = cluster.wait_for_leader()
     server = f"https://{cluster.addresses[first]}"
     with (
@@ -96,11 +97,11 @@ def test_a_reload_after_a_change_of_the_leader_asks_for_no_password(
         cluster.parts[first].kill()
         until(
             lambda: page.evaluate("sessionStorage.getItem('vmpool.server') !== location.origin"),
-            what="the page has found the next leader",
+            what="the web UI has found the next leader",
         )
         page.get_by_role("banner").wait_for()
         cluster.parts[first].start()
-        until(lambda: first in cluster.standbys(), what="the page is served again")
+        until(lambda: first in cluster.standbys(), what="the web UI is served again")
 
         page.reload()
 
@@ -147,4 +148,6 @@ def test_a_file_arrives_although_the_leader_that_relays_it_dies(cluster: Running
         cluster.parts[first].kill()
         network.send(throttle, {**speeds, "uploadThroughput": -1})
 
-        until(lambda: cluster.call_with_retry(is_there), what="the whole file is there, once")
+        until(
+            lambda: cluster.call_with_retry(is_there), what="the complete file exists exactly once"
+        )

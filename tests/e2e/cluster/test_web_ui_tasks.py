@@ -39,4 +39,4 @@ def test_a_task_is_done_though_the_leader_dies_in_its_middle(
         with losing_leader(page):
             cluster.parts[cluster.wait_for_leader()].kill()
         is_done = finish(steps)
-        until(lambda: cluster.call_with_retry(is_done), what="it is done")
+        until(lambda: cluster.call_with_retry(is_done), what="the task is done")

@@ -49,7 +49,7 @@ def s3_server(address: str) -> Iterator[str]:
     port = free_port()
     server = subprocess.Popen(["moto_server", "-H", "0.0.0.0", "-p", str(port)])
     try:
-        until(lambda: answers(port), what="the S3 server answers")
+        until(lambda: answers(port), what="the S3 server responds")
         yield f"http://{address}:{port}"
     finally:
         server.kill()
@@ -73,7 +73,7 @@ def machines(package: Path, tmp_path: Path) -> Iterator[list[BootedMachine]]:
         until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
         for machine in others:
             machine.vmpool("pool", "join", first.vmpool("pool", "token").split()[-1])
-        until(lambda: live(machines) == 3, what="all hosts live", timeout_s=START_S_MAX)
+        until(lambda: live(machines) == 3, what="all hosts are live", timeout_s=START_S_MAX)
         yield machines
 
 
@@ -100,7 +100,7 @@ def test_schedules_continue_under_the_next_leader_and_each_restores_the_guests_d
             there.vmpool("backup", "run", "--schedule", schedule)
         until(
             lambda: states(there, "databases") == ["booted"],
-            what="it was due",
+            what="the scheduled backup has been boot-tested",
             timeout_s=BACKUPS_S_MAX,
         )
 

@@ -26,7 +26,7 @@ pytestmark = [
     pytest.mark.skipif(REASON is not None, reason=str(REASON)),
 ]
 CYCLES: Final = int(os.environ.get("VMPOOL_BACKUP_CYCLES", "30"))
-# The disk, the image of the last snapshot, and what is being merged below them.
+# The disk, the image of the last snapshot, and the images that are being merged below them.
 LAYERS_MAX: Final = 5
 SNAPSHOTS_MAX: Final = 20
 QUIESCED: Final = re.compile(r"frozen\s+lab guest: thawed")
@@ -87,10 +87,10 @@ def test_a_snapshot_has_a_guests_disks_with_its_file_systems_quiesced_but_those_
     api.VM.start(guest.vm, False, False)
     until(
         lambda: api.VM_guest_metrics.get_PV_drivers_detected(api.VM.get_guest_metrics(guest.vm)),
-        what="the guest's agent answers",
+        what="the guest agent responds",
         timeout_s=OUTPUT_TIMEOUT_S,
     )
-    # On a busy machine an agent may answer too late, and is then passed over.
+    # On a busy machine the guest agent may respond too late. The snapshot is then not quiesced.
     tries = (api.VM.snapshot(guest.vm, "kept", [disks[1]]) for _ in range(SNAPSHOTS_MAX))
     kept = next(made for made in tries if QUIESCED.search(guest.output))
     (vbd,) = api.VM.get_VBDs(kept)

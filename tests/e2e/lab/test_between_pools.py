@@ -8,11 +8,11 @@ from tests.support.lab.machines import clean_machines
 from tests.support.pool import until
 
 pytestmark = BOOTED
-# How to log in to a pool, where the other one finds it.
+# Copies a pool's login details to a directory that the other pool can read.
 ACCESS = "mkdir /srv/$0 && cp /etc/vmpool/vmpool.json /etc/vmpool/password /etc/vmpool/cacert.pem /srv/$0"
 
 
-# Which authorities QEMU accepts on a machine.
+# Counts the CA certificates that QEMU and libvirt trust on a machine.
 ACCEPTED = "grep -c BEGIN /etc/pki/qemu/ca-cert.pem /etc/pki/CA/cacert.pem | cut -d: -f2 | sort -u"
 
 
@@ -24,7 +24,7 @@ def test_a_vm_moves_between_pools_that_know_nothing_of_each_other(
             machine.boot()
             machine.install(package)
             machine.vmpool("pool", "init", "--masters", "1")
-            until(lambda: live([machine]) == 1, what="it works", timeout_s=START_S_MAX)  # noqa: B023
+            until(lambda: live([machine]) == 1, what="the host is live", timeout_s=START_S_MAX)  # noqa: B023
             machine.command("sh", "-ec", ACCESS, machine.name)
         here, there = machines
         here.vmpool("vm", "create", "web", "--memory", "64MiB", "--disk", "16MiB")

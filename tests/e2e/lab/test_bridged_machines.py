@@ -12,7 +12,7 @@ from tests.support.lab.machines import clean_machines
 from tests.support.pool import until
 
 pytestmark = BOOTED
-# $ADDRESS is the machine's, $ROUTER who answers.
+# $ADDRESS is the machine's address, and $ROUTER is the router's.
 WAYS: Final = {
     "systemd-networkd": """
 systemctl disable --now NetworkManager networking

@@ -35,8 +35,12 @@ def machines(
         until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
         for machine in others:
             machine.vmpool("pool", "join", first.vmpool("pool", "token").split()[-1])
-        until(lambda: live([first]) == 3, what="all hosts live", timeout_s=START_S_MAX)
-        until(lambda: is_replicated(first), what="three copies", timeout_s=START_S_MAX)
+        until(lambda: live([first]) == 3, what="all hosts are live", timeout_s=START_S_MAX)
+        until(
+            lambda: is_replicated(first),
+            what="the event log has three replicas",
+            timeout_s=START_S_MAX,
+        )
         (first.shared / "vms/iso/tiny.iso").write_bytes(installer_iso())
         first.vmpool(*INSTALL.split())
         first.vmpool("vm", "migrate", "db", "--to", others[-1].name)
@@ -61,7 +65,7 @@ def test_a_cloned_master_is_reported_and_runs_nothing(machines: list[BootedMachi
     first, _, third, copy = machines
     copy.clone_disk_from(third)
     copy.boot()
-    (said,) = until(lambda: alerts(first), what="people are told", timeout_s=START_S_MAX)
+    (said,) = until(lambda: alerts(first), what="an alert is raised", timeout_s=START_S_MAX)
     assert third.address in said
     assert copy.address in said
     assert "not a member of the pool" in copy.run("doctor").stdout
@@ -80,11 +84,13 @@ def test_a_machine_replaces_a_dead_one_when_an_operator_confirms_it(
 ) -> None:
     first, _, third, copy = machines
     third.stop()
-    until(lambda: starts_of(first, "db") == 2, what="it runs elsewhere", timeout_s=START_S_MAX)
+    until(
+        lambda: starts_of(first, "db") == 2, what="the VM has been restarted", timeout_s=START_S_MAX
+    )
     copy.vmpool("pool", "rejoin")
-    until(lambda: live([first]) == 3, what="all hosts live", timeout_s=START_S_MAX)
+    until(lambda: live([first]) == 3, what="all hosts are live", timeout_s=START_S_MAX)
     until(
         lambda: copy.address in first.vmpool("host", "list", "--json"),
-        what="the pool knows where it is now",
+        what="the pool knows the host's new address",
         timeout_s=START_S_MAX,
     )

@@ -42,8 +42,8 @@ def stages() -> Iterator[list[LabPool]]:
 def _stage(stack: contextlib.ExitStack, name: str, consoles: Path) -> LabPool:
     folder = stack.enter_context(short_directory())
     pool = RunningPool(folder / "pool", hosts=1, hypervisor="lab", name=name)
-    # Each pool writes them to a folder of its own, which is the same: so all that a guest says is
-    # in one file.
+    # Each pool writes console logs to its own directory. Both are the same directory here, so all
+    # output of a guest is in one file.
     own = pool.data / "lab/shared/consoles"
     own.parent.mkdir(parents=True)
     own.symlink_to(consoles)
@@ -138,7 +138,7 @@ def test_a_guest_keeps_its_tpm_in_another_pool_running_or_halted(stages: list[La
     assert secrets_of(held) & secrets_of(base64.b64decode(brought)), "it is the same TPM"
     until(
         lambda: not [*here.disks.parent.glob(kept)],
-        what="nothing is left in the pool that it came from",
+        what="no disk files remain in the source pool",
     )
 
     back = send(there, here, moved)
@@ -151,11 +151,11 @@ def test_a_guest_keeps_its_tpm_in_another_pool_running_or_halted(stages: list[La
 
 
 def send(here: LabPool, there: LabPool, vm: str) -> str:
-    """Migrate a VM without disks and interfaces to the other pool; return what it is there."""
+    """Migrate a VM without disks and VIFs to the other pool, and return its reference there."""
     network = there.api.network.get_all()[0]
     dest = there.api.host.migrate_receive(there.api.host.get_all()[0], network, {})
     asked: tuple[Any, ...] = (vm, dest, True, {}, {}, {})
-    until(lambda: is_possible(here.api, asked), what="the other pool takes it")
+    until(lambda: is_possible(here.api, asked), what="the other pool can accept the VM")
     return str(here.api.VM.migrate_send(*asked))
 
 
@@ -176,7 +176,7 @@ def uuids_in(stage: LabPool) -> list[str]:
 
 
 def is_possible(api: Any, asked: tuple[Any, ...]) -> bool:
-    """Whether the other pool would take the VM now."""
+    """Return whether the other pool would accept the VM now."""
     try:
         api.VM.assert_can_migrate(*asked)
     except XenAPI.Failure:
@@ -185,7 +185,7 @@ def is_possible(api: Any, asked: tuple[Any, ...]) -> bool:
 
 
 def ended(here: LabPool, there: LabPool, vm: str, fate: Fate) -> str:
-    """Let the guest migrate to the other pool, and `fate` happen meanwhile; return how that ends."""
+    """Migrate the guest to the other pool, run `fate` meanwhile, and return the outcome."""
     source: Any = libvirt.open(here.lab.hosts[0].migrate_uri)
     source.lookupByUUIDString(here.api.VM.get_uuid(vm)).migrateSetMaxSpeed(SPEED)
     network = there.api.network.get_all()[0]
@@ -194,8 +194,8 @@ def ended(here: LabPool, there: LabPool, vm: str, fate: Fate) -> str:
     vifs = dict.fromkeys(here.api.VM.get_VIFs(vm), network)
     moves = dict.fromkeys(disks, there.sr)
     asked: tuple[Any, ...] = (vm, dest, True, moves, vifs, {})
-    # After a failure the host there may have yet to drop what it has got.
-    until(lambda: is_possible(here.api, asked), what="the other pool takes it")
+    # After a failure, the destination host may still have to discard the data that it received.
+    until(lambda: is_possible(here.api, asked), what="the other pool can accept the VM")
     task = here.api.Async.VM.migrate_send(*asked)
     until(
         lambda: float(here.api.task.get_progress(task)) > 0,
@@ -205,8 +205,8 @@ def ended(here: LabPool, there: LabPool, vm: str, fate: Fate) -> str:
     fate(here, there, task)
 
     for stage in (here, there):
-        # A killed master is replaced only once its leadership has expired. The SDK then logs in
-        # again by itself.
+        # A killed master is replaced only after its leadership has expired. The SDK then logs in
+        # again automatically.
         with stage.pool.session_after_restart(END_S_MAX):
             pass
     until(

@@ -35,7 +35,7 @@ DEMO_S_MAX = 800.0
 STOP_S_MAX = 200.0
 SAMPLE_S = 0.05
 LOOK_S_MAX = 200.0
-# As file managers call what they have copied.
+# File managers name a copied directory like this.
 COPY = "pool (1)"
 
 Look = Callable[[], set[tuple[str, str]]]
@@ -119,7 +119,7 @@ def made(events: list[ev.Event]) -> list[ev.VmCreated]:
 
 
 def assert_log_is_right(data: Path) -> None:
-    """What the log says happened, in the order that makes it safe."""
+    """Assert that the event log has the expected events, in the order that safety requires."""
     events = history(data)
     (created,) = made(events)
     names = {event.host: event.name_label for event in events if isinstance(event, ev.HostJoined)}
@@ -167,13 +167,14 @@ def test_the_demonstration_on_simulated_hosts_and_a_second_one_on_the_same_pool(
     ):
         assert demo.wait(DEMO_S_MAX) == 0
 
-    # On the other hosts the guest may stay for less than a look; where it was then, the log says.
+    # On the other hosts, the guest may stay for less than one poll interval. The event log shows
+    # where it ran.
     assert "host2" in observer.seen
     assert observer.doubled == []
     assert_log_is_right(data)
     assert processes_naming(data) == {}
 
-    # This one runs until it is stopped.
+    # This demo runs until it is stopped.
     with playing(data, HYPERVISOR="simulated") as demo:
         until(
             lambda: "runs until" in output_file(data).read_text() or demo.poll() is not None,
@@ -209,7 +210,7 @@ TICK = re.compile(r"tick (\d+) cpus=\d+ mem=\d+ blocks=\S+ nics=\S+\r?\n")
 
 
 def boots_in(console: Path) -> list[list[int]]:
-    """What a guest has counted on its console since each boot, over all its hosts."""
+    """Return the ticks that a guest has printed since each boot, across all its hosts."""
     boots: list[list[int]] = []
     for tick in map(int, TICK.findall(console.read_text(errors="replace"))):
         if tick == 1:
@@ -227,7 +228,8 @@ def real_guests(data: Path) -> Look:
 
     def running_on(socket: Path) -> set[str]:
         try:
-            # Not over the lab's network: a cable that is gone says nothing, a closed socket does.
+            # Bypass the lab's network: a closed socket is noticed immediately, but a pulled cable
+            # is not.
             uri = f"qemu+unix:///system?socket={quote(str(socket))}"
             connection = connections.get(socket) or libvirt.open(uri)
             connections[socket] = connection
@@ -254,7 +256,7 @@ def real_guests(data: Path) -> Look:
 @pytest.mark.nats
 @pytest.mark.skipif(REASON is not None, reason=str(REASON))
 def test_the_demonstration_on_real_hosts() -> None:
-    # A path to a Unix socket has room for 107 characters.
+    # The path of a Unix socket is limited to 107 characters.
     with short_directory() as folder:
         play_on_real_hosts(folder / COPY)
 
@@ -269,13 +271,15 @@ def play_on_real_hosts(data: Path) -> None:
     ):
         assert demo.wait(DEMO_S_MAX) == 0
 
-    # On the other hosts the guest may stay for less than a look; where it was then, the log says.
+    # On the other hosts, the guest may stay for less than one poll interval. The event log shows
+    # where it ran.
     assert "host2" in observer.seen
     assert observer.doubled == []
     assert_log_is_right(data)
     (console,) = (data / "lab/shared/consoles").glob("*.log")
     migrated, restarted = boots_in(console)
-    # Each tick once through the migration: the guest neither stopped nor booted on the way.
+    # Each tick appears exactly once, so the guest neither stopped nor rebooted during the
+    # migration.
     assert migrated == list(range(1, len(migrated) + 1))
     assert len(migrated) >= 6
     assert restarted == list(range(1, len(restarted) + 1))

@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.skipif(REASON is not None, reason=str(REASON)),
 ]
 SIZE: Final = 256 * MIB
-# Slow enough for something to happen meanwhile (MiB/s).
+# The transfer rate in MiB/s. It is low enough to inject a fault during the transfer.
 SPEED: Final = 20
 END_S_MAX: Final = 300.0
 
@@ -84,7 +84,7 @@ def test_a_guest_has_one_disk_and_one_host_whatever_dies_while_it_moves(stage: L
 
 
 def ended(stage: LabPool, guest: Guest, moves: dict[str, str], source: int, fate: Fate) -> str:
-    """Let the guest move to the other host, and `fate` happen meanwhile; return how that ends."""
+    """Migrate the guest to the other host, run `fate` meanwhile, and return the outcome."""
     api = stage.api
     running = libvirt.open(stage.lab.hosts[source].migrate_uri)
     running.lookupByUUIDString(api.VM.get_uuid(guest.vm)).migrateSetMaxSpeed(SPEED)
@@ -101,7 +101,7 @@ def ended(stage: LabPool, guest: Guest, moves: dict[str, str], source: int, fate
         assert "a stale domain" in str(api.task.get_error_info(task))
         return None
 
-    task = until(begun, what="the host has dropped what came of the last move")
+    task = until(begun, what="the host has discarded the data of the last migration")
     assert task is not None
     fate(stage, task, source)
     until(

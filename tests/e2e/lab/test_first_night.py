@@ -33,7 +33,7 @@ from vmpool.client.errors import ClientError
 pytestmark = BOOTED
 INSTALL = ("vm", "install", "--iso", "tiny.iso", "--disk", "16MiB", "--memory", "64MiB")
 
-# What the system's own updates do for some minutes at some time of the night.
+# Holds APT's download lock, as unattended upgrades do for a few minutes each night.
 DOWNLOADING = f"import fcntl, time; file = open('/{ARCHIVES}/lock', 'w'); fcntl.lockf(file, fcntl.LOCK_EX); time.sleep(3600)"
 
 
@@ -85,7 +85,7 @@ def test_all_machines_are_updated_under_load_after_snapshots_and_backups(
     with client_of(machines) as client:
         vms = {vm["name_label"] for vm in client.call("VM.get_all_records").values()}
     assert {*created} <= vms
-    assert starts(machines) == began, "a guest was started anew"
+    assert starts(machines) == began, "a guest was restarted"
     assert all(is_at(machines, machine) for machine in machines)
     assert json.loads(first.vmpool("log", "verify", "--json"))["is_sound"]
 
@@ -105,8 +105,12 @@ def test_each_machine_may_lose_power_and_only_its_guests_are_restarted(
             timeout_s=START_S_MAX,
         )
         machine.boot()
-        until(lambda: live(machines) == 3, what="all hosts live", timeout_s=START_S_MAX)
-        until(partial(are_complete, machines), what="three copies", timeout_s=START_S_MAX)
+        until(lambda: live(machines) == 3, what="all hosts are live", timeout_s=START_S_MAX)
+        until(
+            partial(are_complete, machines),
+            what="the event log has three replicas",
+            timeout_s=START_S_MAX,
+        )
         machine.command("vmpool", "host", "enable", machine.name)
         for name in here:
             machine.vmpool("vm", "migrate", name, "--to", machine.name)
@@ -115,7 +119,10 @@ def test_each_machine_may_lose_power_and_only_its_guests_are_restarted(
 def test_two_machines_are_shut_down_in_order_and_all_guests_continue_on_the_third(
     machines: list[BootedMachine],
 ) -> None:
-    """Nobody can lead then. The guests have left for the last machine, which keeps them for as long as that takes."""
+    """No leader can be elected then.
+
+    The guests have migrated to the last machine, which keeps running them.
+    """
     began, (last, *others) = starts(machines), machines
     for machine in others:
         machine.shut_down()
@@ -123,8 +130,12 @@ def test_two_machines_are_shut_down_in_order_and_all_guests_continue_on_the_thir
     assert len(last.command("virsh", "list", "--name").split()) == len(machines)
     for machine in others:
         machine.boot()
-    until(lambda: live(machines) == 3, what="all hosts live", timeout_s=START_S_MAX)
-    until(partial(have_started, machines, began), what="the same guests", timeout_s=START_S_MAX)
+    until(lambda: live(machines) == 3, what="all hosts are live", timeout_s=START_S_MAX)
+    until(
+        partial(have_started, machines, began),
+        what="the same guests have started",
+        timeout_s=START_S_MAX,
+    )
 
 
 def installs(package: Path) -> Callable[[BootedMachine], object]:
@@ -145,8 +156,10 @@ def become_a_pool(
     for machine in others:
         machine.vmpool("pool", "join", told.split()[-1], "--bridge")
         told = first.vmpool("pool", "token")
-    until(lambda: is_replicated(first), what="three copies", timeout_s=START_S_MAX)
-    until(lambda: live(machines) == len(machines), what="all hosts live", timeout_s=START_S_MAX)
+    until(
+        lambda: is_replicated(first), what="the event log has three replicas", timeout_s=START_S_MAX
+    )
+    until(lambda: live(machines) == len(machines), what="all hosts are live", timeout_s=START_S_MAX)
     until(
         lambda: "br0" in first.vmpool("network", "list"),
         what="the pool shows the machines' network",
@@ -205,7 +218,7 @@ def is_at(machines: Sequence[BootedMachine], machine: BootedMachine) -> bool:
 
 
 def are_complete(machines: Sequence[BootedMachine]) -> bool:
-    """Whether all masters have all of the log."""
+    """Return whether all masters have the complete event log."""
     with client_of(machines) as client:
         masters = client.call("pool.get_masters").values()
     return [each["log_copy"] for each in masters] == ["complete"] * len(machines)

@@ -157,7 +157,10 @@ def test_a_guest_is_exempted_only_if_it_answers_for_a_server_that_is_not_protect
         return True
 
     with port_on(first) as port:
-        until(lambda: use(elsewhere) and not port.may_claim(elsewhere), what="it is protected")
+        until(
+            lambda: use(elsewhere) and not port.may_claim(elsewhere),
+            what="the address is protected",
+        )
         assert not api.VIF.get_frame_filter_allowed(nic)
         with port.answering(in_guest):
             allowed = api.VIF.get_frame_filter_allowed
@@ -165,7 +168,10 @@ def test_a_guest_is_exempted_only_if_it_answers_for_a_server_that_is_not_protect
         assert port.may_claim(in_guest)
         assert not port.may_claim("198.51.100.1")
         api.VIF.set_frame_filter_allowed(nic, [])
-        until(lambda: use(in_guest) and not port.may_claim(in_guest), what="it is filtered again")
+        until(
+            lambda: use(in_guest) and not port.may_claim(in_guest),
+            what="the address is filtered again",
+        )
     names = [alert["name"] for alert in api.message.get_all_records().values()]
     assert names.count("VM_EXEMPTED_FROM_FRAME_FILTER") == 1
     api.host.set_address(stage.hosts[second.name], second.address)

@@ -35,7 +35,7 @@ def test_a_vm_of_vmware_starts_from_its_disk(stage: LabPool, tmp_path: Path) -> 
     for name, content in zip("ba", contents, strict=True):
         (tmp_path / "raw").write_bytes(content)
         subprocess.run([*CONVERT, tmp_path / "raw", tmp_path / f"{name}.img"], check=True)
-    # What the VM starts from is last in all lists.
+    # The boot disk is last in all lists.
     hardware = CPUS + MEMORY + disk("a", 1) + disk("b", 0) + item(10, 9, Connection="VM Network")
     (tmp_path / "vm.ovf").write_bytes(ovf(hardware, disks="ab"))
     subprocess.run(["tar", "-cf", "vm.ova", "vm.ovf", "a.img", "b.img"], cwd=tmp_path, check=True)

@@ -40,15 +40,15 @@ from vmpool.client.errors import ClientError
 pytestmark = BOOTED
 SHARE = "nas:/vms"
 INSTALL = "vm install db --iso tiny.iso --disk 16MiB --memory 64MiB"
-# What Windows 11 wants. It has nothing here that its firmware starts.
+# The hardware that Windows 11 requires. The VM has no medium that its firmware can boot.
 INSTALL_WITH_TPM = (
     "vm install vault --iso tiny.iso --disk 16MiB --memory 256MiB --secure-boot --tpm"
 )
 AGENT_SAYS = ("journalctl", "--unit=vmpool-agent", "--output=cat", "--no-pager")
 # Installed pools have leases of 20 s.
 LEASE_S_MAX = 60.0
-# After each, the guest differs from the definition with which it was started, or is started on what
-# the others have left.
+# After each change, the guest differs from the definition with which it was started, or it starts
+# from the result of the earlier changes.
 CHANGES = (
     "vm-snapshot vm={} new-name-label=before",
     "backup run --vm {} --to /srv/backups --new",
@@ -63,7 +63,7 @@ DB, OTHER = "db", "other"
 DISKS: Final = 2
 HOSTS: Final = 2
 EVERY_S: Final = 20
-# A cut comes so long after it was possible, by chance: in the copy that is under way, or between
+# The maximum random delay before a power cut, which then falls within a replication run or between
 # two.
 LATER_S_MAX: Final = 4.0
 NOTHING: Final = "between copies"
@@ -75,7 +75,10 @@ KINDS: Final = (NOTHING, IN_COPY, LEADS, LEADER_DIES)
 
 @contextmanager
 def installed_pool(package: Path, folder: Path, name: str) -> Iterator[list[BootedMachine]]:
-    """Two machines with an NFS share. The first has the only master, which thus goes on leading."""
+    """Two machines with an NFS share.
+
+    The first has the only master, so the leader never changes.
+    """
     with clean_machines(folder, name, 2, BootedMachine) as machines:
         first, second = machines
         for machine in machines:
@@ -86,7 +89,7 @@ def installed_pool(package: Path, folder: Path, name: str) -> Iterator[list[Boot
         first.vmpool("pool", "init", "--masters", "1", "--shared", SHARE)
         until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
         second.vmpool("pool", "join", first.vmpool("pool", "token").split()[-1])
-        until(lambda: live([first]) == 2, what="both hosts live", timeout_s=START_S_MAX)
+        until(lambda: live([first]) == 2, what="both hosts are live", timeout_s=START_S_MAX)
         yield machines
 
 
@@ -106,18 +109,18 @@ def machines(
 def test_a_guest_survives_a_network_outage_that_is_longer_than_a_lease(
     machines: list[BootedMachine],
 ) -> None:
-    """Nobody would start it elsewhere by himself."""
+    """The pool would not restart the guest on another host automatically."""
     first, second = machines
     first.vmpool("vm", "migrate", "db", "--to", second.name)
     second.set_cable(is_plugged=False)
     until(
         lambda: "MustFence" in second.command(*AGENT_SAYS),
-        what="the host has ended the guests that it must",
+        what="the agent has self-fenced",
         timeout_s=LEASE_S_MAX,
     )
     until(lambda: live([first]) == 1, what="the pool has noticed", timeout_s=LEASE_S_MAX)
     second.set_cable(is_plugged=True)
-    until(lambda: live([first]) == 2, what="both hosts live", timeout_s=START_S_MAX)
+    until(lambda: live([first]) == 2, what="both hosts are live", timeout_s=START_S_MAX)
     migrate(first, "db")
     starts = first.vmpool("events", "--vm", "db", "--type", "VmStarted", "--after", "0", "--json")
     assert len(starts.splitlines()) == 1
@@ -168,30 +171,32 @@ def tpm_of(master: BootedMachine) -> bytes:
 
 
 def migrate(master: BootedMachine, name: str) -> None:
-    """Let the guest go to the other host."""
+    """Migrate the guest to the other host."""
     with client_of([master]) as client:
         (vm,) = client.call("VM.get_by_name_label", name)
         here = client.call("VM.get_resident_on", vm)
         (there,) = {*client.call("host.get_all")} - {here}
         assert client.call("host.get_vms_which_prevent_evacuation", here) == {}
-        # It waits for longer than a call: the processors emulate this guest, and others.
+        # The CLI waits longer than an API call does. That is needed because the CPUs emulate this
+        # guest and others.
         master.vmpool("vm", "migrate", name, "--to", there)
         assert client.call("VM.get_resident_on", vm) == there
 
 
 @dataclass(kw_only=True)
 class Cut:
-    """What followed a power cut; `wrong` says what must not be."""
+    """The measurements after a power cut. `wrong` lists the violated expectations."""
 
     kind: str
     load: float = 0.0
-    # Until the guest without disks ran again, and until that with a copy wrote again.
+    # The seconds until the diskless guest ran again, and until the replicated guest wrote again.
     shared_s: float = 0.0
     again_s: float = 0.0
-    # What the guest had said and its disks did not have, and what the alert named.
+    # The seconds of writes that the guest had reported but its disks lacked, and the loss that the
+    # alert stated.
     lost_s: float = 0.0
     said_s: int = 0
-    # From when the host had power again until it had a copy.
+    # The seconds from the return of the host's power until it had a replica.
     copied_s: float = 0.0
     sent_mib: float = 0.0
     wrong: list[str] = field(default_factory=list)
@@ -217,8 +222,11 @@ class Trial:
             host.vmpool("master", "step-down", "--to", to.name)
         if self.other.runs[-1].machine != host.name:
             host.vmpool("vm", "migrate", OTHER, "--to", host.name)
-            until(lambda: self.other.runs[-1].machine == host.name, what="both are there")
-        until(partial(self._is_due, kind), what="a copy is due", timeout_s=START_S_MAX)
+            until(
+                lambda: self.other.runs[-1].machine == host.name,
+                what="the other guest runs on this host too",
+            )
+        until(partial(self._is_due, kind), what="a replica is due", timeout_s=START_S_MAX)
         time.sleep(random.uniform(0, LATER_S_MAX))
         before, lives, others_lives = self.db.runs[-1], len(self.db.runs), len(self.other.runs)
         found.load = os.getloadavg()[0]
@@ -268,7 +276,11 @@ class Trial:
         sent = others[0].bytes_sent()
         began = time.time()
         host.boot()
-        until(partial(self._is_copied_to, host, began), what="a copy", timeout_s=START_S_MAX)
+        until(
+            partial(self._is_copied_to, host, began),
+            what="the host has a replica",
+            timeout_s=START_S_MAX,
+        )
         found.copied_s = time.time() - began
         found.sent_mib = (others[0].bytes_sent() - sent) / (1 << 20)
         with client_of(others) as client:
@@ -321,7 +333,7 @@ def _moment(order: dict[str, str]) -> float:
 def test_a_guest_on_local_disks_fails_over_to_its_replica_whenever_its_host_loses_power(
     package: Path, tmp_path: Path
 ) -> None:
-    """What is found each time is printed, for docs/reference/faults-on-real-hosts.md."""
+    """The results of each run are printed, for docs/reference/faults-on-real-hosts.md."""
     with copied_guest(package, tmp_path) as trial:
         for kind in KINDS:
             print(found := trial.cut(kind))  # noqa: T201 - see above
@@ -342,8 +354,12 @@ def copied_guest(package: Path, folder: Path) -> Iterator[Trial]:
         for machine, options in ((second, ["--bridge"]), (third, ["--no-guests"])):
             token = first.vmpool("pool", "token").split()[-1]
             machine.vmpool("pool", "join", token, *options)
-        until(lambda: is_replicated(first), what="three copies", timeout_s=START_S_MAX)
-        until(lambda: live(machines) == HOSTS, what="both hosts live", timeout_s=START_S_MAX)
+        until(
+            lambda: is_replicated(first),
+            what="the event log has three replicas",
+            timeout_s=START_S_MAX,
+        )
+        until(lambda: live(machines) == HOSTS, what="both hosts are live", timeout_s=START_S_MAX)
         guests = new_recorder(first, DB, disks=DISKS), new_recorder(first, OTHER, disks=0)
         for name, guest in zip((DB, OTHER), guests, strict=True):
             listening.enter_context(polling(guest))

@@ -65,8 +65,8 @@ def test_a_machine_joins_with_a_token_and_is_removed_with_one_command(
         assert "own disk" in first.run(*init, "/var/lib").stderr
         first.vmpool(*init, "nas:/vms")
         first.start("pool", "run")
-        until(lambda: answers(first), what="n1 lets machines in", timeout_s=START_S_MAX)
-        until(lambda: live([first]) == 1, what="its host lives", timeout_s=START_S_MAX)
+        until(lambda: answers(first), what="n1 accepts joining machines", timeout_s=START_S_MAX)
+        until(lambda: live([first]) == 1, what="the first host is live", timeout_s=START_S_MAX)
         with client_of([first]) as client:
             (token, _), (revoked, creator) = (token_of_new_admin(first, client, x) for x in "ab")
             client.call("subject.destroy", creator)
@@ -76,15 +76,15 @@ def test_a_machine_joins_with_a_token_and_is_removed_with_one_command(
         assert "nas:/vms cannot be mounted: " in second.run(*join).stderr
         (tmp_path / "away").rename(share)
         with subprocess.Popen(second.argv(sys.executable, "-m", "http.server", "443")) as other:
-            until(lambda: is_open(second, 443), what="another program has the port")
+            until(lambda: is_open(second, 443), what="another process listens on port 443")
             assert "uses port 443" in second.run(*join).stderr
             other.terminate()
         joined = second.vmpool(*join)
         assert "`sudo vmpool network bridge` to connect them" in joined
         second.vmpool("network", "bridge")
         second.start("pool", "run")
-        until(lambda: live([first]) == 2, what="both hosts live", timeout_s=START_S_MAX)
-        until(lambda: hosts_with_storage(first) == 2, what="both use it", timeout_s=START_S_MAX)
+        until(lambda: live([first]) == 2, what="both hosts are live", timeout_s=START_S_MAX)
+        until(lambda: hosts_with_storage(first) == 2, what="SR is shared", timeout_s=START_S_MAX)
         (network,) = json.loads(first.vmpool("network", "list", "--json"))
         assert (network["bridge"], len(network["PIFs"])) == ("br0", 2)
         assert_guests_cannot_impersonate(first, host=second)
@@ -93,7 +93,7 @@ def test_a_machine_joins_with_a_token_and_is_removed_with_one_command(
         assert "this machine is in a pool" in " ".join(first.run("up").stderr.split())
         (share.parent / "more").mkdir()
         change_storage(first, "nas:/more")
-        until(lambda: hosts_with_storage(first) == 2, what="both use more", timeout_s=START_S_MAX)
+        until(lambda: hosts_with_storage(first) == 2, what="new SR works", timeout_s=START_S_MAX)
         (disk,) = json.loads(first.vmpool("vdi", "list", "--json"))
         first.vmpool("vdi", "migrate", disk["uuid"], "--to", "nas:/more")
         first.vmpool("sr", "forget", "Shared storage")
@@ -101,7 +101,7 @@ def test_a_machine_joins_with_a_token_and_is_removed_with_one_command(
         (second.directory / "etc/vmpool/master.toml").touch()
         until(lambda: not listens(second, 443), what="the port is free for its own master")
 
-        # Which waits until its lease has ended, as its keys are void.
+        # The removal waits until the host's lease has expired, because its keys are revoked.
         first.vmpool("host", "remove", second.name)
         assert live([first]) == 1
 
@@ -117,7 +117,7 @@ def test_a_running_pool_grows_to_three_masters_and_survives_the_loss_of_any(tmp_
         until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
         assert creates([first], "before")
         flip_bit_in_log(first)
-        until(lambda: is_mended([first], first), what="the only store is mended")
+        until(lambda: is_repaired([first], first), what="the only log store is repaired")
         assert creates([first], "after")
 
         with vms_being_created(first) as created:
@@ -125,18 +125,27 @@ def test_a_running_pool_grows_to_three_masters_and_survives_the_loss_of_any(tmp_
                 machine.vmpool("pool", "join", told.split()[-1], "--name", machine.name, *options)
                 machine.start("pool", "run")
                 told = first.vmpool("pool", "token") if machine is second else ""
-            until(lambda: is_replicated(first), what="three copies", timeout_s=START_S_MAX)
-            until(lambda: live(machines) == 2, what="both hosts live", timeout_s=START_S_MAX)
+            until(
+                lambda: is_replicated(first),
+                what="the event log has three replicas",
+                timeout_s=START_S_MAX,
+            )
+            until(lambda: live(machines) == 2, what="both hosts are live", timeout_s=START_S_MAX)
             flip_bit_in_log(second)
-            until(lambda: is_mended(machines, second), what="its store is mended")
+            until(
+                lambda: is_repaired(machines, second),
+                what="the second machine's log store is repaired",
+            )
 
         for number, machine in enumerate(machines):
             machine.stop()
             others, name = [each for each in machines if each is not machine], f"without {number}"
-            until(partial(creates, others, name), what="the others go on")
+            until(partial(creates, others, name), what="the other machines can create a VM")
             created.append(name)
             machine.start("pool", "run")
-            until(lambda: live(machines) == 2, what="it is back", timeout_s=START_S_MAX)
+            until(
+                lambda: live(machines) == 2, what="both hosts are live again", timeout_s=START_S_MAX
+            )
         with client_of(machines) as client:
             names = [vm["name_label"] for vm in client.call("VM.get_all_records").values()]
         assert {*created, "before", "after"} <= {*names}
@@ -156,8 +165,12 @@ def test_a_host_takes_the_place_of_a_master_that_leaves_and_of_one_that_dies(
             token = first.vmpool("pool", "token").split()[-1]
             machine.vmpool("pool", "join", token, "--name", machine.name)
             machine.start("pool", "run")
-        until(lambda: is_replicated(first), what="three copies", timeout_s=START_S_MAX)
-        until(lambda: live(machines) == 5, what="all hosts live", timeout_s=START_S_MAX)
+        until(
+            lambda: is_replicated(first),
+            what="the event log has three replicas",
+            timeout_s=START_S_MAX,
+        )
+        until(lambda: live(machines) == 5, what="all hosts are live", timeout_s=START_S_MAX)
         creates(machines, "before")
 
         first.vmpool("host", "remove", third.name)
@@ -168,16 +181,22 @@ def test_a_host_takes_the_place_of_a_master_that_leaves_and_of_one_that_dies(
         first.vmpool("host", "remove", second.name, "--dead", "its power supply has burnt")
         masters = {first.name, *(host.name for host in hosts)}
         assert copies([first]) == masters
-        until(lambda: listed(first) == masters, what="those that have left count no more")
+        until(lambda: listed(first) == masters, what="the removed masters are no longer listed")
 
-        second.start("pool", "run")  # Somebody has repaired it, and does not know.
+        second.start(
+            "pool", "run"
+        )  # The machine was repaired, and does not know that it was removed.
         agent = second.directory / SYSTEMD / "vmpool-agent.service"
-        until(lambda: not agent.exists(), what="it hears that it has left", timeout_s=START_S_MAX)
+        until(
+            lambda: not agent.exists(),
+            what="the removed machine has deleted its agent unit",
+            timeout_s=START_S_MAX,
+        )
         assert copies([first]) == masters
         assert live([first]) == len(masters)
 
         first.stop()
-        until(partial(creates, hosts, "after"), what="the new masters go on without the first")
+        until(partial(creates, hosts, "after"), what="the new masters continue without the first")
         with client_of(hosts) as client:
             names = {vm["name_label"] for vm in client.call("VM.get_all_records").values()}
         assert {"before", "after"} <= names
@@ -194,18 +213,22 @@ def test_nothing_acknowledged_is_lost_if_the_network_breaks_while_masters_join_a
         first.start("pool", "run")
         until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
         joins(first, second)
-        until(lambda: live([first]) == 2, what="there are two masters", timeout_s=START_S_MAX)
+        until(lambda: live([first]) == 2, what="both hosts are live", timeout_s=START_S_MAX)
         assert creates(machines, "before")
         flip_bit_in_log(first)
-        until(lambda: is_mended(machines, first), what="the only store is mended")
+        until(lambda: is_repaired(machines, first), what="the only log store is repaired")
 
         with vms_being_created_anywhere(machines) as created:
             joins(first, third)
             for machine in (third, second, first):
                 cut_off(machine)
-            until(lambda: is_replicated(first), what="three copies", timeout_s=START_S_MAX)
+            until(
+                lambda: is_replicated(first),
+                what="the event log has three replicas",
+                timeout_s=START_S_MAX,
+            )
             joins(first, fourth)
-            until(lambda: live(machines) == 4, what="all hosts live", timeout_s=START_S_MAX)
+            until(lambda: live(machines) == 4, what="all hosts are live", timeout_s=START_S_MAX)
             until(
                 lambda: first.run("host", "remove", third.name).returncode == 0,
                 what="a master may leave",
@@ -215,7 +238,10 @@ def test_nothing_acknowledged_is_lost_if_the_network_breaks_while_masters_join_a
                 cut_off(machine)
             third.shut_down()
             expected = {first.name, second.name, fourth.name}
-            until(lambda: copies(machines) == expected, what="it is replaced")
+            until(
+                lambda: copies(machines) == expected,
+                what="the log replicas are on the expected machines",
+            )
         with client_of(machines) as client:
             names = {vm["name_label"] for vm in client.call("VM.get_all_records").values()}
         assert {*created, "before"} <= names
@@ -223,7 +249,7 @@ def test_nothing_acknowledged_is_lost_if_the_network_breaks_while_masters_join_a
 
 
 def joins(first: CleanMachine, machine: CleanMachine) -> None:
-    """Let a machine into the pool."""
+    """Join a machine to the pool."""
     token = first.vmpool("pool", "token").split()[-1]
     machine.vmpool("pool", "join", token, "--name", machine.name)
     machine.start("pool", "run")
@@ -238,7 +264,7 @@ def cut_off(machine: CleanMachine) -> None:
 
 @contextmanager
 def vms_being_created_anywhere(machines: Sequence[CleanMachine]) -> Iterator[list[str]]:
-    """Create VMs without a pause, whoever leads; give the names of those that the pool has acknowledged."""
+    """Create VMs continuously across leader changes, and yield the acknowledged names."""
     created, names = list[str](), (f"vm{number}" for number in count())
 
     def create() -> None:
@@ -274,23 +300,23 @@ def assert_clients_are_led_from(host: CleanMachine, master: CleanMachine) -> Non
         def legend() -> list[str]:
             return list(json.loads(download(asked, context=context))["meta"]["legend"])
 
-        found = until(legend, what="the host was measured", timeout_s=START_S_MAX)
+        found = until(legend, what="the host has metrics", timeout_s=START_S_MAX)
         assert {entry.split(":")[2] for entry in found} == {uuid}
 
 
 def answers(machine: CleanMachine) -> bool:
-    """Whether its port for other machines is open, with a certificate of the pool."""
+    """Return whether the machine accepts TLS connections on its port for other machines."""
     return listens(machine, 7464)
 
 
 def is_open(machine: CleanMachine, port: int) -> bool:
-    """Whether any program listens there."""
+    """Return whether any process listens on the port."""
     with socket.socket() as probe:
         return probe.connect_ex((machine.address, port)) == 0
 
 
 def listens(machine: CleanMachine, port: int) -> bool:
-    """Whether a port is open, with TLS."""
+    """Return whether the port accepts TLS connections."""
     try:
         return bool(ssl.get_server_certificate((machine.address, port), timeout=5))
     except OSError:
@@ -298,14 +324,14 @@ def listens(machine: CleanMachine, port: int) -> bool:
 
 
 def is_replicated(first: CleanMachine) -> bool:
-    """Whether the log has its copies, and the server that only votes is gone."""
+    """Return whether the event log is replicated, so that the arbiter has been removed."""
     return not (first.directory / "etc/vmpool/nats-arbiter.conf").exists()
 
 
 def flip_bit_in_log(machine: CleanMachine) -> None:
     """Change what the machine's nats-server has on its disk."""
-    # A server that was filled by others begins with another number, and may have an empty file,
-    # too.
+    # On a server that was filled from its peers, the block files start at a different number, and
+    # one may be empty.
     blocks = machine.directory.glob("var/lib/vmpool/nats/jetstream/*/streams/*-log/msgs/*.blk")
     block = max(blocks, key=lambda file: file.stat().st_size)
     with block.open("r+b") as file:
@@ -316,8 +342,8 @@ def flip_bit_in_log(machine: CleanMachine) -> None:
         file.write(bytes([byte ^ 1]))
 
 
-def is_mended(machines: Sequence[CleanMachine], machine: CleanMachine) -> bool:
-    """Whether the pool has said that a machine's store was damaged, and then that it is whole."""
+def is_repaired(machines: Sequence[CleanMachine], machine: CleanMachine) -> bool:
+    """Return whether the pool has reported a log store as damaged and then as repaired."""
     try:
         with client_of(machines) as client:
             messages = client.call("message.get_all_records").values()
@@ -343,7 +369,7 @@ def vms_being_created(first: CleanMachine) -> Iterator[list[str]]:
 
 
 def creates(machines: Sequence[CleanMachine], name: str) -> bool:
-    """Whether a VM can be created."""
+    """Return whether a VM can be created."""
     try:
         with client_of(machines) as client:
             return bool(client.call("VM.create", vm_record(name)))

@@ -35,7 +35,7 @@ def test_a_read_only_user_reaches_no_guest_no_console_and_no_disk(stage: LabPool
     session = XenAPI.Session(stage.pool.server, ignore_ssl=True)
     session.xenapi.login_with_password("onlooker", PASSWORD, "2.21", "tests")
 
-    # when: every message that needs another role, with the guest's own references
+    # when: it calls every API method that needs another role, with the guest's own references
     allowed = [
         name
         for name, (_, message) in method_table().items()
@@ -43,10 +43,10 @@ def test_a_read_only_user_reaches_no_guest_no_console_and_no_disk(stage: LabPool
         and refusal(session.xenapi.__getattr__(name), guest.vm)[0] != "RBAC_PERMISSION_DENIED"
     ]
     session("close")()
-    # and: every way to contents over HTTP
+    # and: it tries every HTTP endpoint that serves contents
     uuids = (api.VM.get_uuid(guest.vm), api.VDI.get_uuid(disk))
     answers = {path: asked(stage.pool.server, path) for uuid in uuids for path in paths(uuid)}
-    # and: where QEMU offers consoles by default, at the host's address
+    # and: it tries QEMU's default console ports at the host's address
     reached = [port for port in range(5900, 5905) if reaches(stage.lab.hosts[0].address, port)]
 
     assert allowed == []
@@ -60,7 +60,7 @@ def test_a_read_only_user_reaches_no_guest_no_console_and_no_disk(stage: LabPool
 
 
 def reaches(address: str, port: int) -> bool:
-    """Whether something listens there."""
+    """Return whether the address accepts connections on the port."""
     with contextlib.suppress(OSError), socket.create_connection((address, port), timeout=2.0):
         return True
     return False

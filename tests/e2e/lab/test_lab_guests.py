@@ -63,7 +63,7 @@ def test_a_guest_and_its_disk_move_by_suspension_and_its_clone_has_a_disk_of_its
     assert api.VM.get_power_state(guest.vm) == "Suspended"
     before, last = len(guest.output), guest.ticks()[-1]
     api.VM.resume_on(guest.vm, stage.hosts["host2"], False, False)
-    # It counts on where it was, and writes on: it has not booted.
+    # The guest continues to count and write where it stopped, so it has not rebooted.
     guest.wait_for_output(rf"tick {last + 3} ", after=before)
     assert guest.ticks(after=before)[:2] == [last + 1, last + 2]
     api.VM.hard_shutdown(guest.vm)
@@ -76,7 +76,7 @@ def test_a_guest_and_its_disk_move_by_suspension_and_its_clone_has_a_disk_of_its
     ended = len(guest.output)
     for each, host in ((guest, "host1"), (clone, "host2")):
         api.VM.start_on(each.vm, stage.hosts[host], False, False)
-    # Both find what was written before, and then each goes its own way.
+    # Both guests find the data that was written before the clone, and then they diverge.
     assert guest.wait_for_output(HELD, after=ended).groups() == ("original", tick)
     assert clone.wait_for_output(HELD).groups() == ("original", tick)
     guest.wait_for_output(r"tick 2 ", after=ended)
@@ -131,7 +131,7 @@ def test_a_foreign_guest_is_adopted_while_it_runs_then_moves_and_starts_again(
     assert "yes" in vmpool(stage.pool, "host", "adopt", "host1", "--vm", "before").stdout
     (vm,) = api.VM.get_by_name_label("before")
     api.VM.pool_migrate(vm, stage.hosts["host2"], {})
-    # It goes on where it was, and now speaks where all VMs do.
+    # The guest continues where it stopped, and now writes its console log to the usual location.
     last, moved = guest.ticks()[-1], stage.guest_of(vm)
     moved.wait_for_output(rf"tick {last + 2} ")
     assert (ticks := moved.ticks()) == list(range(ticks[0], ticks[0] + len(ticks)))
@@ -209,7 +209,7 @@ def test_a_guest_that_stops_itself_restarts_or_stays_off_as_its_vm_says(stage: L
     domid, ended = api.VM.get_domid(guest.vm), len(guest.output)
     api.VM.send_trigger(guest.vm, "power")
     guest.wait_for_output(r"power button", after=ended)
-    # A new boot, in a new domain: the counter begins again.
+    # The guest has booted in a new domain, so the counter restarts.
     guest.wait_for_output(r"tick 1 ", after=ended)
     guest.wait_for_output(r"tick 2 ", after=ended)
     until(lambda: api.VM.get_power_state(guest.vm) == "Running", what="the VM runs again")
@@ -283,7 +283,7 @@ def test_a_guests_tpm_follows_it_to_another_host_and_goes_with_it(stage: LabPool
     assert [*stage.disks.parent.glob(kept)]
 
     api.VM.destroy(guest.vm)
-    until(lambda: not [*stage.disks.parent.glob(kept)], what="what the TPM held is gone")
+    until(lambda: not [*stage.disks.parent.glob(kept)], what="the TPM's contents are erased")
 
 
 def test_the_console_of_a_guest_that_migrates_is_there_again_at_its_new_host(
@@ -304,7 +304,8 @@ def test_the_console_of_a_guest_that_migrates_is_there_again_at_its_new_host(
         line.read_until(b"tick ")
         last = guest.ticks()[-1]
         api.VM.pool_migrate(guest.vm, stage.hosts["host2"], {"live": "true"})
-        # Both end where the guest has left, so that a viewer knows to ask again.
+        # Both console connections to the source host are closed, so that a viewer knows to
+        # reconnect.
         screen.read_to_end()
         line.read_to_end()
     with watch("rfb") as screen, watch("vt100") as line:
@@ -334,20 +335,20 @@ def test_a_guest_can_migrate_back_immediately_and_one_killed_midway_has_not_left
     task = api.Async.VM.pool_migrate(guest.vm, stage.hosts["host2"], {})
     until(
         lambda: leaving.jobStats().get(SENT) or api.task.get_status(task) != "pending",
-        what="the guest's memory is on its way",
+        what="the transfer of the guest's memory has begun",
     )
     assert api.task.get_error_info(task) == []
     pid = (source.directory / f"run/libvirt/qemu/{leaving.name()}.pid").read_text()
     os.kill(int(pid), signal.SIGKILL)
     error = until(lambda: api.task.get_error_info(task), what="the migration fails")
-    # That is said of one which its source has given up.
+    # That message is reserved for a migration that the source host has aborted.
     assert "the guest did not arrive" not in error
     until(lambda: api.VM.get_power_state(guest.vm) == "Halted", what="the VM is off")
 
 
 def test_a_guest_whose_hand_over_is_cut_runs_on_one_host_alone(stage: LabPool) -> None:
-    """host2 takes the guest and cannot say so: then libvirt lets it go on at host1."""
-    # What is to be transferred takes long enough to cut host2 off on the way.
+    """host2 receives the guest but cannot confirm that, so libvirt resumes the guest on host1."""
+    # The guest fills enough memory that host2 can be isolated during the transfer.
     api, guest = stage.api, stage.guest("torn", PV_args=f"{FAST_TICKS} vmpool.fill=32")
     api.VM.start_on(guest.vm, stage.hosts["host1"], False, False)
     guest.wait_for_output(r"tick 2 ")
@@ -361,19 +362,22 @@ def test_a_guest_whose_hand_over_is_cut_runs_on_one_host_alone(stage: LabPool) -
             return refusal(another.VM.pool_migrate, guest.vm, stage.hosts["host2"], {})
 
     leaving = libvirt.open(source.migrate_uri).lookupByUUIDString(uuid)
-    # Slow enough to cut host2 off on the way: the hand-over itself is over in a moment.
+    # Slow the transfer so that host2 can be isolated during it. The hand-over itself is very short.
     leaving.migrateSetMaxSpeed(1)
     with ThreadPoolExecutor(1) as thread:
         moving = thread.submit(move)
-        until(lambda: leaving.jobStats().get(SENT), what="the guest's memory is on its way")
+        until(
+            lambda: leaving.jobStats().get(SENT),
+            what="the transfer of the guest's memory has begun",
+        )
         with dropped_migration_replies(destination, by=source):
             leaving.migrateSetMaxSpeed(1_000)
             seen = [(looks[0](), looks[1]()) for _ in polling_rounds(until_done=moving)]
     assert moving.result()[0] == "VM_MIGRATE_FAILED"
     assert (RUNNING, RUNNING) not in seen
-    # It was there, whole: else this has tried nothing.
+    # The guest had fully arrived. Otherwise this test would prove nothing.
     assert (RUNNING, PAUSED) in seen
-    until(lambda: looks[1]() is None, what="host2 drops its copy")
+    until(lambda: looks[1]() is None, what="host2 has removed its domain")
     last = guest.ticks()[-1]
     guest.wait_for_output(rf"tick {last + 2} ")
     assert api.VM.get_resident_on(guest.vm) == stage.hosts["host1"]
@@ -390,7 +394,7 @@ def test_a_running_guest_takes_its_disk_along_to_other_storage(stage: LabPool) -
     target = api.host.migrate_receive(stage.hosts["host2"], api.network.get_all()[0], {})
     api.VM.migrate_send(guest.vm, target, True, {disk: there}, {}, {})
     guest.wait_for_output(rf"tick {guest.ticks()[-1] + 2} ")
-    # And on, to storage that both see.
+    # Move the disk again, to storage that both hosts share.
     api.VDI.pool_migrate(api.VBD.get_VDI(vbd), stage.sr, {})
     last = guest.ticks()[-1]
     guest.wait_for_output(rf"tick {last + 2} ")
@@ -398,7 +402,7 @@ def test_a_running_guest_takes_its_disk_along_to_other_storage(stage: LabPool) -
     api.VM.hard_shutdown(guest.vm)
     mark, tick = stage.first_disk_line(guest.vm).split()
     assert (mark, int(tick) > last) == ("settler", True)
-    until(lambda: not api.SR.get_VDIs(here) + api.SR.get_VDIs(there), what="nothing is left")
+    until(lambda: not api.SR.get_VDIs(here) + api.SR.get_VDIs(there), what="both SRs are empty")
 
 
 def test_each_backup_of_a_guest_that_writes_and_moves_is_its_disk_at_that_moment(
@@ -445,18 +449,20 @@ def test_a_guest_outlives_a_disk_that_does_not_answer_for_a_while(stage: LabPool
         guest.wait_for_output(r"tick 2 ")
         os.kill(server, signal.SIGSTOP)
         try:
-            # Its host goes on with all others.
+            # The host continues to serve all other VMs.
             api.VM.start_on(other.vm, stage.hosts["host1"], False, False)
             other.wait_for_output(r"tick 5 ")
             api.VM.hard_shutdown(other.vm)
             stuck = guest.ticks()[-1]
             assert api.VM.get_power_state(guest.vm) == "Running"
-            until(lambda: alerts("VM_STORAGE_STALLED"), what="the pool says why it stands still")
+            until(
+                lambda: alerts("VM_STORAGE_STALLED"), what="the alert VM_STORAGE_STALLED is raised"
+            )
         finally:
             os.kill(server, signal.SIGCONT)
         guest.wait_for_output(rf"tick {stuck + 3} ")
         assert (ticks := guest.ticks()) == list(range(1, len(ticks) + 1))
-        until(lambda: alerts("VM_STORAGE_RESPONDS"), what="the pool says that it is over")
+        until(lambda: alerts("VM_STORAGE_RESPONDS"), what="the alert VM_STORAGE_RESPONDS is raised")
         api.VM.hard_shutdown(guest.vm)
     assert stage.first_disk_line(guest.vm).split()[0] == "patient"
 

@@ -31,18 +31,18 @@ def test_a_uefi_guest_keeps_its_firmware_variables_wherever_it_goes(
         **stage.linux_fields("loglevel=7"),
     )
     api.VM.start_on(guest.vm, stage.hosts["host1"], False, False)
-    # Firmware and kernel take a minute under emulation, and longer where others work.
+    # Firmware and kernel take a minute under emulation, and longer on a busy machine.
     guest.wait_for_output(r"(?s)secureboot: Secure boot enabled.*tick 2 ", timeout_s=BOOT_S_MAX)
 
     def remembered(vm: str) -> str:
         return str(api.VM.get_NVRAM(vm).get("EFI-variables", ""))
 
-    until(lambda: remembered(guest.vm), what="the pool has its variables")
+    until(lambda: remembered(guest.vm), what="the pool has stored the guest's UEFI variables")
     last = guest.ticks()[-1]
     api.VM.pool_migrate(guest.vm, stage.hosts["host2"], {"live": "true"})
     guest.wait_for_output(rf"tick {last + 3} ")
     api.VM.hard_shutdown(guest.vm)
-    # The firmware may have written more since the pool saw the first ones.
+    # The firmware may have written more variables since the pool first stored them.
     variables = remembered(guest.vm)
     assert variables
 
@@ -67,7 +67,7 @@ def test_linux_is_installed_from_an_iso_and_then_starts_from_its_disk(stage: Lab
     (vm,) = api.VM.get_by_name_label("web")
     guest = stage.guest_of(vm)
     installed = guest.wait_for_output(r"lab guest: installed", timeout_s=BOOT_S_MAX)
-    # What is on the disk counts; the CD, which is still in its drive, would install again.
+    # The VM must boot from its disk. The CD, which is still in the drive, would install again.
     again = r"tick 2 .*|lab guest: installing"
     second = guest.wait_for_output(again, after=installed.end(), timeout_s=BOOT_S_MAX)
     assert "blocks=vda" in second[0]

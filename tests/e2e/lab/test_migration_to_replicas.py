@@ -39,7 +39,7 @@ def test_a_running_guest_migrates_to_its_replica_and_back_and_keeps_all_its_writ
         assert taken < SIZE / 4, "not the whole disk was sent"
         until(
             lambda: api.VM.get_replication(guest.vm).get("state") == "ok",
-            what="it has a copy where it was",
+            what="the VM has a replica on its previous host",
         )
     ticks = guest.ticks()
     assert ticks == list(range(1, len(ticks) + 1)), "it ran all the time"

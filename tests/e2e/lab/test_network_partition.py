@@ -33,10 +33,14 @@ def test_protected_guests_survive_a_network_partition_between_hosts(
             time.sleep(OUTAGE_S)
             for machine in machines:
                 machine.set_cable(is_plugged=True)
-            until(lambda: live(machines) == 3, what="they are back", timeout_s=START_S_MAX)
+            until(
+                lambda: live(machines) == 3,
+                what="all three hosts are live again",
+                timeout_s=START_S_MAX,
+            )
             assert processes_of_guests(machines) == began
 
 
 def processes_of_guests(machines: Sequence[BootedMachine]) -> list[str]:
-    """Return the processes of the guests on each machine, which are others once a guest was started anew."""
+    """Return the PIDs of the guests on each machine. They change when a guest is restarted."""
     return [machine.command("pgrep", "qemu-system") for machine in machines]

@@ -34,17 +34,21 @@ def test_a_pool_continues_with_the_new_addresses_of_its_machines(tmp_path: Path)
         until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
 
         move(first, to=[11])
-        until(lambda: live([first]) == 1, what="it works at its new address")
-        until(lambda: finds(first, first), what="it has a certificate for that")
+        until(lambda: live([first]) == 1, what="the host is live at its new address")
+        until(lambda: finds(first, first), what="the machine has a certificate for its new address")
 
         for machine in machines[1:]:
             joins(first, machine)
-        until(lambda: is_replicated(first), what="three copies", timeout_s=START_S_MAX)
-        until(lambda: live([first]) == 4, what="all hosts live", timeout_s=START_S_MAX)
+        until(
+            lambda: is_replicated(first),
+            what="the event log has three replicas",
+            timeout_s=START_S_MAX,
+        )
+        until(lambda: live([first]) == 4, what="all hosts are live", timeout_s=START_S_MAX)
         move(second, fourth, to=[12, 14])
-        until(lambda: addresses(first) == known(machines), what="the pool knows both")
+        until(lambda: addresses(first) == known(machines), what="the pool knows both new addresses")
 
-        # A router that has lost its memory gives each the address that another had.
+        # A router that has lost its DHCP leases gives each machine the previous address of another.
         move(*machines, to=[12, 3, 14, 11])
         for machine in machines[1:]:
             until(partial(finds, machine, first), what="n1 is found")
@@ -63,26 +67,38 @@ def test_a_master_comes_back_from_another_network_and_takes_no_other_machine_s_a
         first.start("pool", "run")
         until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
         joins(first, second)
-        until(lambda: live([first]) == 2, what="both hosts live", timeout_s=START_S_MAX)
+        until(lambda: live([first]) == 2, what="both hosts are live", timeout_s=START_S_MAX)
 
         second.add_interfaces("eth1")
         own = second.address
         move(second, to=[21], interface="eth1")
-        until(lambda: addresses(first) == known(machines), what="it is in the other network")
+        until(
+            lambda: addresses(first) == known(machines),
+            what="the pool knows the address in the other network",
+        )
         second.address = own
         second.command("ip", "address", "add", f"{own}/24", "dev", "eth0")
-        until(lambda: addresses(first) == known(machines), what="it is back in its own")
+        until(
+            lambda: addresses(first) == known(machines),
+            what="the pool knows the address in the original network",
+        )
 
         second.command("ip", "address", "flush", "dev", "eth1")
         move(second, to=[1])
-        until(lambda: "machine.address_taken" in output(second), what="it notices the other one")
+        until(
+            lambda: "machine.address_taken" in output(second),
+            what="the machine detects the address conflict",
+        )
         move(second, to=[22])
-        until(lambda: addresses(first) == known(machines), what="it has an address for itself")
+        until(
+            lambda: addresses(first) == known(machines),
+            what="the pool knows the machine's unique address",
+        )
         assert NO_ADDRESS_SUFFIX not in (first.directory / PLAN).read_text()
 
 
 def output(machine: CleanMachine) -> str:
-    """What its programs have written."""
+    """Return the output of the machine's processes."""
     return (machine.directory / "output").read_text()
 
 

@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.skipif(bool(lab_unavailable_reason()), reason="needs root and namespaces"),
     pytest.mark.skipif(not CAN_SERVE, reason="there is no NFS server"),
 ]
-# The other kernel is a slow program.
+# The second kernel runs as a slow process.
 START_S_MAX = 900.0
 
 
@@ -40,24 +40,36 @@ def test_machines_mount_what_they_share_when_they_join_and_after_a_power_cut(
         options = ("--name", first.name, "--masters", "1", "--shared", share)
         told = first.vmpool("pool", "init", *options)
         first.start("pool", "run")
-        until(lambda: answers(first), what="n1 lets machines in", timeout_s=START_S_MAX)
+        until(lambda: answers(first), what="n1 accepts joining machines", timeout_s=START_S_MAX)
         second.vmpool("pool", "join", told.split()[-1], "--name", second.name)
         second.start("pool", "run")
-        until(partial(both_use, machines, share), what="both use it", timeout_s=START_S_MAX)
+        until(
+            partial(both_use, machines, share),
+            what="both hosts use the share",
+            timeout_s=START_S_MAX,
+        )
         assert (export / "iso").is_dir()
         (export / "iso/tiny.iso").touch()
-        until(lambda: has_disk(first, "tiny.iso"), what="it is seen", timeout_s=START_S_MAX)
+        until(
+            lambda: has_disk(first, "tiny.iso"),
+            what="the pool lists the ISO file",
+            timeout_s=START_S_MAX,
+        )
 
         for machine in machines:
             machine.stop()
         for machine in machines:
             machine.start("pool", "run")
-        until(partial(both_use, machines, share), what="they do again", timeout_s=START_S_MAX)
+        until(
+            partial(both_use, machines, share),
+            what="both hosts use the share again",
+            timeout_s=START_S_MAX,
+        )
         assert "cannot use" not in first.vmpool("status")
 
 
 def both_use(machines: list[CleanMachine], share: str) -> bool:
-    """Whether all hosts live, use the default SR, and have mounted the share."""
+    """Return whether all hosts are live, use the default SR, and have mounted the share."""
     return (
         live(machines[:1]) == len(machines)
         and hosts_with_storage(machines[0]) == len(machines)
@@ -66,7 +78,7 @@ def both_use(machines: list[CleanMachine], share: str) -> bool:
 
 
 def has_mounted(machine: CleanMachine, share: str) -> bool:
-    """Whether the machine's programs have the share where SRs are."""
+    """Return whether the machine has mounted the share in the directory for SRs."""
     lines = [line.split() for line in machine.mounts().splitlines()]
     return any(
         (line[0], line[2]) == (share, "nfs4") and line[1].startswith("/run/vmpool/srs/")
@@ -75,6 +87,6 @@ def has_mounted(machine: CleanMachine, share: str) -> bool:
 
 
 def has_disk(machine: CleanMachine, name: str) -> bool:
-    """Whether the pool knows it."""
+    """Return whether the pool has a VDI with this name."""
     with client_of([machine]) as client:
         return bool(client.call("VDI.get_by_name_label", name))

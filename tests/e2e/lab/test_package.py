@@ -26,8 +26,8 @@ from tests.support.vms import vm_record
 
 pytestmark = INSTALLED
 
-# What `vmpool doctor` rightly finds on machines that are none: no libvirt and no nft, and perhaps
-# no clock and no KVM.
+# The problems that `vmpool doctor` correctly reports on the lab's machines, which are not real
+# servers: no libvirt, no nft, and possibly no clock synchronization and no KVM.
 OF_THIS_LAB = (
     *("libvirt:", "during an incoming migration", "the clock is not synchronized", "no KVM"),
     *("VMs on this host reach no external network", "qemu-img is not", "swtpm_setup is not"),
@@ -77,7 +77,7 @@ def test_new_machines_with_the_files_of_a_backup_are_the_old_pool(
         machine.command("bash", "/opt/vmpool/deploy/install.sh", "/")
         machine.start("pool", "run")
     machines[0].vmpool("pool", "restore", backups[-1], "--yes")
-    until(lambda: live(machines) == 2, what="both hosts live", timeout_s=START_S_MAX)
+    until(lambda: live(machines) == 2, what="both hosts are live", timeout_s=START_S_MAX)
     with client_of(machines) as client:
         found = {vm["name_label"] for vm in client.call("VM.get_all_records").values()}
     assert found == expected
@@ -142,7 +142,11 @@ def test_a_container_s_machine_joins_and_keeps_everything_in_its_volume(
         token = first.vmpool("pool", "token").split()[-1]
         second.vmpool("pool", "join", token, "--name", second.name, "--no-guests")
         second.start("pool", "run")
-        until(lambda: second.name in masters([first]), what="it follows", timeout_s=START_S_MAX)
+        until(
+            lambda: second.name in masters([first]),
+            what="the second machine is a master",
+            timeout_s=START_S_MAX,
+        )
         for name in (
             "etc/vmpool/plan.json",
             "etc/pki/CA/cacert.pem",
@@ -155,7 +159,7 @@ def end_watchdog(state: Path) -> None:
     """End the process that outlives the agent, and would write its own state over the test's."""
     pid = json.loads(state.read_text())["pid"]
     os.kill(pid, signal.SIGKILL)
-    until(lambda: not Path(f"/proc/{pid}/exe").exists(), what="it has ended")
+    until(lambda: not Path(f"/proc/{pid}/exe").exists(), what="the process has exited")
 
 
 def masters(machines: list[InstalledMachine]) -> set[str]:
@@ -175,5 +179,7 @@ def become_a_pool(machines: list[InstalledMachine]) -> None:
         machine.vmpool("pool", "join", told.split()[-1], "--name", machine.name, *options)
         machine.start("pool", "run")
         told = first.vmpool("pool", "token") if machine is not others[-1] else ""
-    until(lambda: is_replicated(first), what="three copies", timeout_s=START_S_MAX)
-    until(lambda: live(machines) == 2, what="both hosts live", timeout_s=START_S_MAX)
+    until(
+        lambda: is_replicated(first), what="the event log has three replicas", timeout_s=START_S_MAX
+    )
+    until(lambda: live(machines) == 2, what="both hosts are live", timeout_s=START_S_MAX)

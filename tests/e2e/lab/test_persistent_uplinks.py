@@ -32,7 +32,7 @@ pytestmark = [
 
 @contextmanager
 def systemd_networkd() -> Iterator[None]:
-    """Let it set up eth0."""
+    """Configure eth0 with systemd-networkd."""
     Path("/etc/systemd/network").mkdir(parents=True, exist_ok=True)
     Path("/etc/systemd/network/10-lan.network").write_text(
         "[Match]\nName=eth0\n[Network]\nAddress=10.9.0.1/24\n"
@@ -47,7 +47,7 @@ def systemd_networkd() -> Iterator[None]:
 
 @contextmanager
 def network_manager() -> Iterator[None]:
-    """Let it set up eth0."""
+    """Configure eth0 with NetworkManager."""
     connection = Path("/etc/NetworkManager/system-connections/lan.nmconnection")
     connection.write_text(
         "[connection]\nid=lan\nuuid=714ba10c-55db-4fb6-aa0b-da6c12233214\ntype=ethernet\ninterface-name=eth0\n"
@@ -61,7 +61,7 @@ def network_manager() -> Iterator[None]:
 
 @contextmanager
 def ifupdown() -> Iterator[None]:
-    """Let it set up eth0, and what else is to be there from the start."""
+    """Configure eth0, and the other interfaces that start at boot, with ifupdown."""
     shutil.rmtree("/run/network", ignore_errors=True)
     Path("/run/network").mkdir()
     interfaces = Path("/etc/network/interfaces")
@@ -80,7 +80,7 @@ def test_a_vlan_and_a_bond_are_there_again_after_a_reboot(
     Path("/run/dbus").mkdir(parents=True, exist_ok=True)
     Path("/run/dbus/pid").unlink(missing_ok=True)
     with running("dbus-daemon", "--system", "--nofork"):
-        until(Path("/run/dbus/system_bus_socket").exists, what="D-Bus")
+        until(Path("/run/dbus/system_bus_socket").exists, what="D-Bus has started")
         with plugged_in(), way():
             for asked in (VLAN, BOND):
                 networks.connect(asked)
@@ -90,7 +90,7 @@ def test_a_vlan_and_a_bond_are_there_again_after_a_reboot(
         assert connected() == {}
 
         with plugged_in(), way():
-            until(lambda: len(connected()) == 2, what="both are there again")
+            until(lambda: len(connected()) == 2, what="both links are connected again")
             for asked in (VLAN, BOND):
                 networks.disconnect(asked)
             assert connected() == {}
@@ -119,7 +119,7 @@ def plugged_in() -> Iterator[None]:
 
 
 def has_address(name: str) -> bool:
-    """Whether the interface has its own."""
+    """Return whether the interface has the machine's address."""
     return "10.9.0.1/24" in run("ip", "-4", "-o", "address", "show", "dev", name)
 
 

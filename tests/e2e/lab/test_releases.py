@@ -35,15 +35,15 @@ from tests.support.pool import until
 from vmpool.client.errors import ClientError
 
 pytestmark = [*ROOTS, HAS_SYSTEMD]
-# The current one each time; the one before, on which most people develop, and the next one each
-# night.
+# The current release is tested in every run. The previous release, on which most people develop,
+# and the next one are tested nightly.
 RELEASES = [
     pytest.param("trixie", id="Debian 13"),
     pytest.param("bookworm", id="Debian 12", marks=pytest.mark.nightly),
     pytest.param("testing", id="Debian testing", marks=pytest.mark.nightly),
 ]
 AGAIN_S_MAX = 120.0
-# Beside other tests.
+# Allows for other tests that run concurrently.
 TESTS_S_MAX = 5_400.0
 
 
@@ -102,7 +102,11 @@ def test_a_machine_is_upgraded_to_the_next_release_by_apt_while_its_guest_runs(
     packages = packages_of("bookworm", "trixie", folder=tmp_path)
     with mixed_pool(tmp_path, packages, *["bookworm"] * 3) as machines:
         first, second, _ = machines
-        until(lambda: is_replicated(first), what="three copies", timeout_s=START_S_MAX)
+        until(
+            lambda: is_replicated(first),
+            what="the event log has three replicas",
+            timeout_s=START_S_MAX,
+        )
         first.vmpool(*INSTALL, "--name", "db")
         first.vmpool("vm", "migrate", "db", "--to", second.name)
         first.vmpool("vm", "protect", "db")
@@ -115,13 +119,20 @@ def test_a_machine_is_upgraded_to_the_next_release_by_apt_while_its_guest_runs(
         second.install_packages(f"/srv/{packages['trixie'].name}", by="full-upgrade")
         second.shut_down()
         second.boot()
-        # After so short a time the pool has not missed it, and waits for the end of its shutdown.
+        # The outage was too short for the pool to notice, so the pool still waits for the shutdown
+        # to finish.
         enable = partial(first.run, "host", "enable", second.name)
-        until(lambda: enable().returncode == 0, what="it is back", timeout_s=AGAIN_S_MAX)
-        until(lambda: live(machines) == 3, what="all hosts live", timeout_s=START_S_MAX)
+        until(
+            lambda: enable().returncode == 0, what="the host can be enabled", timeout_s=AGAIN_S_MAX
+        )
+        until(lambda: live(machines) == 3, what="all hosts are live", timeout_s=START_S_MAX)
 
         assert "debian13" in second.command("dpkg-query", "--show", "vmpool")
-        until(partial(are_complete, machines), what="three copies", timeout_s=START_S_MAX)
+        until(
+            partial(are_complete, machines),
+            what="the event log has three replicas",
+            timeout_s=START_S_MAX,
+        )
         for machine in (first, second):
             first.vmpool("vm", "migrate", "db", "--to", machine.name)
         assert starts(machines) == {"db": 1}
@@ -135,7 +146,11 @@ def test_each_machine_of_a_mixed_pool_gets_the_package_for_its_release_while_a_g
     packages = packages_of("bookworm", "trixie", folder=tmp_path)
     with mixed_pool(tmp_path, packages, "bookworm", "trixie", "bookworm") as machines:
         first = machines[0]
-        until(lambda: is_replicated(first), what="three copies", timeout_s=START_S_MAX)
+        until(
+            lambda: is_replicated(first),
+            what="the event log has three replicas",
+            timeout_s=START_S_MAX,
+        )
         first.vmpool(*INSTALL, "--name", "db")
         for machine in (
             machines
@@ -211,7 +226,9 @@ def a_guest_starts_migrates_and_goes_on_elsewhere(machines: list[BootedMachine])
     """On a pool that these machines become, of three masters."""
     first, second, third = machines
     become_a_pool(machines)
-    until(lambda: is_replicated(first), what="three copies", timeout_s=START_S_MAX)
+    until(
+        lambda: is_replicated(first), what="the event log has three replicas", timeout_s=START_S_MAX
+    )
     first.vmpool(*INSTALL, "--name", "db")
     first.vmpool("vm", "migrate", "db", "--to", second.name)
     first.vmpool("vm", "protect", "db")
@@ -220,7 +237,7 @@ def a_guest_starts_migrates_and_goes_on_elsewhere(machines: list[BootedMachine])
     others = [first, third]
     until(
         lambda: home_of("db", others) in {each.name for each in others},
-        what="it runs elsewhere",
+        what="the VM runs on another host",
         timeout_s=AGAIN_S_MAX,
     )
     started = first.vmpool("events", "--vm", "db", "--type", "VmStarted", "--after", "0", "--json")
@@ -235,7 +252,7 @@ def become_a_pool(machines: list[BootedMachine]) -> None:
     until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
     for machine in others:
         machine.vmpool("pool", "join", first.vmpool("pool", "token").split()[-1])
-    until(lambda: live(machines) == len(machines), what="all hosts live", timeout_s=START_S_MAX)
+    until(lambda: live(machines) == len(machines), what="all hosts are live", timeout_s=START_S_MAX)
     (first.shared / "vms/iso/tiny.iso").write_bytes(installer_iso())
 
 

@@ -12,7 +12,7 @@ from tests.support.lab.guests import LabPool
 from tests.support.pool import until
 
 __all__ = ["pytestmark"]
-# The leases of a pool in tests last for a minute.
+# The leases of a test pool last for a minute.
 MISSED_S_MAX: Final = 240.0
 
 
@@ -30,7 +30,7 @@ def test_a_guest_fails_over_to_its_replica_when_its_host_loses_power(stage: LabP
     with unplugged(stage, 0):
         until(
             lambda: not live(stage, names[0]),
-            what="the pool misses the host",
+            what="the pool notices that the host is down",
             timeout_s=MISSED_S_MAX,
         )
         vmpool(stage.pool, "host", "declare-dead", names[0], "--reason", "unplugged", "--yes")
@@ -69,11 +69,14 @@ def live(stage: LabPool, host: str) -> bool:
 
 @contextmanager
 def unplugged(stage: LabPool, number: int) -> Iterator[None]:
-    """Let the host have no power while the block runs. Its agent, which is started again at once, says nothing."""
+    """Cut the host's power during the block. Its agent restarts immediately, but sends nothing."""
     host = stage.lab.hosts[number]
     before = stage.pool.pids[host.name]
     stage.lab.kill_host(host)
-    until(lambda: stage.pool.pids.get(host.name, before) != before, what="it is started again")
+    until(
+        lambda: stage.pool.pids.get(host.name, before) != before,
+        what="the host's agent has restarted",
+    )
     stage.pool.kill(host.name, signal.SIGSTOP)
     try:
         yield

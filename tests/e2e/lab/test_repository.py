@@ -46,7 +46,7 @@ def machines(
             machine.command("systemd-run", "--unit=web", *how_to_serve("/srv/repository"))
         address = f"http://{machine.network.address(1)}:{PORT}"
         machine.install_packages("gpgv", "iproute2", "wget")
-        # Machines of this lab reach no other repository, and share a folder of packages.
+        # The machines of this lab can reach no other repository, and share a package directory.
         alone = f"umount /{ARCHIVES}; rm -rf /etc/apt/sources.list /etc/apt/sources.list.d/*"
         machine.command("sh", "-ec", alone)
         machine.command("sh", "-ec", how_to_install(address))
@@ -110,7 +110,7 @@ def test_an_installed_pool_finds_the_next_version_shows_its_changes_and_installs
 def test_a_pool_takes_no_older_version(
     machines: list[BootedMachine], repository: Path, package: Path
 ) -> None:
-    """Somebody serves the repository as it was, with signatures that were right then, or gives the file."""
+    """An attacker replays the old, validly signed repository, or supplies the old package."""
     first = machines[0]
     serve(repository, first)
     assert "has only 0.1.0, which is older than 0.1.1" in refused(first, "--yes")
@@ -128,9 +128,17 @@ def test_no_guest_ends_when_all_machines_are_upgraded_at_once(
     with ThreadPoolExecutor() as at_once:
         for done in [at_once.submit(machine.command, *upgrade) for machine in machines]:
             done.result()
-    until(lambda: live(machines) == 3, what="all hosts live", timeout_s=START_S_MAX)
-    until(lambda: are_complete(machines), what="three copies", timeout_s=START_S_MAX)
-    until(lambda: versions(machines) == {"0.1.2"}, what="all are new", timeout_s=START_S_MAX)
+    until(lambda: live(machines) == 3, what="all hosts are live", timeout_s=START_S_MAX)
+    until(
+        lambda: are_complete(machines),
+        what="the event log has three replicas",
+        timeout_s=START_S_MAX,
+    )
+    until(
+        lambda: versions(machines) == {"0.1.2"},
+        what="all machines run the new version",
+        timeout_s=START_S_MAX,
+    )
     assert starts(machines) == began
 
 

@@ -51,8 +51,8 @@ def test_the_initial_replication_resumes_when_masters_die(sites: Sites) -> None:
     gets_more(attic, held)
     lost = cut_power_of_leader(sites)
     limit_copies(sites.masters, mbit=0)
-    until(lambda: copies(attic), what="it is complete", timeout_s=COPIES_S_MAX)
-    assert attic.bytes_received() - received < FILLED, "it was begun anew"
+    until(lambda: copies(attic), what="the replica is complete", timeout_s=COPIES_S_MAX)
+    assert attic.bytes_received() - received < FILLED, "the transfer restarted from scratch"
     lost.boot()
 
 
@@ -76,7 +76,7 @@ def test_the_displayed_age_of_replicas_is_correct_despite_wrong_clocks(sites: Si
 def test_a_guest_fails_over_to_an_old_replica_and_its_latest_data_is_retained(sites: Sites) -> None:
     attic, guest = sites.attic, sites.guest
     gets_copies(attic, KEPT)
-    # From now on no other one takes the place of the oldest.
+    # From now on, no new replica displaces the oldest one.
     seldom = ("--to", f"pool:{attic.name}", "--every", "24h", "--keep", str(KEPT), "--wait")
     sites.home.vmpool("vm", "replicate", "web", *seldom)
     until(lambda: len(copies(attic)) == KEPT, what="the other pool has deleted the oldest")
@@ -98,7 +98,7 @@ def gets_copies(machine: BootedMachine, count: int) -> None:
     """Wait until a pool has got so many more."""
     for _ in range(count):
         has_more = partial(has_newer, machine, copies(machine)[0])
-        until(has_more, what="it gets a replica", timeout_s=COPIES_S_MAX)
+        until(has_more, what="the recovery site receives a replica", timeout_s=COPIES_S_MAX)
 
 
 def has_newer(machine: BootedMachine, last: str) -> bool:
@@ -113,7 +113,11 @@ def age_of_last(machine: BootedMachine) -> float:
 
 def gets_more(machine: BootedMachine, held: int) -> int:
     """Wait until a pool has more of the disk that is copied for the first time, and return how much (bytes)."""
-    until(lambda: parts(machine) > held, what="it gets more", timeout_s=COPIES_S_MAX)
+    until(
+        lambda: parts(machine) > held,
+        what="the recovery site receives more parts",
+        timeout_s=COPIES_S_MAX,
+    )
     return parts(machine)
 
 

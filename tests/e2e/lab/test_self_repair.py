@@ -41,7 +41,7 @@ def machines(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 @contextmanager
 def full_disk(machine: Machine) -> Iterator[None]:
     filler = "/var/tmp/filler"
-    # It takes what there is when it fails; the rest are single blocks.
+    # fallocate takes the available space even when it fails, and cat fills the remaining blocks.
     filling = f"fallocate --length 1T {filler}; cat /dev/zero >>{filler}.rest; true"
     machine.command("sh", "-c", filling)
     try:
@@ -61,7 +61,7 @@ def stopped_nats_server(machine: Machine) -> Iterator[None]:
 
 @contextmanager
 def lost_direction(hook: str, machine: Machine) -> Iterator[None]:
-    """Let the machine hear nobody (`input`), or nobody hear it (`output`)."""
+    """Drop all packets that the machine receives (`input`) or sends (`output`)."""
     rule = f"{hook[0]}ifname br0 drop"
     machine.command(
         "nft",
@@ -105,11 +105,11 @@ def test_no_change_is_lost_and_all_is_well_again_within_a_minute(
             time.sleep(FAULT_S)
             assert creates(others, "meanwhile"), "the other two do not go on"
         ended_at = time.monotonic()
-        until(partial(is_well, machines), what="all is well", timeout_s=REPAIR_S_MAX)
+        until(partial(is_healthy, machines), what="the pool is healthy", timeout_s=REPAIR_S_MAX)
         record_property("repair_s", round(time.monotonic() - ended_at))
     with client_of(machines) as client:
         vms = client.call("VM.get_all_records")
-        # The next fault finds none with these names.
+        # The next fault must find no VMs with these names.
         made = {ref: vm["name_label"] for ref, vm in vms.items() if vm["name_label"] in created}
         assert {*made.values()} == {*created}
         for ref in made:
@@ -117,8 +117,8 @@ def test_no_change_is_lost_and_all_is_well_again_within_a_minute(
     assert json.loads(victim.vmpool("log", "verify", "--json"))["is_sound"]
 
 
-def is_well(machines: list[Machine]) -> bool:
-    """Whether all hosts live, all masters have the log, and each guest runs, once."""
+def is_healthy(machines: list[Machine]) -> bool:
+    """Return whether all hosts are live, all masters have the log, and each guest runs once."""
     try:
         with client_of(machines) as client:
             vms = len(running(client))

@@ -55,7 +55,7 @@ def change_leader(machines: Sequence[CleanMachine], *, is_killed: bool) -> None:
     assert leader is not None
     master = master_of(leader)
     if is_killed:
-        # Frozen first: a master that starts again at once would lead again at once.
+        # Freeze the master first. If it restarted immediately, it would become the leader again.
         os.kill(master, signal.SIGSTOP)
     else:
         with client_of(machines) as client:
@@ -64,14 +64,14 @@ def change_leader(machines: Sequence[CleanMachine], *, is_killed: bool) -> None:
     until(lambda: leader_of(others) is not None, what="another master leads")
     if is_killed:
         os.kill(master, signal.SIGKILL)
-    until(partial(are_all_masters_there, machines), what="all masters are there")
+    until(partial(are_all_masters_there, machines), what="all masters are available")
 
 
 def restart_master(machines: Sequence[CleanMachine], *, stands_still_s: float) -> None:
     os.kill(master := master_of(machines[0]), signal.SIGSTOP)
     time.sleep(stands_still_s)
     os.kill(master, signal.SIGKILL)
-    until(partial(leader_of, machines[:1]), what="it leads again")
+    until(partial(leader_of, machines[:1]), what="the first machine is the leader again")
     time.sleep(3.0)
 
 
@@ -87,7 +87,7 @@ def master_of(machine: CleanMachine) -> int:
 
 
 def assert_no_guest_has_ended(machines: Sequence[CleanMachine], *, elections: int) -> None:
-    until(lambda: live(machines) == 3, what="all hosts live")
+    until(lambda: live(machines) == 3, what="all hosts are live")
     time.sleep(5.0)  # For the report of a guest that has just ended.
     events = events_of(machines[0])
     assert [

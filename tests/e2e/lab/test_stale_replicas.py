@@ -25,7 +25,11 @@ def test_failover_waits_for_an_operator_if_the_replica_exceeds_the_maximum_loss(
         return [x["body"] for x in api.message.get_all_records().values() if x["name"] == name]
 
     with unplugged(stage, 0):
-        until(lambda: bodies("VM_FAILOVER_WAITS"), what="the alert", timeout_s=MISSED_S_MAX)
+        until(
+            lambda: bodies("VM_FAILOVER_WAITS"),
+            what="the alert VM_FAILOVER_WAITS is raised",
+            timeout_s=MISSED_S_MAX,
+        )
         assert api.VM.get_power_state(guest.vm) == "Halted"
         (waits,) = bodies("VM_FAILOVER_WAITS")
         assert "exceeds its max_loss of 1 s" in waits

@@ -67,7 +67,7 @@ REPLICA: Final = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """What a thief has of the machine with the uuid `owner`: a password, a seed's file, or a certificate with its key."""
+    """A password, seed file or certificate with key, stolen from the machine with UUID `owner`."""
 
     owner: str
     password: str = "a guess"
@@ -78,7 +78,7 @@ class Key:
 
 @dataclass(frozen=True, slots=True)
 class Attacked:
-    """The pool, with the master that is asked; its `host` is nobody's whose key is stolen."""
+    """The attacked pool, and the master that receives the requests. No key of `host` is stolen."""
 
     plan: Plan
     master: CleanMachine
@@ -106,10 +106,18 @@ def test_each_stolen_key_opens_what_the_table_says(tmp_path: Path) -> None:
         first.vmpool("pool", "init", "--name", first.name)
         first.start("pool", "run")
         for count, machine in enumerate(machines[1:], 1):
-            until(lambda n=count: live([first]) == n, what="all live", timeout_s=START_S_MAX)  # type: ignore[misc]
+            until(
+                lambda n=count: live([first]) == n,  # type: ignore[misc]
+                what="all hosts are live",
+                timeout_s=START_S_MAX,
+            )
             joins(first, machine)
-        until(lambda: is_replicated(first), what="three copies", timeout_s=START_S_MAX)
-        until(lambda: live([first]) == 4, what="all live", timeout_s=START_S_MAX)
+        until(
+            lambda: is_replicated(first),
+            what="the event log has three replicas",
+            timeout_s=START_S_MAX,
+        )
+        until(lambda: live([first]) == 4, what="all hosts are live", timeout_s=START_S_MAX)
         plan = msgspec.json.decode((first.directory / ETC / "plan.json").read_bytes(), type=Plan)
         pool = Attacked(plan, first, target_of(machines[:3]))
         keys = stolen_keys(pool, master=machines[2], host=machines[3])
@@ -192,7 +200,7 @@ def reads_stream(stream: str, pool: Attacked, key: Key) -> bool:
 
 
 def writes_log(pool: Attacked, key: Key) -> bool:
-    """Whether only the wrong position keeps a record out."""
+    """Return whether a write to the event log is refused only for its wrong position."""
     headers = {"Nats-Expected-Last-Sequence": "1"}
     return b"wrong last" in (answered(pool, key, pool.topics.log, b"x", **headers) or b"")
 
@@ -208,7 +216,7 @@ def asks_for_console(pool: Attacked, key: Key) -> bool:
 
 
 def opens_route(pool: Attacked, key: Key) -> bool:
-    """Whether a nats-server completes the TLS handshake of a route, and sends its INFO."""
+    """Return whether a nats-server completes the TLS handshake of a route, and sends its INFO."""
     with (
         suppress(OSError),
         socket.create_connection((pool.master.address, CLUSTER_PORT), ANSWER_S_MAX) as plain,
@@ -219,7 +227,7 @@ def opens_route(pool: Attacked, key: Key) -> bool:
 
 
 def poses_as_server(pool: Attacked, key: Key) -> bool:
-    """Whether a client that trusts the pool's CA accepts the key for its machine's address."""
+    """Return whether a client trusting the pool's CA accepts the key for its machine's address."""
     server, machine = key.tls.server_context() if key.tls else None, pool.plan.member(key.owner)
     assert machine is not None
     with suppress(ssl.SSLError):
@@ -278,7 +286,7 @@ def with_session(pool: Attacked, key: Key, sessions: ExitStack) -> Key:
 
 
 def calls(call: Callable[[PoolClient, str], Any], pool: Attacked, key: Key) -> bool:
-    """Whether a call about a VM of the pool succeeds."""
+    """Return whether a call about a VM of the pool succeeds."""
     if key.session is None:
         return False
     with open_client(pool.target) as owner:

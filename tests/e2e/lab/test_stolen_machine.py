@@ -120,8 +120,8 @@ def door_of(lab: Lab, host: LabHost, folder: Path) -> Iterator[Door]:
 
 def refused(call: Callable[..., Any], *arguments: Any) -> str:
     """Make a call that must fail, and return why it did."""
-    # `pytest.raises` would keep the connections of its callers open until the lab is gone, and then
-    # pytest never ends.
+    # `pytest.raises` would keep the callers' connections open until the lab is gone, and pytest
+    # would then never exit.
     try:
         call(*arguments)
     except libvirt.libvirtError as error:
@@ -141,7 +141,7 @@ def test_another_machine_s_key_moves_announced_guests_and_reaches_nothing_else(
     uuid = api.VM.get_uuid(guest.vm)
     domain = libvirt.open(source.migrate_uri).lookupByUUIDString(uuid)
     with door_of(stage.lab, victim, stage.lab.shared) as door:
-        # Whether or not QEMU listens there for another guest.
+        # The result is the same whether or not QEMU listens on the port for another guest.
         assert knocked(victim.address) == errno.EAGAIN
         keys = door.keys_of("stolen", source.address)
 
@@ -151,7 +151,8 @@ def test_another_machine_s_key_moves_announced_guests_and_reaches_nothing_else(
             )
             migrate(domain, uuid, target)
 
-        # As an administrator, with its own programs, by each call on a connection of its own.
+        # The attacker acts as an administrator with its own tools, and uses a new connection for
+        # each call.
         for ask in (
             lambda held: held.listAllDomains(),
             lambda held: held.createXML(SHADOW),
@@ -160,8 +161,8 @@ def test_another_machine_s_key_moves_announced_guests_and_reaches_nothing_else(
             lambda held: held.getHostname(),
         ):
             assert REFUSAL in refused(ask, libvirt.open(door.uri(keys)))
-        # As a host that sends a guest of which the leader knows nothing, from elsewhere, or with
-        # another's disk.
+        # The attacker acts as a host that sends a guest which the leader does not expect, from the
+        # wrong address, or with another VM's disk.
         assert "the leader does not expect VM" in refused(move)
         known = IncomingVmPermit(vm_uuid=uuid, source="10.0.0.1", files=())
         door.expected[uuid] = known
@@ -171,7 +172,7 @@ def test_another_machine_s_key_moves_announced_guests_and_reaches_nothing_else(
         assert_closed(stage, source, victim)
         assert (ticks := guest.ticks()) == list(range(1, len(ticks) + 1)), "it has run all the time"
 
-        # The leader names no images on which the disk is built.
+        # The leader's permit does not list the disk's backing files.
         disks = [api.VBD.get_VDI(vbd) for vbd in api.VM.get_VBDs(guest.vm)]
         files = [str(stage.disks / api.VDI.get_location(disk)) for disk in disks]
         kernel = api.VM.get_PV_kernel(guest.vm)
@@ -184,7 +185,7 @@ def test_another_machine_s_key_moves_announced_guests_and_reaches_nothing_else(
 def assert_arrives_paused(
     stage: LabPool, victim: LabHost, uuid: str, move: Callable[[], None]
 ) -> None:
-    """Let the guest move to this host, and end it there."""
+    """Migrate the guest to this host, assert that it is paused, and destroy it there."""
     with frozen_agent(stage, victim):
         move()
         there = libvirt.open(victim.migrate_uri).lookupByUUIDString(uuid)
@@ -241,7 +242,7 @@ def test_write_access_to_shared_storage_makes_no_host_open_its_own_files(stage: 
     memory = stage.disks / api.VDI.get_location(api.VM.get_suspend_VDI(guest.vm))
     saved, console = memory.read_bytes(), str(guest.console).encode()
     assert console in saved
-    # A file of the host instead, which its libvirt would write to.
+    # Substitute the path of a host file, to which the host's libvirt would write.
     memory.write_bytes(saved.replace(console, b"/etc/cron.d/mine".rjust(len(console), b"/"), 1))
     refused_by_host(api.VM.resume, guest.vm, False, False)
     memory.write_bytes(saved)

@@ -28,14 +28,14 @@ from vmpool.machine.config.machine_files import MASTER_DATA
 
 pytestmark = BOOTED
 PROGRAMS = ("vmpool-nats", "vmpool-master", "vmpool-agent", "vmpool-machine")
-# Each second instead of each night, and without a copy that is booted.
+# Runs the backup every second instead of every night, and without a boot test.
 SOON = """
 sed 's/^VERIFY=.*/VERIFY=--at-most 0/' /opt/vmpool/deploy/config/backup.env >/etc/vmpool/backup.env
 mkdir -p /srv/backups /etc/systemd/system/vmpool-backup.timer.d
 printf '[Timer]\\nOnCalendar=*:*:*\\nRandomizedDelaySec=0\\n' >/etc/systemd/system/vmpool-backup.timer.d/soon.conf
 systemctl daemon-reload
 """
-# On a slow machine nobody types as fast as login wants it.
+# On a slow machine, typing takes longer than the timeout of login.
 WITH_A_USER = """
 sed -i 's/^LOGIN_TIMEOUT.*/LOGIN_TIMEOUT 0/' /etc/login.defs
 useradd --create-home --shell /bin/sh ada
@@ -62,7 +62,7 @@ def machines(
         assert_existing_services_intact(second)
         for machine in made:
             machine.install(package)
-        # So the second has no nats-server, and is let in by that of the first.
+        # With one master, the second machine has no nats-server and connects to that of the first.
         first.vmpool("pool", "init", "--masters", "1")
         until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
         first.vmpool("vm", "create", "guest", "--memory", "64MiB")
@@ -130,7 +130,7 @@ def test_the_timer_backs_up_vms(machines: list[BootedMachine]) -> None:
     log = ("journalctl", "--unit=vmpool-backup.service", "--output=cat")
     until(
         lambda: "Finished vmpool-backup" in first.command(*log),
-        what="it has made backups",
+        what="the backup service has finished",
         timeout_s=START_S_MAX,
     )
     first.command("systemctl", "disable", "--now", "vmpool-backup.timer")
@@ -139,7 +139,7 @@ def test_the_timer_backs_up_vms(machines: list[BootedMachine]) -> None:
 def test_a_machine_refuses_an_unsigned_package_from_a_master(
     machines: list[BootedMachine], tmp_path: Path
 ) -> None:
-    """Somebody who controls the master puts the package in its place, past all that PUT /update checks."""
+    """An attacker on the master stores the package directly, bypassing PUT /update's checks."""
     first = machines[0]
     with client_of([first]) as client:
         (pool,) = client.call("pool.get_all")
@@ -154,7 +154,7 @@ def test_a_machine_refuses_an_unsigned_package_from_a_master(
         client.call("pool.set_software_update", pool, wanted)
         why = until(
             lambda: client.call("pool.get_software_update", pool).get("problem"),
-            what="it stops",
+            what="the update reports a problem",
             timeout_s=START_S_MAX,
         )
         assert "not a complete, signed package" in why
@@ -169,10 +169,10 @@ def test_a_machine_joins_and_is_updated_and_all_comes_back_after_a_power_cut(
     first.vmpool("vm", "stop", "guest", "--force")
     token = first.vmpool("pool", "token").split()[-1]
     second.command("sh", "-ec", 'umask 027; vmpool pool join "$0" --bridge', token)
-    until(lambda: live([first]) == 2, what="both hosts live", timeout_s=START_S_MAX)
+    until(lambda: live([first]) == 2, what="both hosts are live", timeout_s=START_S_MAX)
 
     shutil.copy(next_package, first.shared)
-    # Labs take turns at the packages that they share, but the update knows of no turns.
+    # The update does not take the lock of the package cache that all labs share.
     for machine in machines:
         machine.command("umount", f"/{ARCHIVES}")
     first.vmpool("pool", "update", f"/srv/{next_package.name}")
@@ -184,7 +184,7 @@ def test_a_machine_joins_and_is_updated_and_all_comes_back_after_a_power_cut(
         machine.stop()
     for machine in machines:
         machine.boot()
-    until(lambda: live([first]) == 2, what="both hosts live again", timeout_s=START_S_MAX)
+    until(lambda: live([first]) == 2, what="both hosts are live again", timeout_s=START_S_MAX)
 
 
 def test_vms_reach_disks_and_network_on_a_machine_that_is_used_for_other_things(
@@ -193,7 +193,11 @@ def test_vms_reach_disks_and_network_on_a_machine_that_is_used_for_other_things(
     """The doctor tries it as QEMU's user, and with a frame."""
     _, second = machines
     second.command("iptables", "--policy", "FORWARD", "DROP")
-    until(lambda: of_vms(second) == {"ok"}, what="they do", timeout_s=START_S_MAX)
+    until(
+        lambda: of_vms(second) == {"ok"},
+        what="the doctor's checks for VMs pass",
+        timeout_s=START_S_MAX,
+    )
 
 
 def test_the_doctor_warns_of_unconfined_guests(machines: list[BootedMachine]) -> None:

@@ -34,7 +34,7 @@ AS_QEMU: Final = ("runuser", "--user=libvirt-qemu", "--")
 QEMU_KEYS: Final = ["/etc/pki/qemu/client-key.pem", "/etc/pki/qemu/server-key.pem"]
 NOT_SECRET: Final = {"/var/lib/vmpool/jobs.json", "/var/lib/vmpool/addresses"}
 CONNECT: Final = "import socket, sys; socket.socket(socket.AF_UNIX).connect(sys.argv[1])"
-# Prints what libvirt's client says to a server that presents QEMU's certificate.
+# Prints the output of libvirt's client for a server that presents QEMU's certificate.
 IMPERSONATE: Final = """
 openssl s_server -quiet -accept 16599 -cert /etc/pki/qemu/server-cert.pem \
     -key /etc/pki/qemu/server-key.pem >/dev/null 2>&1 &
@@ -79,7 +79,11 @@ def test_guests_and_consoles_survive_the_update_and_the_exposed_key_does_not(
 
         update(second, package, master=first)
         for each in machines:
-            until(lambda m=each: revoked_on(m) == exposed, what="revoked", timeout_s=START_S_MAX)  # type: ignore[misc]
+            until(
+                lambda m=each: revoked_on(m) == exposed,  # type: ignore[misc]
+                what="the exposed certificates are revoked",
+                timeout_s=START_S_MAX,
+            )
         for host in (second, first):
             migrate(first, "web")
             assert_console(first, host, is_socket=True)
@@ -98,7 +102,7 @@ def test_a_running_guest_migrates_to_and_from_a_pool_of_the_first_release(
         for machine in machines:
             machine.vmpool("pool", "init", "--masters", "1")
         for machine in machines:
-            until(lambda m=machine: live([m]) == 1, what="it works", timeout_s=START_S_MAX)  # type: ignore[misc]
+            until(lambda m=machine: live([m]) == 1, what="the host is live", timeout_s=START_S_MAX)  # type: ignore[misc]
         # Version 0.1.0 installs this file for root only.
         old.command("sh", "-c", "[ ! -e $0 ] || chmod 644 $0", "/etc/pki/qemu/ca-crl.pem")
         old.vmpool("vm", "create", "web", "--memory", "64MiB", "--network", "none")
@@ -141,7 +145,7 @@ def create_old_pool(first: BootedMachine, second: BootedMachine, old_package: Pa
     first.vmpool("vm", "create", "web", "--memory", "64MiB")
     first.vmpool("vm", "start", "web")
     second.vmpool("pool", "join", first.vmpool("pool", "token").split()[-1])
-    until(lambda: live([first]) == 2, what="both hosts live", timeout_s=START_S_MAX)
+    until(lambda: live([first]) == 2, what="both hosts are live", timeout_s=START_S_MAX)
     # Version 0.1.0 installs this file for root only, and then no guest can migrate.
     second.command("chmod", "644", "/etc/pki/qemu/ca-crl.pem")
 
@@ -151,7 +155,7 @@ def update(machine: BootedMachine, package: Path, *, master: BootedMachine) -> N
     machine.command("dpkg", "--install", f"/srv/{package.name}")
     until(
         lambda: has_service_keys(read_keys(machine.directory)),
-        what="its services have their own keys",
+        what="the machine's services have their own keys",
         timeout_s=START_S_MAX,
     )
     until(
@@ -161,7 +165,7 @@ def update(machine: BootedMachine, package: Path, *, master: BootedMachine) -> N
         ),
         what="the master has restarted",
     )
-    until(lambda: live([master]) == 2, what="both hosts live", timeout_s=START_S_MAX)
+    until(lambda: live([master]) == 2, what="both hosts are live", timeout_s=START_S_MAX)
     until(lambda: has_console(master), what="the agent serves consoles", timeout_s=START_S_MAX)
 
 

@@ -267,7 +267,9 @@ def create_old_pool(machines: Machines) -> None:
     until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
     for machine in machines[1:]:
         machine.vmpool("pool", "join", first.vmpool("pool", "token").split()[-1])
-    until(lambda: is_replicated(first), what="the log has three copies", timeout_s=START_S_MAX)
+    until(
+        lambda: is_replicated(first), what="the event log has three replicas", timeout_s=START_S_MAX
+    )
     until(lambda: live(machines) == 3, what="all hosts are live", timeout_s=START_S_MAX)
     create_vm(first, "web", f"/srv/{make_disk(first.shared).name}")
     first.vmpool("pool", "enable-ha", "--tolerate", "1")

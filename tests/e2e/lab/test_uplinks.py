@@ -26,7 +26,7 @@ pytestmark = [
     pytest.mark.nightly,
     pytest.mark.skipif(bool(lab_unavailable_reason()), reason="needs root and namespaces"),
 ]
-# One processor, emulated by nobody, but slow.
+# The machine has one CPU, which is not emulated but is slow.
 START_S_MAX: Final = 600.0
 SECONDS_MAX: Final = 1_800
 TRY: Final = "ip link add vlantest type veth && ip link add link vlantest type vlan id 5 && ip link delete vlantest"
@@ -35,7 +35,7 @@ ASK: Final = "import sys; from vmpool.machine.system.bridge import responds_to_a
 
 
 def has_vlans() -> bool:
-    """Whether this kernel can make them."""
+    """Return whether this kernel supports VLANs."""
     return subprocess.run(["sh", "-c", TRY], capture_output=True, check=False).returncode == 0
 
 
@@ -64,12 +64,16 @@ def test_all_machines_connect_a_vlan_and_a_bond_and_one_that_joins_later_too(
         told = first.vmpool("pool", "init", "--name", first.name, "--masters", "1", "--bridge")
         first.start("pool", "run")
         until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
-        until(lambda: shown(first, "br0") == [first.name], what="it has a network")
+        until(lambda: shown(first, "br0") == [first.name], what="the first host has br0")
         first.vmpool("network", "create", "office", "--vlan", "5")
         second.vmpool("pool", "join", told.split()[-1], "--name", second.name, "--bridge")
         second.start("pool", "run")
         names = [machine.name for machine in machines]
-        until(lambda: shown(first, "xapi0") == names, what="both have it", timeout_s=START_S_MAX)
+        until(
+            lambda: shown(first, "xapi0") == names,
+            what="both hosts have the network xapi0",
+            timeout_s=START_S_MAX,
+        )
 
         assert_connected(machines)
 
@@ -90,13 +94,13 @@ def test_all_machines_connect_a_vlan_and_a_bond_and_one_that_joins_later_too(
         bond = ("network", "create", "storage", "--bond", "eth1", "--bond", "eth2")
         until(
             lambda: first.run(*bond).returncode == 0,
-            what="a host has told of its new interfaces, and bonded them",
+            what="a host has reported its new interfaces, and the bond is created",
             timeout_s=START_S_MAX,
         )
-        until(lambda: shown(first, "xapi0") == names, what="so has the other one")
+        until(lambda: shown(first, "xapi0") == names, what="both hosts have the bonded network")
         assert_connected(machines)
         for machine in machines:
-            # The one in use is pulled out.
+            # Disconnect the bond's active link.
             active = machine.command("cat", "/sys/class/net/bond1/bonding/active_slave").strip()
             machine.command("ip", "link", "set", active, "down")
         assert_connected(machines)

@@ -44,15 +44,15 @@ UPDATE_S_MAX = 1_800.0
 
 
 class Pool:
-    """The machines, as somebody sees them who knows their addresses."""
+    """The pool's machines, as seen by a client that knows their addresses."""
 
     def __init__(self, machines: list[BootedMachine]) -> None:
         self.machines = machines
         self.target = target_of(machines)
 
     def calling(self, call: Callable[[Any], Any]) -> Any:
-        """Call XenAPI at whoever leads, patiently."""
-        answers = until(lambda: self._answers(call), what="the pool answers")
+        """Make a XenAPI call to the current leader, retrying until it responds."""
+        answers = until(lambda: self._answers(call), what="the pool responds")
         return answers[0]
 
     def _answers(self, call: Callable[[Any], Any]) -> list[Any]:
@@ -89,7 +89,7 @@ def pool(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Po
 @pytest.fixture
 def vm(pool: Pool) -> str:
     """The only VM, which is halted; all hosts take VMs."""
-    until(lambda: pool.calling(is_tidy), what="nothing is left of the test before")
+    until(lambda: pool.calling(is_tidy), what="the previous test's changes are cleaned up")
     return str(pool.calling(lambda x: x.VM.create(vm_record(SUBJECT))))
 
 
@@ -112,7 +112,7 @@ def is_tidy(xenapi: Any) -> bool:
 
 
 @pytest.mark.parametrize("hand_of", [Mouse, Keyboard])
-# These guests have no system that could shut down.
+# These guests have no operating system that could shut down.
 @pytest.mark.parametrize("task", [task for task in TASKS if task is not shut_down_vm])
 def test_a_task_is_done_though_the_leader_dies_in_its_middle(
     pool: Pool, vm: str, task: Callable[[UiSession], Steps], hand_of: Callable[[Any], InputDevice]
@@ -134,12 +134,12 @@ def test_a_task_is_done_though_the_leader_dies_in_its_middle(
                 "systemctl", "kill", "--kill-who=main", "--signal=KILL", "vmpool-master"
             )
         is_done = finish(steps)
-        until(lambda: pool.calling(is_done), what="it is done")
+        until(lambda: pool.calling(is_done), what="the task is done")
 
 
 def end_master(pool: Pool) -> None:
     """Kill the leader in the middle of a removal."""
-    until(lambda: pool.calling(doing), what="it has begun")
+    until(lambda: pool.calling(doing), what="the removal has started")
     pool.leader().command("systemctl", "kill", "--kill-who=main", "--signal=KILL", "vmpool-master")
 
 
@@ -149,7 +149,7 @@ def cut_power(pool: Pool) -> None:
     leader.stop()
     until(
         lambda: "all other masters have the complete event log" in pool.calling(doing),
-        what="the next one waits",
+        what="the next leader waits for the other masters",
     )
     leader.boot()
 
@@ -197,7 +197,7 @@ def test_a_machine_is_removed_in_the_web_ui_although_the_leader_dies_and_returns
         picture(page, "meanwhile", case)
         until(
             lambda: not pool.calling(lambda x: jobs_of(x, "removal")),
-            what="it has left",
+            what="the removal has finished",
             timeout_s=START_S_MAX,
         )
         done = page.get_by_role("dialog", name=f"Removed {leaving.name}")
@@ -205,20 +205,28 @@ def test_a_machine_is_removed_in_the_web_ui_although_the_leader_dies_and_returns
         picture(page, "afterwards", case)
     assert pool.calling(lambda x: x.host.get_by_name_label(leaving.name)) == []
     assert pool.calling(lambda x: x.VM.get_power_state(vm)) == "Running"
-    let_back_in(pool, leaving, package)
+    rejoin_machine(pool, leaving, package)
 
 
-def let_back_in(pool: Pool, leaving: BootedMachine, package: Path) -> None:
-    """Let a machine join that has left, and wait until all is as before."""
+def rejoin_machine(pool: Pool, leaving: BootedMachine, package: Path) -> None:
+    """Rejoin a machine that was removed, and wait until the pool is in its previous state."""
     leaving.purge()
     leaving.install(package)
     leaving.vmpool("pool", "join", new_token(pool, leaving), "--bridge")
-    until(lambda: are_complete(pool.machines), what="three copies", timeout_s=START_S_MAX)
-    until(lambda: live(pool.machines) == len(pool.machines), what="all live", timeout_s=START_S_MAX)
+    until(
+        lambda: are_complete(pool.machines),
+        what="the event log has three replicas",
+        timeout_s=START_S_MAX,
+    )
+    until(
+        lambda: live(pool.machines) == len(pool.machines),
+        what="all hosts are live",
+        timeout_s=START_S_MAX,
+    )
 
 
 def picture(page: Any, moment: str, case: str) -> None:
-    """Keep what the page shows, for somebody who wants to look at it."""
+    """Save a screenshot for manual inspection, if VMPOOL_PICTURES names a directory."""
     if folder := os.environ.get("VMPOOL_PICTURES"):
         page.screenshot(path=f"{folder}/{case}-{moment}.png")
 
@@ -240,7 +248,7 @@ def host_of(xenapi: Any, machine: BootedMachine) -> str:
 
 
 def test_all_machines_are_updated_from_the_web_ui(pool: Pool, vm: str, next_package: Path) -> None:
-    # Labs take turns at the packages that they share, but the update knows of no turns.
+    # The update does not take the lock of the package cache that all labs share.
     for machine in pool.machines:
         machine.command("umount", f"/{ARCHIVES}")
     pool.calling(lambda x: x.VM.start(vm, False, False))
@@ -265,7 +273,10 @@ def test_all_machines_are_updated_from_the_web_ui(pool: Pool, vm: str, next_pack
 
         software.get_by_role("button", name="Update all machines").wait_for()
         versions = software.get_by_role("listitem").get_by_text("0.1.1")
-        until(lambda: versions.count() == len(pool.machines), what="the page shows that")
+        until(
+            lambda: versions.count() == len(pool.machines),
+            what="the web UI shows the version of every machine",
+        )
     hosts = pool.calling(lambda x: x.host.get_all_records()).values()
     assert {host["software_version"]["vmpool"] for host in hosts} == {"0.1.1"}
     assert pool.calling(lambda x: x.VM.get_power_state(vm)) == "Running"

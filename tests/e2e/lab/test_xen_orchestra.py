@@ -43,7 +43,7 @@ class Job:
         self.base = ""
 
     def linux(self) -> dict[str, str]:
-        """What a VM has that boots Linux, answers as QEMU's guest agent does, and writes all the time."""
+        """Return the settings of a Linux VM that runs a guest agent and writes continuously."""
         image = build_linux(default_cache())
         kernels = self.machine.shared / "vms/kernel"
         kernels.mkdir(exist_ok=True)
@@ -64,7 +64,7 @@ class Job:
         """The SHA-256 of what is in a disk according to its SR, not to the pool."""
         path = f"{FOLDER}/storage/{self.api.VDI.get_location(disk)}"
         words = self.machine.argv("qemu-img", "convert", "-U", "-O", "raw", path, "/srv/content")
-        # QEMU lets no other process open an image into which it merges another.
+        # QEMU locks an image against other processes while it merges another image into it.
         until(
             lambda: subprocess.run(words, check=False, cwd="/").returncode == 0,
             what="qemu-img reads the disk",
@@ -76,7 +76,7 @@ class Job:
         image = self.machine.shared / "vms/storage" / self.api.VDI.get_location(self.disk)
         last, seen = self.digest(self.disk), image.stat().st_mtime_ns
         until(
-            # Reading all of it takes from the guest's time.
+            # Reading the whole image takes CPU time from the guest.
             lambda: image.stat().st_mtime_ns != seen and self.digest(self.disk) != last,
             what="the guest writes",
             timeout_s=OUTPUT_TIMEOUT_S,
@@ -149,7 +149,7 @@ def test_backups_restores_replicas_and_a_health_check_of_a_guest_that_writes(job
     metrics = api.VM.get_guest_metrics(copy)
     until(
         lambda: api.VM_guest_metrics.get_PV_drivers_detected(metrics),
-        what="the copy's guest tools answer",
+        what="the copy's guest tools respond",
         timeout_s=OUTPUT_TIMEOUT_S,
     )
     job.orchestra.call("VM.hard_shutdown", copy)

@@ -50,7 +50,7 @@ class Scene:
         return listed(*elements)
 
     def fill(self) -> None:
-        """Let there be something to copy."""
+        """Write data to the disks, so that copying them takes time."""
         for disk, image_format in zip(self.disks, ("qcow2", "raw"), strict=True):
             path = self.folders[0] / self.api.VDI.get_location(disk)
             words = ["qemu-io", "-f", image_format, "-c", f"write -P 7 0 {SIZE}", str(path)]
@@ -60,7 +60,8 @@ class Scene:
         """Every VM, device and disk, and every disk's file; bases that a clone has left are no disks of anybody."""
         api = self.api
         files = {path.name for each in self.folders if each.is_dir() for path in each.iterdir()}
-        # All at once: one by one, an image that goes meanwhile is refused.
+        # Fetch all records in one call. Individual calls would fail for an image that is deleted
+        # meanwhile.
         vdis = api.VDI.get_all_records()
         known = {vdi["location"] for vdi in vdis.values()}
         return (
@@ -100,7 +101,7 @@ class Scene:
 def cancelled_after(api: Any, begin: Callable[[], str], moment_s: float) -> dict[str, Any]:
     task = begin()
     time.sleep(moment_s)
-    # One that has ended, or begun its last step, cannot be.
+    # A task that has finished, or has begun its last step, cannot be cancelled.
     with contextlib.suppress(XenAPI.Failure):
         api.task.cancel(task)
     return ended(api, task)
@@ -110,7 +111,8 @@ def all_or_nothing(scene: Scene, chance: random.Random, last_moment_s: float) ->
     """Cancel each deed some times; give which were really cancelled."""
     cancelled: set[str] = set()
     for name, begin in scene.actions().items():
-        # At once first: where copies are quick, no other moment may come before their end.
+        # Cancel immediately in the first round. If copies are fast, all later moments may be too
+        # late.
         for moment_s in (0.0, *(chance.uniform(0, last_moment_s) for _ in range(ROUNDS - 1))):
             before = scene.all()
             task = cancelled_after(scene.api, begin, moment_s)
@@ -120,7 +122,7 @@ def all_or_nothing(scene: Scene, chance: random.Random, last_moment_s: float) ->
             else:
                 assert task["status"] == "success", (name, task["error_info"])
                 scene.remove(before)
-            assert scene.all()[3] == [], f"{name} leaves files that nobody knows"
+            assert scene.all()[3] == [], f"{name} leaves orphaned files"
             marks = [scene.api.VDI.get_current_operations(vdi) for vdi in scene.disks]
             assert marks == [{}, {}], name
     return cancelled
@@ -135,12 +137,12 @@ def test_copies_of_real_files_are_all_or_nothing_whenever_they_are_cancelled(
     with embedded_pool.session() as api:
         scene = Scene(api, tmp_path, "file")
         scene.fill()
-        # Which of them are quicker than their cancelling is chance.
+        # It is random which operations finish before they are cancelled.
         until(
             lambda: (
                 all_or_nothing(scene, chance, LAST_MOMENT_S) & {"VM.copy", "VDI.copy", "VM.clone"}
             ),
-            what="one is cancelled before it has ended",
+            what="an operation is cancelled before it finishes",
         )
         gone(scene)
 
@@ -163,7 +165,7 @@ def test_whatever_is_cancelled_on_simulated_hosts_leaves_all_or_nothing(
             if state == "Running":
                 assert scene.all() == before
             api.VM.hard_shutdown(scene.vm)
-            until(lambda: scene.all() == before, what="its memory is deleted")  # noqa: B023 - called at once
+            until(lambda: scene.all() == before, what="the suspend image is deleted")  # noqa: B023 - called at once
         gone(scene)
 
 

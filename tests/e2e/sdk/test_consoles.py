@@ -199,7 +199,7 @@ def test_a_real_guest_is_seen_by_connect_and_by_websocket() -> None:
         built = build_guest(default_cache())
     except GuestUnavailable as error:
         pytest.skip(str(error))
-    # The path of QEMU's socket may have 107 characters.
+    # The path of QEMU's socket is limited to 107 characters.
     with (
         tempfile.TemporaryDirectory(prefix="v") as folder,
         running_pool(Path(folder), hosts=1, hypervisor="embed") as pool,

@@ -127,7 +127,7 @@ def test_a_backup_program_reads_a_snapshot_from_its_host_by_nbd(
     snapshot = xenapi.VDI.snapshot(disk)
     (place,) = xenapi.VDI.get_nbd_info(snapshot)
     url = f"nbd://{place['address']}:{place['port']}/{place['exportname']}"
-    # Its client encrypts wherever there is a certificate, also an empty one.
+    # The client uses TLS whenever the response has a certificate, even an empty one.
     assert "BEGIN CERTIFICATE" in place["cert"]
     copy = tmp_path / "copy"
     subprocess.run(["qemu-img", "convert", "-O", "raw", url, str(copy)], check=True)
@@ -154,7 +154,7 @@ def test_no_guest_boots_from_half_a_disk(pool: RunningPool, xenapi: Any, make_vm
     attach(xenapi, vm, disk)
     task = xenapi.task.create("", "")
     with half_an_import(pool, vdi=disk, task_id=task):
-        until(lambda: xenapi.task.get_progress(task) > 0, what="the import moves")
+        until(lambda: xenapi.task.get_progress(task) > 0, what="the import makes progress")
     until(lambda: xenapi.task.get_status(task) == "failure", what="the task ends")
 
     assert xenapi.VDI.get_missing(disk)
@@ -172,7 +172,7 @@ def test_a_cancelled_import_is_answered_immediately(
 ) -> None:
     task = xenapi.task.create("", "")
     with half_an_import(pool, vdi=disk, task_id=task) as connection:
-        until(lambda: xenapi.task.get_progress(task) > 0, what="the import moves")
+        until(lambda: xenapi.task.get_progress(task) > 0, what="the import makes progress")
         xenapi.task.cancel(task)
         assert b" 409 " in connection.recv(4096)
     assert xenapi.task.get_status(task) == "cancelled"
@@ -367,7 +367,7 @@ def test_a_vm_comes_back_from_the_file_that_it_was_exported_to(
     assert "not include memory" in vmpool(pool, "vm", "export", f"in {kind}", file).stderr
     assert "already exists" in vmpool(pool, "vm", "export", f"in {kind}", file, code=1).stderr
     if kind == "xva" and shutil.which("zstd"):
-        # As XCP-ng and its tools compress them, from a program that sends it only once.
+        # Compress as XCP-ng and its tools do, and use a pipe, which can be read only once.
         os.mkfifo(f"{file}.zst")
         subprocess.run(f"zstd -qc {file} > {file}.zst &", shell=True, check=True)
         file += ".zst"
@@ -394,7 +394,7 @@ def test_a_damaged_ova_leaves_nothing_in_the_pool(
     with tarfile.open(file) as archive:
         (last,) = (each for each in archive if each.name == "torn-disk2.vmdk")
     content = bytearray(file.read_bytes())
-    # In the text that describes the disk, where only the checksum tells.
+    # Corrupt the disk's descriptor text, where only the checksum can detect it.
     content[last.offset_data + 600] ^= 1
     file.write_bytes(content)
     before = xenapi.VDI.get_all_records()
@@ -501,5 +501,6 @@ def test_an_upload_to_a_host_is_cancelled_when_its_user_is_removed(
         until(lambda: xenapi.VDI.get_current_operations(disk), what="the upload has begun")
         xenapi.subject.destroy(pool.call("session.get_subject", session, session))
         until(lambda: not xenapi.VDI.get_current_operations(disk), what="the upload ends")
-    # Not the task's status: an upload that is cancelled while the host opens the disk can fail.
+    # Do not check the task's status: an upload that is cancelled while the host opens the disk can
+    # fail.
     assert xenapi.event.get_log({"ref": task, "type": "CancelRequested"})

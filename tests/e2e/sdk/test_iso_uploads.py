@@ -20,7 +20,7 @@ pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there 
 def test_an_iso_is_uploaded_into_a_library(
     pool: RunningPool, xenapi: Any, make_vm: Any, tmp_path: Path
 ) -> None:
-    """As Xen Orchestra does it, in XenServer's chunks, as the page does it, and from a terminal."""
+    """Covers uploads by Xen Orchestra, in XenServer's chunks, by the web UI, and by the CLI."""
     (library,) = (ref for ref, sr in xenapi.SR.get_all_records().items() if sr["type"] == "iso")
     iso, folder = tmp_path / "third.iso", pool.data / "iso"
     iso.write_bytes(CONTENT)

@@ -150,8 +150,7 @@ def test_values_that_only_json_can_encode_are_still_readable_by_xml_clients(
 
 
 def test_a_number_beyond_64_bits_is_no_parameter(caller: Caller, vm: str) -> None:
-    # Not every parser of JSON keeps such a number, so it is refused before it can become another
-    # one.
+    # Not every JSON parser preserves such a number, so it is refused before it can be rounded.
     request = {"jsonrpc": "2.0", "id": 1, "method": "VM.set_user_version"}
     answer = caller.http.post(
         "/jsonrpc", json={**request, "params": [caller.session, vm, 2**65]}

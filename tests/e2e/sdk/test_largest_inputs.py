@@ -22,14 +22,14 @@ from tests.support.pool import RunningPool, until
 
 MIB: Final = 1024 * 1024
 STRANGERS: Final = 20
-# Reading the largest takes 10 s of a processor, of which a busy machine gives little.
+# Reading the largest input takes 10 CPU-seconds, which is a long time on a busy machine.
 ANSWER_S_MAX: Final = 1_200
-# So long may a master's event loop work on anything, seconds of a processor, if that is less than
-# half of all its work.
+# The maximum CPU-seconds of one step of a master's event loop, unless the step is less than half of
+# all its work.
 STEP_S_MAX: Final = 0.25
 LOOK_S: Final = 0.002
 
-# Method, path with query, body, and the status of the answer.
+# The method, the path with its query, the body, and the expected response status.
 Input = tuple[str, str, bytes, int]
 
 
@@ -88,10 +88,10 @@ def send(pool: RunningPool, method: str, path: str, body: bytes) -> int:
 
 
 class Work:
-    """What a master works while a block runs, in seconds of a processor, so that it does not matter what else runs here.
+    """Measures a master's CPU time during a block, in seconds, which is independent of other load.
 
-    `longest` is the most that its event loop has done at once, for which all clients wait: it rests
-    between two steps.
+    `longest` is the longest uninterrupted step of its event loop, during which all clients wait.
+    The loop is idle between two steps.
     """
 
     def __init__(self, pid: int) -> None:
@@ -172,7 +172,10 @@ def test_concurrent_requests_of_unauthenticated_clients_take_no_memory(pool: Run
             connection.putheader("Content-Length", str(len(body) + 1))
             connection.endheaders(body)
         assert held() - before < STRANGERS * len(body) // MIB // 2
-    until(lambda: send(pool, "GET", "/health", b"") == 200, what="others are answered")
+    until(
+        lambda: send(pool, "GET", "/health", b"") == 200,
+        what="the master responds to other clients",
+    )
 
 
 def test_a_vm_of_the_maximum_size_starts_has_snapshots_and_migrates(

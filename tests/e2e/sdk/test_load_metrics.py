@@ -30,11 +30,11 @@ def test_the_load_of_a_vm_reaches_clients_and_its_memory_is_gone_from_its_host(
     metrics = xenapi.host.get_metrics(host)
 
     def in_use() -> int:
-        # Together with the small VMs of other tests.
+        # This includes the small VMs of other tests.
         total = int(xenapi.host_metrics.get_memory_total(metrics))
         return total - int(xenapi.host_metrics.get_memory_free(metrics))
 
-    until(lambda: in_use() < GIB, what="memory was measured")
+    until(lambda: in_use() < GIB, what="memory metrics are available")
     sizes = ("memory_static_max", "memory_dynamic_max", "memory_dynamic_min", "memory_static_min")
     vm = make_vm("measured", **dict.fromkeys(sizes, str(GIB)))
     xenapi.VM.start_on(vm, host, False, False)
@@ -44,7 +44,7 @@ def test_the_load_of_a_vm_reaches_clients_and_its_memory_is_gone_from_its_host(
         found = fetched(pool, "/rrd_updates", vm_uuid=uuid, host="true", interval="5")
         return found if f"AVERAGE:vm:{uuid}:cpu0" in found["meta"]["legend"] else None
 
-    found = until(updates, what="the VM was measured")
+    found = until(updates, what="the VM has metrics")
     latest = dict(zip(found["meta"]["legend"], found["data"][0]["values"], strict=True))
     assert 0 < latest[f"AVERAGE:vm:{uuid}:cpu0"] <= 1
     assert latest[f"AVERAGE:vm:{uuid}:memory"] == GIB
@@ -86,7 +86,7 @@ def test_a_running_vm_has_data_sources_and_an_archive_and_is_seen_by_prometheus_
     xenapi.VM.start_on(vm, host, False, False)
     uuid = xenapi.VM.get_uuid(vm)
 
-    sources = until(lambda: xenapi.VM.get_data_sources(vm), what="the VM was measured")
+    sources = until(lambda: xenapi.VM.get_data_sources(vm), what="the VM has metrics")
     (cpu,) = (source for source in sources if source["name_label"] == "cpu0")
     assert cpu["value"] > 0
     assert cpu["max"] == 1

@@ -19,7 +19,7 @@ MAKING = (b".create<", b".clone<", b".snapshot<")
 
 
 class Cuts:
-    """What a proxy does to calls that make something: the first of each body loses its answer."""
+    """A proxy policy that drops the first response to each distinct call that creates objects."""
 
     def __init__(self, *, is_answered: bool) -> None:
         self.is_answered = is_answered
@@ -106,7 +106,7 @@ def test_a_call_whose_response_was_lost_creates_its_object_once(
         assert xenapi.VM.get_by_name_label(f"{name}-clone") == [clone]
         assert xenapi.VM.get_by_name_label(f"{name}-snapshot") == [snapshot]
 
-        # Meant twice: the client has the first one's answer.
+        # The client has received the first response, so this call is a deliberate second one.
         again = xenapi.VM.clone(vm, f"{name}-clone")
         assert again != clone
         assert set(xenapi.VM.get_by_name_label(f"{name}-clone")) == {clone, again}

@@ -55,7 +55,9 @@ def test_a_scoped_user_restarts_the_web_server_and_sees_its_console_and_nothing_
     assert refusal(anna.VM.clean_reboot, db) == ["HANDLE_INVALID", "VM", db]
     assert anna.VM.get_by_name_label("payroll") == []
     admin = pool.log_in()
-    until(lambda: all(x in figures(pool, admin) for x in (own, other)), what="both are measured")
+    until(
+        lambda: all(x in figures(pool, admin) for x in (own, other)), what="both VMs have metrics"
+    )
     everything = getattr(anna.event, "from")(["*"], "", 0.0)
     for told in (figures(pool, session), str(everything), str(anna.event.get_log({}))):
         assert own in told

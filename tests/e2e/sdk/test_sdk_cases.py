@@ -114,7 +114,7 @@ def test_an_alert_causes_events_on_creation_and_deletion_and_not_afterwards(
     assert message not in [ref for _, ref in ops(fresh)]
 
 
-# --- records that go meanwhile
+# --- records that are destroyed concurrently
 
 
 def test_records_are_read_while_others_come_and_go(pool: RunningPool, xenapi: Any) -> None:
@@ -151,7 +151,7 @@ def test_a_vm_and_its_disk_may_go_in_either_order(
     vbd = plugged(xenapi, vm, disk)
     (network,) = xenapi.network.get_all_records_where('field "bridge" = "xenbr0"')
     nic = xenapi.VIF.create(vif("0", network, vm))
-    # Devices that have gone before their VM are no hindrance to it.
+    # A device that was destroyed earlier does not prevent the destruction of its VM.
     xenapi.VIF.destroy(nic)
     order = [("VM", vm), ("VDI", disk)]
     for kind, ref in order if first == "VM" else reversed(order):
@@ -197,7 +197,7 @@ def test_a_key_must_be_a_string(pool: RunningPool, make_vm: MakeVm) -> None:
     assert list(pool.call("VM.get_other_config", session, vm)) == ["mac_seed"]
 
 
-# --- lives
+# --- life cycles
 
 
 def test_a_guest_keeps_its_uuid_and_gets_a_new_domain_when_it_is_suspended_and_resumed(
@@ -247,7 +247,7 @@ def _end_of(xenapi: Any, task: str) -> str:
     return "" if status in {"pending", "cancelling"} else status
 
 
-# --- other messages that clients lean on
+# --- other API methods that clients rely on
 
 
 def test_settings_that_clients_rely_on(xenapi: Any, make_vm: MakeVm) -> None:
@@ -297,8 +297,8 @@ def test_every_class_has_what_clients_ask_of_all_of_them(xenapi: Any, kind: str)
         records = of_class.get_all_records()
         return [records] if set(of_class.get_all()) == set(records) else None
 
-    # What the pool does by itself may come between: old tasks go, for instance, and so the newest
-    # are looked at.
+    # The pool may change between the calls, for example by expiring old tasks, so only the newest
+    # records are checked.
     (records,) = until(all_records, what="both calls give the same objects")
     for ref, record in list(records.items())[-3:]:
         assert of_class.get_by_uuid(record["uuid"]) == ref

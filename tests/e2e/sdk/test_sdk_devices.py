@@ -18,7 +18,7 @@ NOPE = "OpaqueRef:00000000-0000-0000-0000-000000000000"
 
 
 def disks(*elements: str) -> dict[str, str]:
-    """What a template's other_config says of the disks that VMs made from it have."""
+    """Return the `other_config` entry of a template that describes the disks of new VMs."""
     return {"disks": f"<provision>{''.join(elements)}</provision>"}
 
 
@@ -45,7 +45,7 @@ def test_a_template_is_provisioned_with_the_disks_that_it_lists(
     assert sizes == [str(8 * MIB), str(4 * MIB)]
     assert [xenapi.VDI.get_type(vbd["VDI"]) for vbd in found] == ["system", "user"]
     assert refusal(xenapi.VM.provision, vm) == ["PROVISION_ONLY_ALLOWED_ON_TEMPLATE"]
-    # The template is as it was, for the next VM.
+    # The template is unchanged, so it can be used for the next VM.
     assert xenapi.VM.get_other_config(template)["disks"] == wanted["disks"]
     assert xenapi.VM.get_VBDs(template) == []
     xenapi.VM.start(vm, False, False)
@@ -143,7 +143,7 @@ def test_a_vm_has_one_vtpm_that_follows_it(
             return str(xenapi.VTPM.create(vm, True))
         return ""
 
-    again = until(made_again, what="a new VTPM")
+    again = until(made_again, what="the VM has a new VTPM")
     xenapi.VM.destroy(vm)
     assert refusal(xenapi.VTPM.get_record, again) == ["HANDLE_INVALID", "VTPM", again]
 

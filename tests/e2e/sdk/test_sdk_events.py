@@ -12,7 +12,7 @@ from tests.support.pool import RunningPool, refusal
 
 WAIT_S = 60.0
 QUIET_S = 0.3
-# The agent in any other guest may report at any moment, which is an event, too.
+# Otherwise the agent in any other guest may report at any moment, which also causes an event.
 SILENT = {HAS_AGENT: "false"}
 
 
@@ -72,7 +72,7 @@ def test_a_vms_life_is_reported_in_alerts_too(xenapi: Any, make_vm: MakeVm) -> N
     batch = xenapi.event_from(["message"], token, WAIT_S)
 
     said = [event["snapshot"] for event in batch["events"]]
-    # A busy machine gives a pool more to say.
+    # On a busy machine, the pool may raise additional alerts.
     assert [(each["name"], each["priority"]) for each in said if each["obj_uuid"] == uuid] == [
         ("VM_STARTED", "5"),
         ("VM_SHUTDOWN", "5"),

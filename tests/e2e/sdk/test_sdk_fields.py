@@ -8,8 +8,8 @@ from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.test_sdk_life_cycle import SEED_FIELDS
 
 MIB: Final = 1 << 20
-# What is given at create, and what setters make of it: nothing is empty, and nothing stays as it
-# was.
+# For each field, the value at creation and the value that its setter writes. No value is empty, and
+# the two always differ.
 VALUES: Final[dict[str, tuple[Any, Any]]] = {
     "name_label": ("fields", "fields, set"),
     "name_description": ("at create", "by a setter"),
@@ -38,7 +38,8 @@ VALUES: Final[dict[str, tuple[Any, Any]]] = {
     "other_config": ({"mac_seed": "a", "owner": "alice"}, {"mac_seed": "b", "owner": "bob"}),
     "recommendations": ("<restrictions/>", "<restrictions><restriction/></restrictions>"),
 }
-# Members of the constructor that a VM has from its life here, whatever its record says.
+# Constructor fields that the pool derives from the VM's life cycle, regardless of the record passed
+# in.
 NOT_TAKEN_OVER: Final = {"power_state", "suspend_VDI", "last_boot_CPU_flags"}
 
 

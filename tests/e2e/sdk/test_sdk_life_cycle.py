@@ -14,7 +14,7 @@ from tests.support.vms import vm_record
 
 NULL = "OpaqueRef:NULL"
 GIB = 1 << 30
-# A guest that does not react to its power button: what asks it to stop is stuck.
+# A guest that ignores its power button, so a clean shutdown never finishes.
 DEAF = {"vmpool-ignores-shutdown": "true"}
 # The fields of the VM class as XenServer 4.0 published it.
 SEED_FIELDS = """
@@ -42,7 +42,7 @@ def in_thread(call: Callable[[], Any]) -> tuple[threading.Thread, list[Any]]:
     return thread, answers
 
 
-# --- made, and gone
+# --- creation and destruction
 
 
 def test_a_created_vm_has_every_field_of_the_class_and_keeps_what_it_was_given(
@@ -89,7 +89,7 @@ def test_a_running_vm_is_not_destroyed(xenapi: Any, make_vm: MakeVm) -> None:
     assert xenapi.VM.get_power_state(vm) == "Running"
 
 
-# --- started and stopped
+# --- start and shutdown
 
 
 def test_a_started_vm_runs_on_a_host_and_its_record_says_so(xenapi: Any, make_vm: MakeVm) -> None:
@@ -169,7 +169,7 @@ def test_a_vm_started_paused_waits_to_be_unpaused(xenapi: Any, make_vm: MakeVm) 
     assert xenapi.VM.get_power_state(vm) == "Halted"
 
 
-# --- where
+# --- placement
 
 
 def test_start_on_starts_on_that_host(xenapi: Any, make_vm: MakeVm, hosts: dict[str, str]) -> None:
@@ -262,7 +262,7 @@ def test_a_vm_for_no_host_has_no_possible_hosts(xenapi: Any, make_vm: MakeVm) ->
     assert refusal(xenapi.VM.start, vm, False, False)[0] == "HOST_NOT_ENOUGH_FREE_MEMORY"
 
 
-# --- what may be done, and what waits
+# --- allowed and queued operations
 
 
 @pytest.mark.parametrize("state", ["Halted", "Running", "Paused"])
@@ -337,7 +337,8 @@ def test_a_call_behind_another_operation_waits_for_its_turn(
     stuck = xenapi.Async.VM.clean_shutdown(vm)
     with pool.session() as other:
         thread, answers = in_thread(lambda: other.VM.pause(vm))
-        # A wait cannot be seen from outside; a call that does not wait would have answered by now.
+        # Waiting cannot be observed directly, but a call that does not wait would have returned by
+        # now.
         thread.join(0.5)
         assert answers == []
         assert xenapi.VM.get_power_state(vm) == "Running"
@@ -360,7 +361,8 @@ def test_hard_shutdown_overrides_a_clean_shutdown_that_is_stuck(
     xenapi.VM.hard_shutdown(vm)
 
     assert xenapi.VM.get_power_state(vm) == "Halted"
-    # Cancelled, or done after all: the guest was off before the host heard of the cancellation.
+    # The task is cancelled, or it succeeds if the guest was off before the host received the
+    # cancellation.
     ended = until(
         lambda: (
             (status := xenapi.task.get_status(stuck)) not in {"pending", "cancelling"} and status
@@ -383,7 +385,7 @@ def test_a_hundred_concurrent_vms_all_reach_their_requested_state(
     tasks = [xenapi.Async.VM.start_on(vm, host, False, False) for vm, host in wanted.items()]
     until(
         lambda: all(xenapi.task.get_status(task) == "success" for task in tasks),
-        what="all have started",
+        what="all VMs have started",
     )
 
     assert {vm: xenapi.VM.get_resident_on(vm) for vm in vms} == wanted

@@ -49,7 +49,7 @@ def test_dangling_references(xenapi: Any, vm: str, hosts: dict[str, str]) -> Non
     assert refusal(xenapi.VM.start_on, vm, NOPE, False, False) == invalid_host
     assert refusal(xenapi.VM.start_on, vm, NULL, False, False) == ["HANDLE_INVALID", "host", NULL]
     assert refusal(xenapi.VM.assert_can_boot_here, vm, NOPE) == invalid_host
-    # A reference of another class is no reference of this one.
+    # A reference of a different class is invalid for this class.
     host = hosts["host1"]
     assert refusal(xenapi.VM.get_record, host) == ["HANDLE_INVALID", "VM", host]
     assert refusal(xenapi.VM.get_by_uuid, "nope") == ["UUID_INVALID", "VM", "nope"]

@@ -64,7 +64,7 @@ def plugged(xenapi: Any, vm: str, vdi: str) -> str:
 
 
 def does(path: Path, command: str) -> bool:
-    """Whether QEMU does this to an image, and finds what is wanted."""
+    """Return whether qemu-io runs the command on an image, and finds the expected data."""
     arguments = ["qemu-io", "-f", "qcow2", "-c", command, str(path)]
     done = subprocess.run(arguments, capture_output=True, text=True, check=False)
     return done.returncode == 0 and "failed" not in done.stdout
@@ -129,7 +129,7 @@ def test_a_suspended_vms_memory_is_a_vdi_that_goes_with_it(simulated_pool: Runni
             getattr(xenapi.VM, end)(vm, *((False, False) if end == "resume" else ()))
             if end != "destroy":
                 assert xenapi.VM.get_suspend_VDI(vm) == NULL
-            until(lambda: xenapi.SR.get_VDIs(sr) == [], what="its memory is deleted")
+            until(lambda: xenapi.SR.get_VDIs(sr) == [], what="the suspend image is deleted")
 
 
 def test_a_guest_that_crashes_leaves_a_crash_dump(simulated_pool: RunningPool) -> None:
@@ -141,7 +141,7 @@ def test_a_guest_that_crashes_leaves_a_crash_dump(simulated_pool: RunningPool) -
         vm = xenapi.VM.create(record)
         xenapi.VM.start(vm, False, False)
         xenapi.VM.send_sysrq(vm, "c")
-        until(lambda: xenapi.VM.get_power_state(vm) == "Halted", what="it has crashed")
+        until(lambda: xenapi.VM.get_power_state(vm) == "Halted", what="the crashed VM is halted")
         (dump,) = xenapi.VM.get_crash_dumps(vm)
         of_dump = xenapi.crashdump.get_record(dump)
         assert of_dump["VM"] == vm
@@ -242,7 +242,7 @@ def test_a_vm_is_snapshotted_while_it_runs_and_halted_and_reverted(
             made: list[str] = [x for x in xenapi.SR.get_VDIs(sr) if xenapi.VDI.get_managed(x)]
             return made
 
-        until(lambda: len(disks()) == 4, what="the end of the disks that were replaced")
+        until(lambda: len(disks()) == 4, what="the replaced disks are deleted")
         for each in (vm, live, halted, checkpoint):
             xenapi.VM.destroy(each)
         for disk in disks():

@@ -56,7 +56,7 @@ def test_wrong_parameters_are_refused_before_there_is_a_task(xenapi: Any, make_v
     vm, tasks = make_vm(), set(xenapi.task.get_all())
     assert refusal(xenapi.Async.VM.start, vm)[0] == "MESSAGE_PARAMETER_COUNT_MISMATCH"
     assert refusal(xenapi.Async.VM.get_power_state, vm)[0] == "MESSAGE_METHOD_UNKNOWN"
-    # Old ones may be forgotten at any time, and the pool has some of its own.
+    # Old tasks may expire at any time, and the pool creates tasks of its own.
     now = xenapi.task.get_all_records().items()
     assert not [each for task, each in now if task not in tasks and "VM." in each["name_label"]]
 
@@ -133,7 +133,7 @@ def test_a_task_outlives_the_master_and_ends_with_its_true_outcome(
         assert later.VM.get_current_operations(vm) == {task: "clean_shutdown"}
         later.task.cancel(task)
         assert ended(later, task)["status"] == "cancelled"
-        # The call that waited goes on under the new leader.
+        # The waiting call continues under the new leader.
         assert ended(later, waiting)["status"] == "success"
         assert later.VM.get_power_state(vm) == "Paused"
         later.VM.hard_shutdown(vm)

@@ -31,7 +31,7 @@ def test_a_guest_starts_with_its_interfaces_and_gets_another_one_while_it_runs(
         assert api.VIF.get_currently_attached(second) is False
         assert api.VIF.get_allowed_operations(second) == ["plug"]
         task = api.Async.VIF.plug(second)
-        until(lambda: api.task.get_status(task) == "success", what="the plug")
+        until(lambda: api.task.get_status(task) == "success", what="the VIF is plugged")
         assert api.VIF.get_currently_attached(second) is True
 
         api.VM.hard_shutdown(vm)

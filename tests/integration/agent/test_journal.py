@@ -38,7 +38,7 @@ async def opened(opener: Opener) -> AsyncIterator[Journal]:
 
 @pytest.fixture(params=["sqlite", "memory"])
 def opener(request: pytest.FixtureRequest, tmp_path: Path) -> Opener:
-    """Open the same journal again and again."""
+    """Provide a function that reopens the same journal."""
     disk = MemoryJournalDisk("disk", commands_max=5)
 
     async def sqlite() -> SqliteJournal:
@@ -173,7 +173,7 @@ async def test_a_cancelled_writer_loses_no_changes(tmp_path: Path) -> None:
         for number in range(20):
             await journal.write(IncarnationSeen(vm_uuid=f"old{number}", incarnation=1))
         async with anyio.create_task_group() as tasks:
-            # This flush passes the bound: it deletes everything before it writes it anew.
+            # This flush exceeds the limit, so it deletes everything and then rewrites it.
             many = (IncarnationSeen(vm_uuid=f"v{number}", incarnation=1) for number in range(20))
             tasks.start_soon(journal.write, *many)
             await anyio.lowlevel.checkpoint()
@@ -223,7 +223,7 @@ async def test_a_journal_of_a_newer_version_is_refused(tmp_path: Path) -> None:
 
 
 async def test_a_full_disk_leaves_no_hole_and_keeps_no_thread(tmp_path: Path) -> None:
-    """A thread that is left would keep the agent's process from ending, and nobody would start it again."""
+    """A leftover thread would keep the agent's process from exiting, so it would not restart."""
     threads = set(threading.enumerate())
     journal = await open_journal(tmp_path / "journal", commands_max=5, changes_max=20)
     await journal._connection.execute("PRAGMA max_page_count = 20")

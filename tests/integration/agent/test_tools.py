@@ -57,7 +57,7 @@ def test_a_tool_ends_with_its_agent() -> None:
 
 
 def test_a_post_install_script_and_its_children_end_with_their_agent(tmp_path: Path) -> None:
-    """They would go on writing to disks that the next agent makes anew."""
+    """Otherwise they would keep writing to disks that the next agent recreates."""
     script, told = tmp_path / "slow", tmp_path / "told"
     script.write_text("#!/bin/sh\nsleep 1000 & echo $$ $! >new; mv new told; wait\n")
     script.chmod(0o755)
@@ -65,7 +65,7 @@ def test_a_post_install_script_and_its_children_end_with_their_agent(tmp_path: P
         until(told.exists, what="the script runs")
         agent.kill()
     begun = [int(pid) for pid in told.read_text().split()]
-    until(lambda: {state_of(pid) for pid in begun} <= {"", "Z"}, what="they have ended")
+    until(lambda: {state_of(pid) for pid in begun} <= {"", "Z"}, what="the processes have exited")
 
 
 @pytest.mark.skipif(

@@ -34,7 +34,7 @@ WAIT_S = 300.0  # for what must happen, however slow the machine
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let nobody take a slow watchdog for a dead one."""
+    """Extend the timeouts, so that a slow watchdog is not mistaken for a dead one."""
     monkeypatch.setattr(watchdog_pipe, "START_TIMEOUT_S", WAIT_S)
     monkeypatch.setattr(watchdog_pipe, "ACK_TIMEOUT_S", WAIT_S)
 
@@ -95,7 +95,7 @@ async def test_guests_live_while_the_deadline_moves_on_and_die_when_it_does_not(
     with sleeper() as guest:
         async with watchdog(tmp_path, guest.pid) as guard:
             assert await guard.start() is None
-            # Whoever opens it waits for a reader.
+            # Opening the FIFO blocks until it has a reader.
             os.mkfifo(tmp_path / "watchdog.new")
             # It would die of the first of them.
             async with frozen(watchdog_pid(tmp_path)):
@@ -127,7 +127,7 @@ async def test_orders_do_not_queue_up_while_the_disk_stalls(tmp_path: Path) -> N
 
 
 async def test_a_watchdog_that_cannot_store_its_state_still_kills(tmp_path: Path) -> None:
-    """As on a full disk, on which the agent ends, too: nobody else would kill its guests."""
+    """A full disk also terminates the agent, so only the watchdog can kill the guests."""
     with sleeper() as guest:
         async with watchdog(tmp_path, guest.pid) as guard:
             assert await guard.start() is None
@@ -385,7 +385,7 @@ async def test_thousands_of_unbound_guests_do_not_break_the_watchdog(tmp_path: P
 
 
 async def test_an_invalid_watchdog_device_is_refused_if_one_is_required(tmp_path: Path) -> None:
-    """What its timeout is nobody could say: the kernel's own are longer than guests may live."""
+    """Its timeout would be unknown, and the kernel's defaults are longer than guests may run."""
     device = tmp_path / "device"
     device.touch()
     with sleeper() as guest:

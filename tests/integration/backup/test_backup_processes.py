@@ -18,7 +18,7 @@ def test_concurrency_reaches_the_limit_and_does_not_exceed_it(tmp_path: Path) ->
     def do(vm: str, _on_progress: OnProgress) -> bool:
         ended = len([*tmp_path.glob("* ended")])
         (tmp_path / f"{vm} begun").touch()
-        until((tmp_path / "1 begun").exists, what="the second has begun, too")
+        until((tmp_path / "1 begun").exists, what="the second process has started too")
         (tmp_path / f"{vm} ended").touch()
         return int(vm) - ended < 2
 

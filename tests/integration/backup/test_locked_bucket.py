@@ -117,7 +117,10 @@ def test_the_pools_keys_cannot_destroy_a_backup_in_a_locked_bucket(
         assert bucket.backups() == [new]
 
         moment = datetime.now(UTC) + timedelta(seconds=1)
-        until(lambda: datetime.now(UTC) > moment + timedelta(seconds=1), what="a thief comes")
+        until(
+            lambda: datetime.now(UTC) > moment + timedelta(seconds=1),
+            what="the chosen moment has passed",
+        )
         assert mc("rm", "--recursive", "--force", "--versions", "thief/backups") != 0
         mc("rm", "--recursive", "--force", "thief/backups")
         with pytest.raises(OperationError):

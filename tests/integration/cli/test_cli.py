@@ -460,7 +460,7 @@ def test_ctrl_c_leaves_the_task_running_and_says_so(pool: RunningPool) -> None:
     assert "Shutting down deaf continues in the background" in remarks
     assert f"vmpool task cancel {task['uuid']}" in remarks
     vmpool(pool, "task", "cancel", task["uuid"])
-    until(lambda: not of_deaf(), what="the task has its end")
+    until(lambda: not of_deaf(), what="the task has finished")
 
 
 def test_no_wait_prints_the_task_and_cancel_takes_it(pool: RunningPool) -> None:

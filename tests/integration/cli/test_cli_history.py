@@ -160,19 +160,21 @@ def test_following_has_no_gap_when_the_master_dies(pool: RunningPool) -> None:
         before = create_vm(pool, "before-the-fall")
         until(
             lambda: before in json.dumps(follower.events),
-            what="the first VM is told of",
+            what="the follower prints the first VM",
         )
         pool.kill("master")
         until(
-            lambda: any("is unreachable" in x for x in follower.remarks), what="its absence is said"
+            lambda: any("is unreachable" in x for x in follower.remarks),
+            what="the follower reports that the pool is unreachable",
         )
         until(
-            lambda: any("reachable again" in x for x in follower.remarks), what="its return is said"
+            lambda: any("reachable again" in x for x in follower.remarks),
+            what="the follower reports that the pool is reachable again",
         )
         after = create_vm(pool, "after-the-fall")
         until(
             lambda: after in json.dumps(follower.events),
-            what="the second VM is told of",
+            what="the follower prints the second VM",
         )
     finally:
         code = follower.stop()

@@ -83,7 +83,7 @@ def test_a_pool_that_all_may_reach_is_trusted_by_its_own_clients_alone(tmp_path:
         argv("up", *options), env=environment(pool.data), preexec_fn=die_with_parent
     )
     try:
-        until(lambda: not ready.exists(), what="nothing says any more that a pool serves")
+        until(lambda: not ready.exists(), what="the readiness file is removed")
         until(ready.exists, what="the pool serves")
         server = json.loads(ready.read_text())["server"]
         assert server.startswith("https://")

@@ -183,7 +183,7 @@ def test_a_migrated_guest_is_the_same_running_guest(lab: Lab, kernel: Path) -> N
         domain.migrateToURI3(second.migrate_uri, {}, MIGRATE)
     console.goes_on()
 
-    # Each tick once: it neither booted anew nor ran on both hosts.
+    # Each tick appears once, so the guest neither rebooted nor ran on both hosts.
     assert console.ticks() == list(range(1, len(console.ticks()) + 1))
     assert running(first) == []
     assert running(second) == ["migrated"]

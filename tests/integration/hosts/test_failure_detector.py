@@ -135,7 +135,10 @@ async def test_hosts_that_fail_together_are_declared_lost_together() -> None:
 
 @virtual
 async def test_hosts_are_silent_and_not_lost_while_no_host_holds_a_lease() -> None:
-    """Alone, or without a lease like all others, they keep their guests: nobody may reset those, or forget them."""
+    """A host keeps its guests if it is alone or no host has a lease.
+
+    Those VMs must not be reset or forgotten.
+    """
     async with stage() as pool:
         state = pool.writer.pool
         pool.is_second_alive = False
@@ -158,7 +161,10 @@ async def test_hosts_are_silent_and_not_lost_while_no_host_holds_a_lease() -> No
 
 @virtual
 async def test_the_silence_of_a_host_without_a_watchdog_proves_nothing() -> None:
-    """Its agent may be frozen, and its guests run on: somebody who knows must say so."""
+    """Its agent may be frozen while its guests keep running.
+
+    An administrator must declare it dead.
+    """
     async with stage() as pool:
         facts: list[ev.Event] = [HostWatchdogSeen(host=HOST, has_watchdog=False)]
         await pool.writer.submit(Proposal(lambda _: facts, MASTER, "watchdog", "lease"))

@@ -110,7 +110,9 @@ async def test_an_agent_that_hangs_is_ended_with_its_children(tmp_path: Path) ->
     # A very busy machine may have begun none.
     child = tmp_path / "child"
     pid = int(child.read_text().strip() or 0) if child.exists() else 0
-    await asyncio.to_thread(until, lambda: state_of(pid) in {"", "Z"}, what="its child has ended")
+    await asyncio.to_thread(
+        until, lambda: state_of(pid) in {"", "Z"}, what="the child process has exited"
+    )
 
 
 @pytest.mark.parametrize(

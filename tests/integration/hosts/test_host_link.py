@@ -314,7 +314,7 @@ async def test_a_host_gets_missed_commands_with_its_next_lease() -> None:
 
 @virtual
 async def test_a_guest_waits_for_its_destinations_lease() -> None:
-    # A host that counts as live may have lost its lease: its watchdog would kill whoever arrives.
+    # A host that counts as live may have lost its lease. Its watchdog would kill an incoming guest.
     async with stage(*a_pool(), *running()) as pool:
         await pool.asks_for_a_lease(1)
         await pool.migrate_to(2)
@@ -338,7 +338,7 @@ async def test_a_destination_that_is_lost_is_not_waited_for() -> None:
     async with stage(*a_pool(), *running()) as pool:
         await pool.migrate_to(2)
         await pool.happens(ev.HostLost(host=host_ref(2), evidence="it is gone"))
-        # Told again what it has not answered, the source finds out for itself that nobody is there.
+        # The unanswered command is sent again, and the source finds that the destination is gone.
         for _ in range(30):
             await pool.asks_for_a_lease(1)
             await asyncio.sleep(1.0)
@@ -465,7 +465,7 @@ async def test_a_host_gets_its_peer_list_again_only_when_a_peer_has_moved() -> N
 
 @virtual
 async def test_a_host_without_a_watchdog_gets_a_lease_once_the_log_says_so() -> None:
-    """Whoever leads next must not take its silence for a proof."""
+    """The next leader must not treat the host's silence as proof that its guests are dead."""
     async with stage(*a_pool(2)) as pool:
         assert await pool.asks(1, has_watchdog=False) == LeaseRefused(term=1, reason="not_noted")
         await asyncio.sleep(0.1)
@@ -512,7 +512,8 @@ async def test_a_rejected_host_is_remembered_and_reported_until_it_is_admitted()
                 host_uuid(2): "unknown host",
                 host_uuid(1): "undecodable",
             }
-            # An agent that is let in soon has cost no line; one that goes on costs one.
+            # An agent that is admitted soon causes no log line. An agent that keeps asking causes
+            # one.
             assert [line["host"] for line in lines] == [host_uuid(1)]
             for _ in range(2 * UNKNOWN_HOST_LOG_THRESHOLD):
                 await pool.asks(2)

@@ -226,7 +226,7 @@ async def test_unread_responses_do_not_pile_up() -> None:
 async def test_idle_connections_are_evicted_and_waiting_ones_are_not(
     limits: HttpLimits,
 ) -> None:
-    """So connections alone keep nobody out, and no call is lost to newcomers."""
+    """Idle connections therefore lock out no client, and new connections abort no call."""
     api = FakeApi()
     async with serving(api, limits) as server, raw(server.port) as idle, raw(server.port) as busy:
         assert await idle.is_closed()

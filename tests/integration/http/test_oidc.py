@@ -180,7 +180,7 @@ async def test_a_browser_logs_in_and_the_web_ui_has_a_session(
 async def test_a_login_that_another_browser_started_is_refused(
     master: tuple[httpx.AsyncClient, Sessions],
 ) -> None:
-    """Otherwise somebody could sign others in as himself."""
+    """Otherwise an attacker could log other users in to the attacker's account."""
     browser, sessions = master
     begun = await browser.get("/sign-in")
     code = await allowed(begun.headers["location"], "1")

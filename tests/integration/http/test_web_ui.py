@@ -28,7 +28,7 @@ def test_the_web_ui_is_built_from_its_sources() -> None:
 
 
 def test_the_first_load_is_small() -> None:
-    """Everything but the first view is loaded by `import()`, when somebody wants it."""
+    """Everything but the first view is loaded on demand by `import()`."""
     wanted, found = ["index.html", "main.css", "main.js"], set[str]()
     while wanted:
         name = wanted.pop()

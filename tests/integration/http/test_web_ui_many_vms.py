@@ -77,7 +77,7 @@ def page(api: PoolApi) -> Iterator[Any]:
         start_blocking_portal() as portal,
         portal.wrap_async_context_manager(serving(api)) as server,
         running_browser() as browser,
-        # Nobody measures anything here.
+        # This server provides no metrics.
         logged_in(
             browser, f"http://{LOOPBACK}:{server.port}", "root", "x", tolerated="404"
         ) as page,
@@ -91,7 +91,7 @@ def test_one_call_gets_what_is_shown_first_and_others_the_rest_in_parts(api: Poo
     asked: list[Any] = [call.parameters[1:] for call, _ in api.calls if call.method == TABLES]
     (fields,) = asked[0]
     assert {"pool", "host", "vm", "task", "message"} <= set(fields)
-    # On a slow machine the page may begin anew, with the same call.
+    # On a slow machine the web UI may start over with the same call.
     parts = [refs for _, refs in (each for each in asked if each != asked[0])]
     assert parts
     assert all(0 < len(refs) <= OBJECTS_AT_A_TIME for refs in parts)

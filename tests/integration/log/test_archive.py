@@ -168,7 +168,7 @@ async def test_a_stream_that_begins_later_than_the_log_says_has_lost_records(
 
 
 class Overtaken(JetStreamLog):
-    """Whose first records are removed once somebody has read as far as the second."""
+    """A log whose first records are removed once a reader has reached the second."""
 
     async def read(self, *, after: int, limit: int) -> list[StoredMessage]:
         """Return a single record."""

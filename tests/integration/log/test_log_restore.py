@@ -47,7 +47,7 @@ async def copy_of(folder: Path, records: list[bytes]) -> AsyncIterator[LogReplic
 
 
 async def lose(bus: NatsBus) -> None:
-    """Delete the stream, and make it anew as a master's start does."""
+    """Delete the stream, and recreate it as a starting master does."""
     await JetStream(bus).api(f"STREAM.DELETE.{TOPICS.log_stream}", {}, timeout_s=RESPONSE_TIMEOUT_S)
     await bus.ensure_streams(TOPICS)
 

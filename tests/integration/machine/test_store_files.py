@@ -23,7 +23,7 @@ STEP = 61
 
 @pytest.fixture
 async def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A store with some records, which nobody writes to any more."""
+    """A store with some records, which is no longer written to."""
     monkeypatch.setattr(store_files, "RECHECK_DELAY_S", 0.0)
     async with running_nats(tmp_path) as server, connected(server) as bus:
         await bus.ensure_streams(TOPICS)

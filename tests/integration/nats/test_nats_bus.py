@@ -131,7 +131,7 @@ async def test_an_untrusted_server_is_reported_immediately(tmp_path: Path) -> No
 
 
 async def test_a_server_whose_machine_lost_its_power_is_left_within_seconds(tmp_path: Path) -> None:
-    """Its kernel resets no connection, and nobody there takes leave in TLS."""
+    """Its kernel resets no connection, and no TLS shutdown is sent."""
     authority = Authority.create("lab")
     secured = certified(tmp_path, authority)
     who = Credentials(tls=ssl.create_default_context(cadata=authority.certificate))
@@ -276,7 +276,10 @@ async def test_a_connection_that_breaks_while_connecting_is_retried() -> None:
 
 
 async def test_a_service_registered_before_the_first_connection_survives_its_failure() -> None:
-    """The library drops all subscriptions then. Nobody heard again from a machine whose nats-server was just starting."""
+    """The library drops all subscriptions then.
+
+    That used to leave a machine unreachable if its nats-server was just starting.
+    """
     attempts, is_served = 0, asyncio.Event()
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -490,7 +493,7 @@ async def test_a_closed_connection_does_not_try_again_where_the_library_loses_a_
 
 
 async def test_closing_a_lost_connection_does_not_cancel_the_caller(tmp_path: Path) -> None:
-    """The library had given up waiting for the socket's end, and who waited for it next was cancelled in its place."""
+    """The library had stopped waiting for the socket to close, and cancelled the next waiter."""
     async with running_nats(tmp_path) as server:
         bus = await connect_with_long_timeouts([server.url], "test")
         assert bus._client._transport is not None

@@ -84,7 +84,7 @@ def answers_before_it_appends(patch: Patch) -> None:
     commit = Writer._commit
 
     async def eager(self: Writer, batch: list[Any]) -> None:
-        # A term begins with an election in the log, or nobody could call.
+        # A term begins with an election in the log. Otherwise no client could make a call.
         is_begun = self.pool.term == self.term
         decided = self._decide(list(batch)).decided if is_begun else []
         for proposal, own in decided:

@@ -26,7 +26,7 @@ def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> set[str]:
 def test_a_machine_that_loses_its_address_adopts_the_new_one(own: set[str], tmp_path: Path) -> None:
     assert AddressTracker(tmp_path).current("10.0.0.2") == "10.0.0.2"
     own.clear()
-    # given: it is restarted again and again, and loses that as well before it has looked
+    # given: the service restarts repeatedly, and loses the new address too before checking it
     assert AddressTracker(tmp_path).current("10.0.0.2") == NEW
     assert AddressTracker(tmp_path).current("10.0.0.2") == NEW
     assert AddressTracker(tmp_path).is_lost(NEW)

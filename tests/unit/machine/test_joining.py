@@ -113,7 +113,7 @@ def test_a_certificate_is_renewed_long_before_it_expires(
 
 
 def test_a_certificate_that_was_made_while_the_clock_was_ahead_is_exchanged() -> None:
-    """Nobody accepts it when the clock is right again."""
+    """No peer accepts that certificate once the clock is correct again."""
     names = names_in_certificate(Machine(name="n1", address="10.0.0.1"))
     signed = Authority.create("lab").sign(names, FIRST.public_tls)
     now = datetime.now(UTC)

@@ -41,7 +41,7 @@ async def test_a_service_gets_the_timer_slack_of_its_unit(
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         children = services.ChildServices(group)
         await children.start()
-        # Kept, as the program, which starts again and again, empties the file first.
+        # Store the value, because the process restarts repeatedly and truncates the file each time.
         while not (slack_ns := told.read_text()):  # noqa: ASYNC110 - no event
             await asyncio.sleep(0.01)
         children.remove("vmpool-nats")

@@ -8,7 +8,7 @@ from shared.process.tls import TlsSettings
 
 
 def test_a_server_sends_no_session_ticket_after_the_handshake(tmp_path: Path) -> None:
-    """Whoever sends it a disk stops at the first word, which can only be a refusal."""
+    """The sender of a disk treats any data that it receives as a refusal, and stops."""
     files = ensure_certificate(tmp_path, ["host"])
     settings = TlsSettings(certificate=str(files.certificate), key=str(files.key))
     serving = settings.server_context()

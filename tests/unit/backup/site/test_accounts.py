@@ -29,7 +29,7 @@ def test_a_site_lists_all_masters_of_the_other_pool() -> None:
 
 @pytest.mark.parametrize("lacking", ["", *ACCOUNT])
 def test_an_incomplete_account_is_rejected(lacking: str) -> None:
-    """A client may set only a part of it; whoever copies VMs says so, and does not end."""
+    """A client may set only part of the account. Replication reports that, and does not crash."""
     held = {part: value for part, value in ACCOUNT.items() if lacking and part != lacking}
     with pytest.raises(NotFound, match="vmpool site add"):
         lookup_site(cast("PoolClient", PoolWithAccount(held)), "attic")

@@ -17,7 +17,7 @@ class PoolOfMasters(FakePool):
 
 
 def test_a_master_that_was_taken_out_of_the_pool_has_not_failed() -> None:
-    """Nobody needs to look at its machine: another one must join."""
+    """Its machine needs no repair. Another machine must join instead."""
     machines = {"1": {"name": "n1"}, "2": {"name": "n2"}}
     found = read_failing_masters(PoolOfMasters(), machines)
     assert found == {"n2": "it does not respond", "n3": MASTER_NOT_REPLACED}

@@ -109,7 +109,10 @@ def test_frozen_guests_count_as_stopped(tmp_path: Path, monkeypatch: pytest.Monk
 def test_the_device_is_fed_only_while_its_reset_would_come_in_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever freezes right after a feeding is reset a timeout later: by then the guests must be dead."""
+    """A host that freezes right after a feeding is reset one timeout later.
+
+    Its guests must be dead by then.
+    """
     now = time.monotonic()
     monkeypatch.setattr(time, "monotonic", lambda: now)
     device = FakeDevice()

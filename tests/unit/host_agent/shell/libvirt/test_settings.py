@@ -14,7 +14,10 @@ from shared.xenapi.errors import BootloaderFailed
 
 
 def test_the_call_timeout_exceeds_libvirts_waits_for_a_locked_domain() -> None:
-    """What is given up is tried again without end; a refusal ends the operation, and the pool can go on without the host."""
+    """A call that times out is retried indefinitely.
+
+    A refusal ends the operation, so the pool can continue without the host.
+    """
     looks_and_deed = 3
     assert LibvirtSettings(uri="").call_s_max > looks_and_deed * DOMAIN_LOCK_TIMEOUT_S
 

@@ -123,7 +123,7 @@ def test_an_explicit_method_replaces_the_generated_accessor() -> None:
 
 
 def test_only_what_reads_or_concerns_the_caller_alone_needs_no_role() -> None:
-    """Everybody may send a message that names no role: whoever adds one here has thought of that."""
+    """Every user may call a method that names no role, so each addition here must be deliberate."""
     free = {name for name, (_, row) in method_table().items() if row.role is Role.READ_ONLY}
     reads = {name for name, (_, row) in method_table().items() if row.kind is MethodKind.QUERY}
     assert reads <= free

@@ -107,7 +107,7 @@ def test_an_unreported_clone_does_not_delete_the_data_of_its_source() -> None:
 
     refs = {vdi.location: vdi.ref for vdi in example.pool.vdis.values()}
     assert example.pool.vdis[VDI].parent == refs["b.qcow2"]
-    # Somebody may have written to it since.
+    # The disk may have been written to since then.
     assert not example.pool.vdis[VDI].is_pristine
     example = example.when_called("VDI.destroy", refs["c.qcow2"]).then_apply()
     example = host_succeeded(example, 6).then_apply()

@@ -182,7 +182,7 @@ def test_a_refusal_by_the_destination_pool_changes_nothing() -> None:
 def test_an_incoming_vm_with_invalid_identifiers_is_refused(
     sent: dict[str, Any], error: str
 ) -> None:
-    """Whoever has a ticket says what comes."""
+    """Any holder of a ticket controls the description of the incoming VM."""
     pools = TwoPools().send()
     assert pools.operation is not None
     request = build_request(pools.here.pool, pools.operation)
@@ -193,7 +193,10 @@ def test_an_incoming_vm_with_invalid_identifiers_is_refused(
 
 
 def test_the_destination_host_gets_the_source_pools_ca_before_the_transfer() -> None:
-    """Also if no disk comes along: the host accepts nobody else of that pool, and no other guest."""
+    """This also applies without disks.
+
+    The host accepts no other host of that pool, and no other guest.
+    """
     authority = HostCa(certificate="theirs")
     pools = TwoPools(here=given_vm_without_disks()).send(
         "VM.migrate_send", VM, TICKET, True, {}, {}

@@ -156,7 +156,7 @@ class TwoPools:
             self.runs_here, self.has_copy = False, True
 
     def hand_over_fails(self, *, has_arrived: bool = True) -> None:
-        """The guest goes on here, though a whole copy may have arrived."""
+        """The guest keeps running here, although a complete copy may have arrived."""
         if self._is_moving() and self.runs_here:
             self.has_copy = has_arrived
             self.here.when_failed(
@@ -205,13 +205,13 @@ class TwoPools:
         return MigrationRequest(ticket=TICKET["ticket"], move=task(1), stage=stage)
 
     def abandon(self) -> None:
-        """The leader here tells the other pool that the migration has failed, if it has before the guest was given up."""
+        """Tell the other pool that the migration has failed, if it failed before the hand-over."""
         ended = self.here.pool.tasks[task(1)]
         if self.operation is None and ended.error_info and VM in self.here.pool.vms:
             self.answer(self.last_request(Stage.ABANDON))
 
     def start_again(self) -> None:
-        """Somebody starts the VM here, on the other host, if the pool lets them."""
+        """Start the VM on the other host of this pool, if the pool allows that."""
         self.here.record(_reset(self.here))
         vm = self.here.pool.vms.get(VM)
         if vm is None or operation_error(vm, VmOperation.START_ON) is not None:

@@ -99,7 +99,7 @@ def failed_there(example: Example, vm: VmRef = VM) -> HostRef:
     return operation.host
 
 
-# A pool with this has a second host that lives, and takes nobody.
+# With this event, the pool's second host is live but accepts no VMs.
 NO_ROOM: Final = ev.HostDisabled(host=HOST_2)
 
 
@@ -387,7 +387,7 @@ def test_a_suspended_vm_is_left_alone_and_a_resume_sets_always_run(
     assert look(example.after(1_000)) == []
     example.when_called(*call, False, True).then_apply()
     assert example.vm().config.ha_always_run
-    # Whoever asked for it has been told that it failed, and the VM is as suspended as before.
+    # The caller has been told that the operation failed, and the VM is still suspended.
     example.when_lost(example.operation(2).host).then_apply()
     assert not example.vm().config.ha_always_run
 

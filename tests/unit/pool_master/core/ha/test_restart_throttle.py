@@ -30,7 +30,7 @@ FIVE: Final = (*a_pool(5), ENABLED, *(x for n in range(1, 6) for x in guest(f"vm
 
 
 def lose(example: Example, *numbers: int) -> Example:
-    """These hosts are given up because they are silent."""
+    """Declare these hosts dead because they are unresponsive."""
     for number in numbers:
         example.when_lost(host_ref(number), "no lease since 10 s").then_apply()
     return example
@@ -99,7 +99,7 @@ def test_an_operators_confirmation_releases_only_the_vms_of_that_host() -> None:
     assert restarted(example) == {"vm1"}
     assert vm_ref("vm6") in example.pool.restarts
     word_for(example, 2)
-    # Two of five are silent and nobody knows why: that is not more than half.
+    # Two of five hosts are unresponsive for an unknown reason, which is not more than half.
     assert restarted(example) == {"vm2", "vm3", "vm4"}
 
 

@@ -419,7 +419,7 @@ def test_cancelling_begins_no_more_and_lets_what_moves_arrive() -> None:
 
 
 def test_one_that_is_cancelled_while_somebody_elses_migration_leaves_is_cancelled() -> None:
-    """That one may fail yet: nobody must be told that the host is empty."""
+    """That migration may still fail, so the host must not be reported as empty."""
     leaving = operation_accepted(VmOperation.POOL_MIGRATE, 90, destination=HOST_2)
     example = evacuating(*running(), leaving)
     example.record([ev.CancelRequested(task=EVACUATION)])

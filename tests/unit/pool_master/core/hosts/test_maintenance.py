@@ -56,7 +56,7 @@ def stopping(
 
 
 def look(example: Example) -> list[ev.Event]:
-    """The leader looks once at all that proceeds by itself."""
+    """Run the leader's controllers for evacuation and failback once."""
     found = []
     for decide in (decide_evacuations, decide_returns):
         context = Context(
@@ -447,7 +447,7 @@ def test_one_that_the_next_hosts_maintenance_moves_to_its_own_is_back() -> None:
 
 
 def test_one_that_two_hosts_have_shut_down_starts_only_where_it_was_last() -> None:
-    """Somebody has started it elsewhere between them."""
+    """A user has started the VM elsewhere between the two shutdowns."""
     example = stopping(guests="shutdown")
     for home in (HOST, HOST_2):
         stopped(example, ev.VmHalted(vm=VM, reason="its host stops"))

@@ -102,7 +102,7 @@ def test_events_about_a_removed_host_change_nothing() -> None:
     assert example.pool.record.forgotten_hosts == {host_uuid(1): 1}, "nobody ever ran a guest there"
     example.and_given(host_joined(1))
     assert not example.pool.record.forgotten_hosts
-    # Its agent may remember that it was given up once, and runs no command from before the last
-    # time.
+    # Its agent may remember that the host was declared dead once, and runs no command from before
+    # the last time.
     assert example.pool.hosts[HOST].lost_count == 1
     assert not example.pool.hosts[HOST].has_lived

@@ -127,7 +127,10 @@ def test_a_new_leader_times_a_silent_host_from_the_end_of_earlier_grants() -> No
 
 
 def test_a_new_leader_declares_no_host_dead_before_it_could_request_a_lease() -> None:
-    """Its predecessor has long stopped; the hosts have kept their guests because nobody had a lease."""
+    """Its predecessor stopped long ago.
+
+    The hosts have kept their guests because no host had a lease.
+    """
     table = LeaseTable(times=TIMES, since=50.0, predecessor=Predecessor(30.0))
     assert table.surely_dead_at(HOST) == 50.0 + 3 * TIMES.heartbeat_s
     assert table.may_have_lease(HOST, 52.9)
@@ -217,7 +220,8 @@ def test_no_host_is_counted_dead_that_could_hold_a_lease_by_its_own_count(
             table.grant(HOST, max(answered, table.granted_at.get(HOST, since)))
             is_granted = True
         if is_granted and way_back is not None:
-            # The host counts from when it sent; it believes the answer as soon as it is there.
+            # The host counts the lease from when it sent the request, and trusts the response on
+            # arrival.
             lease_until = max(lease_until, sent + times.lease_s)
     dead_at = table.surely_dead_at(HOST)
     assert lease_until + times.fence_s < dead_at

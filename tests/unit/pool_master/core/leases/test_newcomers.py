@@ -45,7 +45,10 @@ def test_the_hosts_of_a_new_pool_need_not_wait_for_each_other() -> None:
 
 
 def test_after_a_host_was_removed_a_newcomer_needs_a_steady_member() -> None:
-    """It may have been given up on the others' promise to start nothing, which the newcomer has not made."""
+    """The host may have been declared dead on the others' promise to start nothing.
+
+    The new host has not made that promise.
+    """
     lost = ev.HostLost(host=HOST_2, evidence="silent")
     example = joined(2, lost, ev.HostForgotten(host=HOST_2))
     assert not may(example, knowing=(1,))
@@ -53,7 +56,10 @@ def test_after_a_host_was_removed_a_newcomer_needs_a_steady_member() -> None:
 
 
 def test_a_lost_host_that_was_alone_keeps_newcomers_out_until_it_is_back_or_forgotten() -> None:
-    """Nobody that it asks has a lease: it may run its guests for ever, and a newcomer would start them again."""
+    """None of its peers has a lease, so it may run its guests indefinitely.
+
+    A new host would start them a second time.
+    """
     example = joined(1, ev.HostLost(host=HOST, evidence="silent"))
     assert not may(example)
     assert may(example.and_given(ev.HostForgotten(host=HOST)))

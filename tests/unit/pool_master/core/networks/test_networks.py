@@ -336,7 +336,7 @@ def test_a_network_that_no_host_has_is_made_by_the_host_on_which_its_vms_run() -
     assert isinstance(command.action, StartDomain)
     (nic,) = command.action.config.nics
     assert (nic.bridge, nic.is_internal) == ("xapi0", True)
-    # It is there from now on, though nobody has seen the guest yet.
+    # The VM counts as being on that host from now on, although no guest has been observed yet.
     assert list(example.answer("VM.get_possible_hosts", OTHER_VM)) == [HOST_2]
 
 

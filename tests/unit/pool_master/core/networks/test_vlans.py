@@ -183,7 +183,7 @@ def test_a_host_that_could_not_connect_it_tries_again_when_asked() -> None:
 
 
 def test_a_vlan_gets_the_network_s_mtu_by_unplugging_and_plugging_it() -> None:
-    """As Xen Orchestra does when somebody changes that."""
+    """Xen Orchestra does this when a user changes the MTU."""
     example, office = a_pool_with_an_office(1)
     example.when_called("pool.create_VLAN", "eth0", office, TAG).then_apply()
     trunk_pif, pif = example.pool.pifs

@@ -69,8 +69,8 @@ def test_a_found_disk_keeps_its_base_and_is_not_taken_for_unwritten() -> None:
 
     assert (found[BASE]["managed"], found[BASE]["name_label"]) == (False, "base copy")
     assert found[OVERLAY]["parent"] == base
-    # A clone of a disk that nobody has written to is one of its base: this one may hold a guest's
-    # data.
+    # A clone of a disk that was never written to is a clone of its base. This disk may hold a
+    # guest's data.
     assert overlay.is_pristine is False
     example.when_called("VDI.forget", overlay.ref).then_refused(
         "OPERATION_NOT_ALLOWED",

@@ -84,7 +84,7 @@ def halted(reason: str, left: int = 0) -> ev.VmHalted:
 
 
 def ended(reason: str) -> ev.VmHalted:
-    """By itself: its host still has the domain's definition."""
+    """The guest stopped on its own, so its host still has the domain's definition."""
     return halted(reason, left=1)
 
 
@@ -434,7 +434,10 @@ def test_vms_of_a_lost_host_stay_as_they_are() -> None:
 def test_what_a_lost_host_was_to_do_has_failed(
     facts: list[ev.Event], operation: VmOperation
 ) -> None:
-    """What it may have built, and told nobody of, it drops when it is back, whatever has become of the VM."""
+    """When the host returns, it removes any domain that it created but did not report.
+
+    It does so regardless of the VM's state by then.
+    """
     example = given(*a_pool(), *facts, operation_accepted(operation))
     made = example.operation().incarnation
     is_making = operation in {VmOperation.START, VmOperation.HARD_REBOOT}

@@ -96,7 +96,10 @@ def test_the_pool_waits_for_every_host_unless_it_is_dead_also_for_one_that_the_b
 
 
 def test_hosts_obey_a_restored_pool() -> None:
-    """They ignore commands from before they were last given up, and starts older than the newest that they have seen."""
+    """Hosts ignore commands from before they were last declared dead.
+
+    They also ignore starts that are older than the newest one that they have seen.
+    """
     example = reports(restored(vm_created(), hosts=1), 1, host_epoch=3)
     assert example.host().lost_count == 3
     example.when(

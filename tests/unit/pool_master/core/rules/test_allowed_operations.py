@@ -252,7 +252,7 @@ def is_beside(running: VmOperation, operation: str) -> bool:
     families = (("clone", "copy", "export"), ("snapshot", "checkpoint"), ("get_boot_record",))
     if operation in ALWAYS or any(running in each and operation in each for each in families):
         return True
-    # Not XenAPI's: nobody knows yet whether there is a domain or an image.
+    # This differs from XenAPI: it is not yet known whether a domain or an image exists.
     if running in {"suspend", "resume", "resume_on"}:
         return False
     if operation == "hard_shutdown":

@@ -272,7 +272,7 @@ def test_a_lost_host_fails_what_it_was_to_do_with_storage_exactly_once() -> None
 
 
 def test_a_disk_that_a_lost_host_was_to_destroy_is_destroyed_by_another() -> None:
-    """The lost one may have deleted it, and can tell nobody."""
+    """The dead host may have deleted the disk, but cannot report that."""
     example = a_disk().when_called("VDI.destroy", VDI).then_apply()
     lost = example.pool.in_flight(StorageOperationRecord)[task(1)].host
     other = HOST_2 if lost == HOST else HOST

@@ -144,7 +144,7 @@ def test_the_sr_is_the_first_that_is_named_for_it_and_plugged(named: str) -> Non
     assert places == ([] if named == "nobody" else [SR])
     ((_, command),) = plan_all_commands(example.pool)
     assert isinstance(command.action, SuspendDomain)
-    # Without one it is for the host's own folder, or for nobody.
+    # Without an SR, the image goes to the host's own directory, if there is one.
     assert (command.action.storage is None) == (named == "nobody")
 
 

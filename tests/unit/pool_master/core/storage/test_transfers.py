@@ -324,7 +324,7 @@ def test_the_log_knows_which_image_a_disk_equals_until_a_guest_has_it() -> None:
 
 
 def test_a_disk_that_is_copied_for_a_snapshot_takes_no_import_but_its_guest_again() -> None:
-    """Given a guest that has ended while its host copied its disks: nobody else holds them."""
+    """The guest has exited while its host copied its disks, so nothing else uses them."""
     example = a_disk(vm_started()).when_called("VM.snapshot", VM, "live", []).then_apply()
     example.record([ev.VmHalted(vm=VM, reason="the guest powered itself off")])
     disk = record(example, "VDI", VDI)

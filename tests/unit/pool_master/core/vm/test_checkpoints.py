@@ -54,7 +54,7 @@ def running(*more: ev.Event) -> Example:
 
 
 def begun() -> Example:
-    """The overlay is there, and the guest is to go on in it."""
+    """The overlay exists, and the guest is about to switch to it."""
     example = running().when_called("VM.checkpoint", VM, "then").then_apply()
     overlay = f"{derive('c1', 'overlay/0')}.qcow2"
     return host_succeeded(example, 1, disk_observation(overlay)).then_apply()

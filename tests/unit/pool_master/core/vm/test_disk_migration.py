@@ -112,7 +112,7 @@ def test_a_guest_moves_with_its_disk_in_three_steps() -> None:
     example.when_done(1).then(ev.OperationAdvanced(task=task(1), step=2, host=HOST_2))
     ((host, command),) = plan_commands(example.pool, [task(1)])
     assert (host, command.action) == (HOST_2, CommitMigration(moves_disks=True))
-    # What was written is on both sides, and nobody writes.
+    # Both sides have all written data, and nothing is writing.
     assert disk_of(example) == VDI
 
     example.when_done(1, domain_observation()).then_apply()

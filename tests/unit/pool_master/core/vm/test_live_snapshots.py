@@ -96,7 +96,7 @@ def test_a_running_guests_disks_are_copied_by_its_host_as_of_one_moment() -> Non
 
 
 def sharing(*more: ev.Event) -> Example:
-    """A running VM with a disk, on a host whose guests can go on in overlays."""
+    """A running VM with a disk, on a host that supports live snapshots."""
     return a_disk(
         host_described(1, capabilities=(LIVE_SNAPSHOT_CAPABILITY,)), vm_started(), *more, hosts=1
     )

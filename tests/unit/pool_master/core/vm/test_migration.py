@@ -172,7 +172,7 @@ def test_a_migration_to_a_destination_that_is_lost_meanwhile_ends() -> None:
         .when_lost(HOST_2)
         .then(
             ev.HostLost(host=HOST_2, evidence="lease expired"),
-            # Its guests count as dead from now on: nobody may arrive there any more.
+            # The host's guests count as dead from now on, so no guest may migrate to it.
             ev.CancelRequested(task=task(1)),
         )
     )
@@ -322,7 +322,7 @@ def test_a_reboot_that_waited_goes_back_to_the_source_when_the_destination_is_lo
 
 
 def test_operations_that_wait_for_a_reboot_on_a_dead_host_end_once() -> None:
-    """The guest has moved away and stopped meanwhile: it has no host that the shutdown could go on at."""
+    """The guest has migrated and stopped meanwhile, so no host can continue the shutdown."""
     example = given(*a_pool(), *running()).when(request_for("VM.hard_reboot", vm=VM)).then_apply()
     example.when(request_for("VM.hard_shutdown", vm=VM)).then_apply()
     example.and_given(ev.VmHalted(vm=VM, reason="lost in migration"))

@@ -16,8 +16,8 @@ from tests.support.spec import given, request_for
 
 OLDER: Final = {"hypervisor": "7.2.22"}
 NEWER: Final = {"hypervisor": "10.0.13"}
-# The newer release knows more of the same processor, and the older one offers what has been given
-# up since.
+# The newer release knows more features of the same CPU, and the older one offers features that have
+# since been removed.
 OLDER_CPU: Final = {"features_hvm": "aes mpx sse2", "model_hvm": "EPYC", "model_hvm_without": "vme"}
 NEWER_CPU: Final = {"features_hvm": "aes fsrm sse2", "model_hvm": "EPYC-v4"}
 SUSPENDED: Final = ev.VmSuspended(vm=VM, image="db")

@@ -265,7 +265,10 @@ def merging(*, is_snapshot: bool) -> tuple[Example, list[str]]:
 def test_a_protected_vm_whose_disks_are_lost_with_its_host_restarts_from_its_newest_replica(
     *, is_stopped_in_order: bool
 ) -> None:
-    """But not if somebody has shut the host down: it will be back, with all that the VM wrote."""
+    """This does not apply if a user has shut the host down.
+
+    It will return with all of the VM's data.
+    """
     example, old = replicated()
     newer = VdiRef(derive_ref("newer", "VDI"))
     example = example.and_given(vdi_created(newer, sr=THERE))

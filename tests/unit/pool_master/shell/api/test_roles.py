@@ -57,7 +57,7 @@ async def test_a_read_only_user_changes_nothing(prefix: str) -> None:
 
 
 async def test_no_user_can_get_the_session_of_another() -> None:
-    """The log names sessions by uuid, and whoever has a session's reference can use it."""
+    """The log names sessions by UUID, because a session's reference is enough to use it."""
     leader = Leader()
     ritas, roots = await leader.log_in("rita"), await leader.log_in("root")
     uuid = leader.sessions.use(roots).uuid

@@ -30,7 +30,7 @@ def vms_of(user: User) -> set[str]:
 
 
 def with_grants(teams: Teams, *grants: Grant) -> User:
-    """Return somebody who has these roles, as from several groups of a directory."""
+    """Return a user who has these roles, as if from several groups of an LDAP directory."""
     user = teams.user("carl", Role.READ_ONLY)
     held = teams.api.sessions._entries[user.session]  # type: ignore[index]
     limited = effective_scoped_grants(grants)

@@ -351,7 +351,10 @@ def test_the_exit_of_a_local_leader_process_is_detected() -> None:
 
 @pytest.mark.parametrize("part", [0, 1])
 def test_nothing_is_known_of_a_leader_on_another_machine_or_in_another_container(part: int) -> None:
-    """Its number is another process here, or none: two masters would take the lead from each other again and again."""
+    """Its PID means a different process here, or none.
+
+    Otherwise two masters would repeatedly take the leadership from each other.
+    """
     parts = own_process_id().split("/")
     parts[part] = "another"
     assert not has_process_exited("/".join(parts))

@@ -59,7 +59,7 @@ async def test_the_next_leader_knows_the_secrets() -> None:
 
 
 async def test_the_mail_password_is_bound_to_its_server_and_transport_security() -> None:
-    """Whoever may set where mails go does not know it."""
+    """A user who may set the mail server must not learn the password."""
     bus = MemoryBus(MemoryBroker(random.Random(0)), "master")
     key = MemoryKeyValue(bus, "leader", "alerts")
     config = {"mail-destination": "a@b.c", "ssmtp-mailhub": "smtp", "mail-user": "pool"}

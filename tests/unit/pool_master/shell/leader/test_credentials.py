@@ -50,7 +50,7 @@ async def test_concurrently_set_secrets_are_both_stored_and_not_in_the_log() -> 
 
 
 async def test_credentials_are_bound_to_their_server() -> None:
-    """Whoever may change a schedule does not get them by naming his own."""
+    """A user who may change a schedule must not obtain them by naming another server."""
     secrets, log = kept_by_masters(), Log()
 
     async def keep(value: dict[str, str]) -> None:

@@ -26,7 +26,7 @@ ME = Actor(ActorKind.MASTER, "master-1")
 
 
 class Receiver:
-    """Somebody who gets alerts; `refusals` are the next answers."""
+    """A recipient of alerts. `refusals` is the number of upcoming deliveries that it refuses."""
 
     priority_max = 4
     summary_at: time | None = None

@@ -37,7 +37,7 @@ from tests.support.spec import Example, given
 from vmpool.simulator.world.virtual_time import run_virtual
 
 HERE, THERE = "192.0.2.7", "198.51.100.9"
-# Of "correct horse", with parameters that nobody uses any more.
+# The hash of "correct horse", with obsolete parameters.
 OLD_HASH: Final = (
     "$scrypt$ln=4,r=8,p=1$AAECAwQFBgcICQoLDA0ODw==$Q7EcH175P/kcU7JE2HRU+qTRrq/BS6UbCRYPdBaC5y8="
 )

@@ -38,7 +38,10 @@ BEGUN = MigrationRequest(ticket="of an earlier leader", move="1", stage=Stage.CH
 async def test_a_large_request_must_start_with_its_credentials(
     ticket: str, move: str, status: int
 ) -> None:
-    """Whoever is let in hears that it is no request; others are refused before."""
+    """An authenticated sender is told that the request is invalid.
+
+    Other senders are refused earlier.
+    """
     task = TaskRef(derive_ref(BEGUN.identity, "task"))
     pool = given(*a_pool(1), ev.TaskCreated(task=task, uuid="1", name_label="")).pool
     tickets, wanted = Tickets(), MigrateReceive(host=HOST, network=NetworkRef(NULL))
