@@ -1,9 +1,13 @@
 """Login and two-factor authentication constants for masters and clients.
 
-The web UI has a copy of these values.
+A XenAPI error has a fixed number of parameters, and clients of 0.1.0 compare them, so the reason for
+a refused login is transmitted only as a sentence. `decode_login_refusal` is its only reader in
+Python, and `loginRefusalOf` in the web UI.
 """
 
 import re
+from collections.abc import Sequence
+from enum import Enum, auto
 from typing import Final
 
 # A one-time code or a recovery code at the end of a text.
@@ -23,3 +27,23 @@ CODE_REQUIRED: Final = (
 ENROLMENT_REQUIRED: Final = (
     "this pool requires a second factor: enrol with `vmpool totp enrol` or in the web UI"
 )
+
+
+class LoginRefusal(Enum):
+    """The reasons for a refused login that clients handle specially."""
+
+    WRONG_PASSWORD = auto()
+    CODE_REQUIRED = auto()
+    ENROLMENT_REQUIRED = auto()
+
+
+_REFUSALS: Final = {
+    WRONG_PASSWORD: LoginRefusal.WRONG_PASSWORD,
+    CODE_REQUIRED: LoginRefusal.CODE_REQUIRED,
+    ENROLMENT_REQUIRED: LoginRefusal.ENROLMENT_REQUIRED,
+}
+
+
+def decode_login_refusal(parameters: Sequence[str]) -> LoginRefusal | None:
+    """Read the reason from an error's parameters, without its code. Return None for other errors."""
+    return _REFUSALS.get(parameters[1]) if len(parameters) == 2 else None

@@ -15,6 +15,7 @@ import pytest
 
 from shared.protocol.restore_points import restore_points_of
 from shared.protocol.settings import RESTORES
+from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.xenapi.jobs import BackupTargetJob, decode_job
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.vm_keys import BACKUP_FAILED
@@ -31,7 +32,7 @@ from vmpool.backup.jobs.operations import back_up, back_up_each
 from vmpool.backup.restore.verify import remove_job_objects
 from vmpool.backup.store import directory as store_module
 from vmpool.backup.store.description import Backup
-from vmpool.backup.store.directory import SNAPSHOT, Store
+from vmpool.backup.store.directory import Store
 from vmpool.backup.transfer import run, snapshots
 from vmpool.cli.backup.pool_backups import select_in_pool
 from vmpool.client import disks as client_disks
@@ -341,7 +342,7 @@ def test_a_snapshot_that_an_interrupted_backup_asked_for_may_still_appear(
     store.initialize()
 
     def after_a_late_one(client: PoolClient, *asked: Any, **how: Any) -> TaskResult:
-        xenapi.VM.snapshot(vm, SNAPSHOT.format(store.identity), [])
+        xenapi.VM.snapshot(vm, WorkingSnapshot(SnapshotPurpose.BACKUP, store.identity).encode(), [])
         return run_task(client, *asked, **how)
 
     monkeypatch.setattr(snapshots, "run_task", after_a_late_one)

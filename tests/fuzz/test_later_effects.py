@@ -10,6 +10,7 @@ import orjson
 import pytest
 
 from pool_master.shell.http.calls import Success
+from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.xenapi import vm_keys as keys
 from shared.xenapi.jobs import TEST_FAILOVER, UNPLANNED_FAILOVER, FailoverJob
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
@@ -30,7 +31,7 @@ from vmpool.simulator.clients import client as simulated
 from vmpool.simulator.clients.client import NEW_VM
 
 UUID: Final = "11111111-2222-3333-4444-555555555555"
-SITE_LABEL: Final = keys.SITE_SNAPSHOT.format("attic")
+FOR_SITE: Final = WorkingSnapshot(SnapshotPurpose.SITE_REPLICATION, "attic")
 ORDERS: Final = {
     keys.SITE_FAILOVER_REQUEST: TEST_FAILOVER,
     keys.REPLICA_OF: "attic",
@@ -115,9 +116,9 @@ def test_no_key_or_name_gives_the_pool_an_order(attack: SharingAttack) -> None:
             ):
                 is_guarded = keys.is_state_key(key) and name in {"VM", "VDI"}
                 assert not (is_guarded and isinstance(answer, Success)), (name, key)
-    snapshots = [anna.call("VM.snapshot", vm, SITE_LABEL) for vm in (own["VM"], made)]
+    snapshots = [anna.call("VM.snapshot", vm, FOR_SITE.encode()) for vm in (own["VM"], made)]
     snapshots.append(anna.call("VM.snapshot", own["VM"], "mine"))
-    anna.call("VM.set_name_label", snapshots[-1], SITE_LABEL + keys.INCOMPLETE_SUFFIX)
+    anna.call("VM.set_name_label", snapshots[-1], FOR_SITE.as_incomplete().encode())
     # An administrator who clones or edits her objects does not confirm her keys.
     clone = pool.call("VM.clone", made, "web" + keys.TEST_FAILOVER_SUFFIX)
     pool.call("VM.set_other_config", made, pool.call("VM.get_other_config", made))
@@ -127,7 +128,7 @@ def test_no_key_or_name_gives_the_pool_an_order(attack: SharingAttack) -> None:
     assert list_jobs(attack.runner) == []
     for key in keys.JOB_KEYS:
         remove_job_objects(attack.runner, key, UUID)
-    assert run.resumable_snapshots(attack.runner, own["VM"], SITE_LABEL) == []
+    assert run.resumable_snapshots(attack.runner, own["VM"], FOR_SITE) == []
 
     attack.assert_others_unharmed()
     records = pool.records("VM") | pool.records("VDI")
@@ -144,7 +145,7 @@ def test_a_working_snapshot_is_deleted_without_the_disks_that_a_user_has_attache
     pool, vm = attack.teams.pool, attack.own()["VM"]
     pool.call("VM.replicate_to_pool", vm, "attic", 0, [1])
     before = {*pool.records("VDI")}
-    snapshot = pool.call("VM.snapshot", vm, SITE_LABEL)
+    snapshot = pool.call("VM.snapshot", vm, FOR_SITE.encode())
     own_disk, spare = (
         attack.teams.disk_of(snapshot),
         attack.anna.call("VDI.create", {**NEW_DISK, "SR": pool.sr}),
@@ -155,7 +156,7 @@ def test_a_working_snapshot_is_deleted_without_the_disks_that_a_user_has_attache
     if by == "pool":
         pool.call("VM.replicate_to_pool", vm, "", 0, [1])
     else:
-        run._delete_working_snapshots(attack.runner, vm, SITE_LABEL, keep=[])
+        run._delete_working_snapshots(attack.runner, vm, FOR_SITE, keep=[])
 
     attack.assert_others_unharmed()
     assert snapshot not in pool.records("VM")

@@ -3,6 +3,9 @@
 Each such string is a constant or an enum directly below the comment `MARKER`. Changing one breaks
 the replay of old event logs, a rolling update, or replication to a pool that runs an older version.
 All other messages can be reworded without changing behaviour.
+
+A sentence that carries state has one decoder, and all other code decides on the decoder's result.
+`ONLY_IN` names the files that may refer to the constants of such sentences.
 """
 
 import ast
@@ -19,7 +22,7 @@ from tests.test_house_rules import PRODUCT, ROOT, python_files
 MARKER: Final = "# Stored format: do not reword."
 FROZEN: Final = (
     # Names of working snapshots and of test VMs. The master infers `VM.job` from them.
-    *("backup for store {}", "for the replica in pool {}"),
+    *("backup for store ", "for the replica in pool "),
     *(", which is being made", ", which is being deleted"),
     *(" (backup check)", " (test failover)"),
     # The name of a base image, as in XenAPI.
@@ -54,13 +57,23 @@ FROZEN: Final = (
 )
 # The web UI's copies, as they appear in its source code.
 IN_WEB_UI: Final = (
-    '"backup for store "',
     '"wrong user or password"',
     '"a one-time code is required"',
     '"this pool requires a second factor"',
     r"/, failover in \d+ s",
     '"Other install media"',
 )
+# Public constants of sentences that have a decoder, with the files that define, write or decode
+# them. The constants of the other decoders are private to their modules.
+ONLY_IN: Final = {
+    "CHECK_SUFFIX": {"vm_keys.py", "verify.py", "state_keys.py"},
+    "TEST_FAILOVER_SUFFIX": {"vm_keys.py", "test_failover.py", "state_keys.py"},
+    "RATE_LIMITED": {"guest_limits.py", "crashes.py", "restart.py"},
+    "HELD_BACK": {"restart.py", "restarts.py", "reasons.py"},
+    "WRONG_PASSWORD": {"totp.py", "accounts.py"},
+    "CODE_REQUIRED": {"totp.py", "accounts.py"},
+    "ENROLMENT_REQUIRED": {"totp.py", "accounts.py", "sessions.py"},
+}
 
 
 def marked_strings(source: str) -> Iterator[str]:
@@ -88,6 +101,19 @@ def test_frozen_strings_are_unchanged() -> None:
     assert sorted(text for source in sources for text in marked_strings(source)) == sorted(FROZEN)
 
 
+def test_only_writers_and_decoders_use_the_stored_sentences() -> None:
+    sources = [(path.name, path.read_text(encoding="utf-8")) for path in python_files(*PRODUCT)]
+    users = {
+        constant: {
+            name
+            for name, source in sources
+            if constant in source and re.search(rf"(?<![.\w]){constant}\b", source)
+        }
+        for constant in ONLY_IN
+    }
+    assert users == ONLY_IN
+
+
 def test_default_templates_keep_their_names() -> None:
     """Scripts select a template by its name, from which its UUID is also derived."""
     assert {blueprint.name for blueprint in TEMPLATES} >= {
@@ -97,8 +123,12 @@ def test_default_templates_keep_their_names() -> None:
 
 
 @pytest.mark.parametrize("text", IN_WEB_UI)
-def test_web_ui_matches_the_frozen_string(text: str) -> None:
-    assert web_ui_source().count(text) > 0
+def test_web_ui_reads_the_frozen_string_in_one_place(text: str) -> None:
+    assert web_ui_source().count(text) == 1
+
+
+def test_web_ui_does_not_recognise_working_snapshots_by_name() -> None:
+    assert not re.search("backup for store|for the replica in pool", web_ui_source())
 
 
 def test_web_ui_selects_reasons_by_topic() -> None:

@@ -8,7 +8,7 @@ import getpass
 import sys
 from collections.abc import Callable, Iterable
 
-from shared.xenapi.totp import CODE_PATTERN, CODE_REQUIRED
+from shared.xenapi.totp import CODE_PATTERN, LoginRefusal, decode_login_refusal
 from vmpool.client.errors import ApiError, UsageError
 
 
@@ -58,4 +58,4 @@ class SecondFactor:
 
 def needs_code(refusal: ApiError) -> bool:
     """Return whether a login error means that a one-time code must be appended to the password."""
-    return refusal.description[2:] == [CODE_REQUIRED]
+    return decode_login_refusal(refusal.description[1:]) is LoginRefusal.CODE_REQUIRED

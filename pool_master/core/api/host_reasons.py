@@ -11,7 +11,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr
-from shared.xenapi.host_status import RECOVERING, UNRESPONSIVE
+from shared.xenapi.host_status import RECOVERING, UNRESPONSIVE, HostStatus
 from shared.xenapi.refs import HostRef
 
 
@@ -63,28 +63,33 @@ def unavailability_reasons(pool: Pool, host: Host) -> Iterator[Reason]:
 
 
 def unresponsiveness_reasons(
-    hosts: Iterable[Host], statuses: Mapping[HostRef, str]
+    hosts: Iterable[Host], statuses: Mapping[HostRef, HostStatus]
 ) -> Iterator[Reason]:
     """Yield a reason for each host that is marked as unresponsive.
 
-    `statuses` is the result of host.get_unresponsive_hosts. It is empty for a past state of the
+    `statuses` is the result of `host_statuses`. It is empty for a past state of the
     pool.
     """
     for host in hosts:
         if not host.is_unresponsive:
             continue
-        status = statuses.get(host.ref, UNRESPONSIVE)
+        status = statuses.get(host.ref, HostStatus(UNRESPONSIVE))
         advice = (
             "It is sending heartbeats again, and gets new work once they have been steady for a "
             "while. If this lasts for minutes, check its network for packet loss."
-            if status == RECOVERING
+            if status.state == RECOVERING
             else "It has missed its heartbeats. New work goes to other hosts, and operations "
             "that need this host wait. Check its power and network. If its machine is "
             f"off, confirm that with `vmpool host declare-dead {host.name_label} --reason "
             "WHY`."
         )
         yield Reason(
-            f"{host.name_label} is {status}", advice, last_events(host.ref, "HostUnresponsive")
+            f"{host.name_label} is {status.encode()}",
+            advice,
+            last_events(host.ref, "HostUnresponsive"),
+            stable_state=""
+            if status.failover_in_s is None
+            else f"{host.name_label} is {status.state}",
         )
 
 

@@ -52,6 +52,7 @@ class Reason(NamedTuple):
             before the causing event is added.
         related: further events to show, such as the one that set a policy that is not met.
         topic: a `Topic`, or "".
+        stable_state: `state` without its countdown, or "" if it has none.
     """
 
     state: str
@@ -61,6 +62,7 @@ class Reason(NamedTuple):
     preceded_by: tuple[str, ...] = ()
     related: tuple[EventSelector, ...] = ()
     topic: str = ""
+    stable_state: str = ""
 
 
 def last_events(ref: str, *kinds: str) -> tuple[EventSelector, ...]:

@@ -253,7 +253,8 @@ class EventGetReasons:
 
     Some reasons also have a `topic`: `backup`, `high_availability`, `master`, `update` or
     `host_unavailable:NAME`. Programs should select reasons by `topic`, because the wording of
-    `state` and `advice` can change.
+    `state` and `advice` can change. If `state` contains a countdown, `stable_state` is the same
+    sentence without it.
     """
 
     ref: str

@@ -47,13 +47,13 @@ from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.guest_limits import CRASHED, RATE_LIMITED
 from shared.protocol.messages import VTPM_STATE
 from shared.protocol.time_zones import format_time
+from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.xenapi.enums import MessageClass, PowerState
 from shared.xenapi.errors import PifConfigurationError, SrBackendFailure, UnsafeImage
 from shared.xenapi.refs import REF_PREFIX, HostRef, MessageRef, PifRef, VmRef
-from shared.xenapi.vm_keys import BACKUP_SNAPSHOT, REPLICATES
+from shared.xenapi.vm_keys import REPLICATES
 
 # The priority of alerts that need no action.
 INFORMATION_PRIORITY: Final = 5
@@ -268,7 +268,7 @@ def _vm_started_alert(pool: Pool, event: ev.VmStarted) -> MaybeAlert:
     restart = pool.restarts.get(vm.ref)
     if restart is not None and restart.tries:
         text = f"was restarted {where}: {restart.reason}"
-        is_by_guest = restart.reason.startswith((RATE_LIMITED, CRASHED))
+        is_by_guest = restart.decoded_reason.is_by_guest
     else:
         text = f"was started {where}"
         # A start is owned by a host only if it follows the host's report that the guest stopped.
@@ -348,7 +348,9 @@ def _snapshot_alert(pool: Pool, event: ev.VmCreated) -> MaybeAlert:
     if source is None or _is_replication_snapshot(source, event):
         return None
     name = event.config.name_label
-    is_for_backup = name.startswith(BACKUP_SNAPSHOT.format(""))
+    # The snapshot has no `job` before the event is applied. Only the wording depends on this.
+    requested = WorkingSnapshot.decode(name)
+    is_for_backup = requested is not None and requested.purpose is SnapshotPurpose.BACKUP
     text = "was snapshotted for its backup" if is_for_backup else f"was snapshotted as {name}"
     return _vm_alert(pool, event.snapshot_of, "VM_SNAPSHOTTED", INFORMATION_PRIORITY, text)
 

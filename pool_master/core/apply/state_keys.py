@@ -30,9 +30,9 @@ from pool_master.core.state.subject import Actor
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import datetime_from_us
+from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.xenapi.vm_keys import (
     BACKUP_CHECK,
-    BACKUP_SNAPSHOT,
     CHECK_SUFFIX,
     JOB_KEYS,
     REPLICA_OF,
@@ -42,7 +42,6 @@ from shared.xenapi.vm_keys import (
     SITE_SEQUENCE_NUMBER,
     SITE_SOURCE_SNAPSHOT,
     SITE_TIMESTAMP,
-    WORKING_SNAPSHOT,
     is_state_key,
     job_id,
 )
@@ -107,14 +106,14 @@ def update_state_after_edit(
 def update_state_after_rename(vm: Vm, recorded: ev.RecordedEvent) -> Vm:
     """Return a renamed VM with `job` updated. A user's rename detaches a snapshot from its job.
 
-    A working snapshot stays with its job if a trusted actor gives it another working snapshot name.
+    Only two renames by a trusted actor keep the job: those that mark the same target's snapshot as
+    complete, or as being deleted. The second mark is final, whatever name the snapshot gets later.
     """
-    if not (vm.job and vm.is_a_snapshot):
+    old, name = vm.working_snapshot, vm.config.name_label
+    if not (vm.job and vm.is_a_snapshot) or name == vm.job or (old and old.is_deleting):
         return vm
-    name = vm.config.name_label
-    stays_with_job = name == vm.job or (
-        is_trusted(recorded.actor) and WORKING_SNAPSHOT.fullmatch(name)
-    )
+    successors = (old.as_complete(), old.as_deleting()) if old else ()
+    stays_with_job = is_trusted(recorded.actor) and WorkingSnapshot.decode(name) in successors
     return with_changes(vm, job=name if stays_with_job else "")
 
 
@@ -216,15 +215,13 @@ def _is_working_snapshot(pool: Pool, name: str, actor: Actor) -> bool:
 
     Untrusted roles can run backups only to their own stores, not to the stores of schedules.
     """
-    if not WORKING_SNAPSHOT.fullmatch(name):
+    if (working := WorkingSnapshot.decode(name)) is None:
         return False
     if is_trusted(actor):
         return True
     schedules = (each for record in pool.pools.values() for each in record.schedules.values())
-    is_scheduled = any(
-        name.startswith(BACKUP_SNAPSHOT.format(x.store)) for x in schedules if x.store
-    )
-    return name.startswith(BACKUP_SNAPSHOT.format("")) and not is_scheduled
+    is_scheduled = any(each.store == working.target for each in schedules)
+    return working.purpose is SnapshotPurpose.BACKUP and not is_scheduled
 
 
 def _with_job(record: Record, keys: Iterable[str]) -> Record:

@@ -18,7 +18,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.schema.datamodel import STRING, map_of, ref_to, shell_call
 from pool_master.core.state.pool import Pool
 from shared.xenapi.enums import Role
-from shared.xenapi.host_status import FAILOVER_COUNTDOWN, RECOVERING, UNRESPONSIVE
+from shared.xenapi.host_status import RECOVERING, UNRESPONSIVE, HostStatus
 from shared.xenapi.refs import HostRef
 
 
@@ -52,8 +52,8 @@ def decide_responsiveness(pool: Pool, changes: Mapping[HostRef, bool]) -> list[E
 
 def host_statuses(
     pool: Pool, dead_in_s: Mapping[HostRef, float], now: datetime
-) -> dict[HostRef, str]:
-    """Return the status text of each unresponsive host, for host.get_unresponsive_hosts.
+) -> dict[HostRef, HostStatus]:
+    """Return the status of each unresponsive host, for host.get_unresponsive_hosts.
 
     Args:
         pool: the current state.
@@ -64,17 +64,17 @@ def host_statuses(
     restarts_suspended_s = (pool.record.ha_restarts_held_until - now).total_seconds()
     has_target = any(pool.is_reachable(ref) and ref not in dead_in_s for ref in pool.hosts)
 
-    def status(ref: HostRef) -> str:
+    def status(ref: HostRef) -> HostStatus:
         if ref not in dead_in_s:
-            return RECOVERING
+            return HostStatus(RECOVERING)
         left_s = max(0.0, dead_in_s[ref], restarts_suspended_s)
         together = sum(
             abs(other_s - dead_in_s[ref]) <= SIMULTANEOUS_WINDOW_S for other_s in dead_in_s.values()
         )
         may_fail_over = has_target and not is_storm(pool, together)
         if may_fail_over and math.isfinite(left_s) and _has_vms_to_restart(pool, ref):
-            return UNRESPONSIVE + FAILOVER_COUNTDOWN.format(math.ceil(left_s))
-        return UNRESPONSIVE
+            return HostStatus(UNRESPONSIVE, math.ceil(left_s))
+        return HostStatus(UNRESPONSIVE)
 
     return {host.ref: status(host.ref) for host in pool.hosts.values() if host.is_unresponsive}
 

@@ -82,7 +82,7 @@ from pool_master.core.rules.vm_operations import restart_error
 from pool_master.core.rules.waits import start_delay
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.restart import Restart
+from pool_master.core.state.restart import HELD_BACK, Restart
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.boot import accept_restart
 from pool_master.core.vm.replicas import decide_automatic_failover
@@ -111,11 +111,6 @@ STORM_STARTS_MAX: Final = 4
 # The subject of the alert about an internal error in the planner. Restarts then continue without a
 # plan.
 PLANNING: Final = "failover planning"
-# `Restart.reason` is the cause of the restart, optionally followed by WAITING and an obstacle.
-# Stored format: do not reword.
-WAITING: Final = "; no host can start it yet: "
-# Stored format: do not reword.
-HELD_BACK: Final = "the free memory is reserved for protected VMs, in case another host fails"
 
 
 class RestartStatus(Enum):
@@ -550,11 +545,11 @@ class _StartBatch:
         By default the obstacle is the scheduler's error. It is not recorded after a failed attempt,
         whose task has the error. It also does not replace an obstacle that is already recorded.
         """
-        cause, _, known = restart.reason.partition(WAITING)
+        known = restart.decoded_reason.obstacle
         if (restart.tries and not obstacle) or (known and obstacle in {"", known}):
             return
         vm = self._draft.pool.vms[restart.vm]
-        reason = f"{cause}{WAITING}{obstacle or _obstacle(self._draft.pool, vm)}"
+        reason = restart.decoded_reason.encode_with(obstacle or _obstacle(self._draft.pool, vm))
         self._draft.add(
             ev.VmRestartDue(
                 vm=vm.ref,

@@ -1,11 +1,49 @@
 """The record of a restart that high availability has scheduled for a VM."""
 
 from datetime import datetime
+from typing import Final, NamedTuple, Self
 
 from msgspec import Struct
 
 from shared.protocol.codec import EPOCH
+from shared.protocol.guest_limits import CRASHED, RATE_LIMITED
 from shared.xenapi.refs import NULL_HOST, NULL_TASK, HostRef, TaskRef, VmRef
+
+# Stored format: do not reword.
+_OBSTACLE_SEPARATOR: Final = "; no host can start it yet: "
+# The obstacle of a restart that admission control holds back.
+# Stored format: do not reword.
+HELD_BACK: Final = "the free memory is reserved for protected VMs, in case another host fails"
+
+
+class RestartReason(NamedTuple):
+    """The parts of `VmRestartDue.reason`, which the event log stores as one sentence.
+
+    This class is the only reader of that sentence.
+
+    Attributes:
+        cause: why the VM is restarted.
+        obstacle: why no host can start the VM yet, or "".
+        is_by_guest: the guest itself caused the restart, by crashing or by stopping repeatedly.
+        is_held_back: the obstacle is the memory reserve for protected VMs.
+    """
+
+    cause: str
+    obstacle: str
+    is_by_guest: bool
+    is_held_back: bool
+
+    @classmethod
+    def decode(cls, text: str) -> Self:
+        """Read the stored form: a cause, optionally followed by a separator and an obstacle."""
+        cause, _, obstacle = text.partition(_OBSTACLE_SEPARATOR)
+        return cls(
+            cause, obstacle, cause.startswith((RATE_LIMITED, CRASHED)), obstacle == HELD_BACK
+        )
+
+    def encode_with(self, obstacle: str) -> str:
+        """Return the stored form of this cause with a new obstacle."""
+        return self.cause + _OBSTACLE_SEPARATOR + obstacle
 
 
 class Restart(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -41,6 +79,11 @@ class Restart(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     is_locked: bool = False
     locked_image: str = ""
     locked_since: datetime = EPOCH
+
+    @property
+    def decoded_reason(self) -> RestartReason:
+        """The parts of `reason`. Decisions use these, and `reason` is only displayed."""
+        return RestartReason.decode(self.reason)
 
     @property
     def lock_wait(self) -> str:

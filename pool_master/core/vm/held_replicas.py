@@ -62,13 +62,15 @@ from shared.protocol.settings import SITE_REPLICA_RETENTION
 from shared.xenapi.enums import MessageClass, PowerState, Role, VdiOperation, VmOperation
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed, VmBadPowerState
 from shared.xenapi.refs import SrRef, VmRef
+from shared.xenapi.start_blocks import (
+    StartBlock,
+    decode_start_block,
+    replica_block_reason,
+)
 
 # The UUID format that libvirt requires for a domain.
 UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 BLOCKED_OPERATIONS: Final = (VmOperation.START, VmOperation.START_ON)
-# The prefix of the `blocked_operations` entries that VM.release_replica removes.
-# Stored format: do not reword.
-REPLICA_BLOCK_PREFIX: Final = "a replica: "
 REPLICAS_REFUSED_ALERT: Final = "SITE_REPLICAS_REFUSED"
 ALERT_INTERVAL: Final = timedelta(days=1)
 
@@ -96,10 +98,7 @@ def hold_replica(
     existing = pool.vms.get(VmRef(pool.uuids.get(("VM", uuid), "")))
     old = None if existing is None else existing.config
     config, adjustments = adjust_vm(pool, context, Derivation.SITE_REPLICA, config, old=old)
-    reason = (
-        f"{REPLICA_BLOCK_PREFIX}{source} runs this VM; use `vmpool site failover` to start it in this "
-        "pool"
-    )
+    reason = replica_block_reason(source)
     blocked = {**config.blocked_operations, **dict.fromkeys(BLOCKED_OPERATIONS, reason)}
     config = with_changes(config, is_a_template=False, blocked_operations=blocked)
     report = report_adjustments(uuid, config.name_label, adjustments, context.command_id)
@@ -369,7 +368,7 @@ def release_replica(context: Context, self: Vm) -> list[ev.Event]:
     blocked = {
         key: reason
         for key, reason in self.config.blocked_operations.items()
-        if key not in BLOCKED_OPERATIONS or not reason.startswith(REPLICA_BLOCK_PREFIX)
+        if key not in BLOCKED_OPERATIONS or decode_start_block(reason) is not StartBlock.REPLICA
     }
     unblock = ev.FieldSet(
         object_class="VM", ref=self.ref, field="blocked_operations", value=blocked

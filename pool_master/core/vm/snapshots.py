@@ -13,6 +13,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.derivation import Derivation, derive_config
 from pool_master.core.rules.disks import disks_of, vdi_in
 from pool_master.core.rules.lookup import vdi_of
+from pool_master.core.rules.state_keys import is_trusted
 from pool_master.core.rules.vifs import new_vif, vifs_of
 from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
 from pool_master.core.schema.datamodel import command, operation
@@ -26,9 +27,30 @@ from pool_master.core.storage.operations import accept_storage, host_for_srs
 from pool_master.core.storage.vdi import cloned_disk, guard_unused_vdi
 from pool_master.core.vm.cloning import copy_vbds
 from pool_master.core.vm.creation import created_vm, new_vm
+from pool_master.core.vm.working_snapshots import is_replicated_to
+from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.xenapi.enums import PowerState, Role, VdiOperation, VmOperation
-from shared.xenapi.errors import NoHostsAvailable, VmSnapshotWithQuiesceNotSupported
+from shared.xenapi.errors import (
+    NoHostsAvailable,
+    OperationNotAllowed,
+    VmSnapshotWithQuiesceNotSupported,
+)
 from shared.xenapi.refs import HostRef, VdiRef, VmRef
+
+
+def _assert_name_is_usable(vm: Vm, name: str, context: Context) -> None:
+    """Refuse a name that would make the snapshot a working snapshot that no replication needs.
+
+    Garbage collection would delete such a snapshot immediately, although a user may have taken it.
+    """
+    working = WorkingSnapshot.decode(name)
+    if working is None or working.purpose is not SnapshotPurpose.SITE_REPLICATION:
+        return
+    if is_trusted(context.actor) and not is_replicated_to(vm, working.target):
+        raise OperationNotAllowed(
+            f"the snapshot name '{name}' is reserved for replication, and {vm.config.name_label} "
+            f"is not replicated to pool {working.target}. Choose another name"
+        )
 
 
 @call(
@@ -57,6 +79,7 @@ def snapshot(
     new_ref = created_vm(context)
     if new_ref in pool.vms:
         return []
+    _assert_name_is_usable(vm, new_name, context)
     arguments = args.Snapshot(vm_operation=VmOperation.SNAPSHOT, new_vm=new_ref, new_name=new_name)
     if not disks:
         done = ev.TaskSucceeded(task=context.task, result=f"<value>{new_ref}</value>")

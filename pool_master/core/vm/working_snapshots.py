@@ -22,15 +22,10 @@ from pool_master.core.state.replication import Replication
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
+from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.refs import NULL_SR
-from shared.xenapi.vm_keys import (
-    BACKUP_CHECK,
-    BACKUP_SNAPSHOT,
-    DELETING_SUFFIX,
-    INCOMPLETE_SUFFIX,
-    SITE_SNAPSHOT,
-)
+from shared.xenapi.vm_keys import BACKUP_CHECK, job_kind
 
 
 def decide_working_snapshots(pool: Pool, _context: Context) -> list[ev.Event]:
@@ -52,9 +47,13 @@ def _unneeded_for_sites(pool: Pool) -> Iterator[Vm]:
     for snapshot in vms_where(pool, _is_for_site):
         if (vm := pool.vms.get(snapshot.snapshot_of)) is None:
             continue
-        replication, label = vm.site_replication, snapshot.job.removesuffix(INCOMPLETE_SUFFIX)
-        if replication is None or label != SITE_SNAPSHOT.format(replication.pool):
+        if (working := snapshot.working_snapshot) and not is_replicated_to(vm, working.target):
             yield snapshot
+
+
+def is_replicated_to(vm: Vm, site: str) -> bool:
+    """Return whether the VM has a replication policy for the pool named `site`."""
+    return vm.site_replication is not None and vm.site_replication.pool == site
 
 
 def _unneeded_for_backups(pool: Pool) -> Iterator[Vm]:
@@ -97,7 +96,9 @@ def delete_working_snapshot(pool: Pool, snapshot: Vm) -> list[ev.Event]:
 
     The snapshot is renamed first, so that no later run uses it.
     """
-    name = snapshot.config.name_label + DELETING_SUFFIX
+    working = snapshot.working_snapshot
+    assert working is not None
+    name = working.as_deleting().encode()
     renamed = ev.FieldSet(object_class="VM", ref=snapshot.ref, field="name_label", value=name)
     return [renamed, delete_with_disks(pool, snapshot)]
 
@@ -139,7 +140,7 @@ def is_in_backup_schedule(schedule: BackupSchedule, vm: Vm) -> bool:
     """
     if vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain:
         return False
-    return not vm.job.startswith(BACKUP_CHECK) and _selects(schedule, vm)
+    return job_kind(vm.job) != BACKUP_CHECK and _selects(schedule, vm)
 
 
 def _selects(schedule: BackupSchedule, vm: Vm) -> bool:
@@ -166,16 +167,20 @@ def _snapshots_of_schedule(pool: Pool, name: str) -> list[Vm]:
     store = stores.pop(name)
     if not store or store in stores.values():
         return []
-    label = BACKUP_SNAPSHOT.format(store)
-    return [each for each in vms_where(pool, _is_for_backup) if each.job == label]
+    wanted = WorkingSnapshot(SnapshotPurpose.BACKUP, store)
+    return [each for each in vms_where(pool, _is_for_backup) if each.working_snapshot == wanted]
 
 
 def _is_for_backup(vm: Vm) -> bool:
-    return _is_deletable(vm) and vm.job.startswith(BACKUP_SNAPSHOT.format(""))
+    return _is_deletable(vm) and _purpose_of(vm) is SnapshotPurpose.BACKUP
 
 
 def _is_for_site(vm: Vm) -> bool:
-    return _is_deletable(vm) and vm.job.startswith(SITE_SNAPSHOT.format(""))
+    return _is_deletable(vm) and _purpose_of(vm) is SnapshotPurpose.SITE_REPLICATION
+
+
+def _purpose_of(vm: Vm) -> SnapshotPurpose | None:
+    return working.purpose if (working := vm.working_snapshot) else None
 
 
 def _is_deletable(vm: Vm) -> bool:

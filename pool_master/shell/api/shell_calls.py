@@ -274,7 +274,7 @@ class ShellCalls:
             case GetUnknownDomains(host=host):
                 return await services.unknown_domains.list_for_host(services.writer.pool, host)
             case GetUnresponsiveHosts():
-                return services.heartbeats.statuses()
+                return {ref: each.encode() for ref, each in services.heartbeats.statuses().items()}
             case _:
                 return services.rejected_hosts.recent(services.writer.pool)
 

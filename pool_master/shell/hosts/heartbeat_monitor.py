@@ -18,6 +18,7 @@ from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.errors import XenApiError
+from shared.xenapi.host_status import HostStatus
 from shared.xenapi.refs import HostRef
 
 log = structlog.get_logger(__name__)
@@ -60,8 +61,8 @@ class HeartbeatMonitor:
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def statuses(self) -> dict[HostRef, str]:
-        """Return the result of `host.get_unresponsive_hosts`: a status text per unresponsive host."""
+    def statuses(self) -> dict[HostRef, HostStatus]:
+        """Return the status of each unresponsive host, for `host.get_unresponsive_hosts`."""
         pool, now = self._writer.pool, loop_time()
         dead_in_s = {
             ref: self._dead_in_s(pool.hosts[ref].uuid, now)

@@ -57,7 +57,7 @@ from shared.xenapi.errors import (
     XenApiError,
 )
 from shared.xenapi.refs import NULL_SUBJECT, REF_PREFIX, SessionRef, SubjectRef
-from shared.xenapi.totp import CODE_REQUIRED, ENROLMENT_REQUIRED
+from shared.xenapi.totp import ENROLMENT_REQUIRED, LoginRefusal, decode_login_refusal
 
 EXPIRY_CHECK_INTERVAL_S: Final = 15.0
 IDLE_TIMEOUT: Final = timedelta(hours=24)
@@ -241,7 +241,8 @@ class Sessions:
                 name, password, peer.rate_limit_key, writer.pool, for_session=True
             )
         except SessionAuthenticationFailed as error:
-            if CODE_REQUIRED in error.parameters[1:]:  # the first half of a normal login
+            # A missing code is the first half of a normal login.
+            if decode_login_refusal(error.parameters) is LoginRefusal.CODE_REQUIRED:
                 raise
             # An unknown name may be a password that was typed in the wrong place.
             known_name = name if self.accounts.exists(name, writer.pool) else ""

@@ -1,6 +1,6 @@
 // Converts XenAPI errors to messages that say what failed and what to do next.
 
-import { ApiError, UnreachableError } from "./xenapi";
+import { ApiError, loginRefusalOf, UnreachableError } from "./xenapi";
 import { formatBytes, nameOf } from "../pool/view";
 
 // {n} is the error's n-th parameter; a reference is replaced by the object's name. {n:size} formats a number of bytes.
@@ -52,12 +52,10 @@ const ERROR_MESSAGES: Record<string, string> = {
   VM_SHUTDOWN_TIMEOUT: "{0} did not shut down within {1} seconds. Use Power off to stop it without waiting for the guest.",
 };
 
-const WRONG_PASSWORD = "wrong user or password";
-
 /** Return the user-facing message for an ApiError or UnreachableError. Any other error is a bug and is rethrown. */
 export function errorMessage(error: unknown): string {
   if (error instanceof UnreachableError) return "The pool is not responding. The operation may or may not have been performed.";
-  if (error instanceof ApiError && error.code === "SESSION_AUTHENTICATION_FAILED" && error.parameters[1] !== WRONG_PASSWORD) {
+  if (error instanceof ApiError && error.code === "SESSION_AUTHENTICATION_FAILED" && loginRefusalOf(error) !== "wrongPassword") {
     return `Authentication failed: ${error.parameters[1]}.`;
   }
   if (error instanceof ApiError) return errorMessageForCode(error.code, error.parameters);

@@ -77,17 +77,24 @@ const shareSession = () => session.peek() && broadcast({ has: session.peek(), at
 if (session.peek()) shareSession();
 else broadcast({ lacks: "" });
 
-/** Prefixes of the error reasons in shared/xenapi/totp.py. */
-export const CODE_REQUIRED = "a one-time code is required";
-export const ENROLMENT_REQUIRED = "this pool requires a second factor";
+/** The beginnings of the reasons in shared/xenapi/totp.py. A XenAPI error has no other field for them. */
+const LOGIN_REFUSALS = {
+  wrongPassword: "wrong user or password",
+  codeRequired: "a one-time code is required",
+  enrolmentRequired: "this pool requires a second factor",
+};
+type LoginRefusal = keyof typeof LOGIN_REFUSALS;
 
-/** Return whether `error` is an ApiError whose second parameter begins with `reason`. */
-export const hasReason = (error: unknown, reason: string): boolean => error instanceof ApiError && !!error.parameters[1]?.startsWith(reason);
+/** Return why a login was refused, or undefined for any other error. This is the only reader of the transmitted text. */
+export function loginRefusalOf(error: unknown): LoginRefusal | undefined {
+  const reason = (error instanceof ApiError && error.parameters[1]) || "";
+  return (Object.keys(LOGIN_REFUSALS) as LoginRefusal[]).find((refusal) => reason.startsWith(LOGIN_REFUSALS[refusal]));
+}
 
 /** The password was correct, but the session can do nothing until its user has enrolled a second factor. */
 export class EnrolmentRequired extends ApiError {
   constructor(readonly ref: string) {
-    super("RBAC_PERMISSION_DENIED", ["", ENROLMENT_REQUIRED]);
+    super("RBAC_PERMISSION_DENIED", ["", LOGIN_REFUSALS.enrolmentRequired]);
   }
 }
 

@@ -6,7 +6,7 @@ import type { Ref } from "../api/records";
 import { isPermitted } from "../api/role";
 import { callAt } from "../api/xenapi";
 import { useQuery } from "../use-query";
-import { statusesKey, withoutCountdown } from "../pool/unresponsive";
+import { statusesKey } from "../pool/unresponsive";
 import { nameOf, route } from "../pool/view";
 import { formatTimeOrDate } from "../time";
 import type { LogEvent } from "./log";
@@ -17,6 +17,8 @@ interface StateReason extends Partial<LogEvent> {
   state: string;
   advice: string;
   topic?: string;
+  /** `state` without its countdown, if it has one. Explanations are not refreshed every second. */
+  stable_state?: string;
 }
 
 interface Props {
@@ -36,7 +38,7 @@ interface Props {
 export function Explanation({ of, stateKey, topics, isOpen }: Props) {
   const moment = route.value.moment ?? "";
   const all = useQuery(() => callAt<StateReason[]>(moment, "event.get_reasons", of), [of, moment, stateKey, statusesKey.value]);
-  const reasons = all?.map((entry) => ({ ...entry, state: withoutCountdown(entry.state) })).filter(({ topic = "" }) => !topics || topics.includes(topic));
+  const reasons = all?.map((entry) => ({ ...entry, state: entry.stable_state ?? entry.state })).filter(({ topic = "" }) => !topics || topics.includes(topic));
 
   if (isOpen && reasons?.length === 0) return <p class="detail">The state has changed in the meantime.</p>;
   return <>{[...Map.groupBy(reasons ?? [], (entry) => entry.state).values()].map((entries) => <Reason key={entries[0]!.state} name={nameOf(of)} entries={entries} isOpen={isOpen} />)}</>;

@@ -2,7 +2,7 @@
 
 import { signal, useSignal } from "@preact/signals";
 import { useEffect, useRef } from "preact/hooks";
-import { CODE_REQUIRED, forgetPassword, hasReason, callInSession, session, logOut } from "../api/xenapi";
+import { forgetPassword, loginRefusalOf, callInSession, session, logOut } from "../api/xenapi";
 import { Field, Form, useFormAction, type FormValues } from "../form";
 
 /** Whether the user has opened the dialog. */
@@ -32,7 +32,7 @@ export function useCodePrompt() {
     try {
       return await action;
     } catch (error) {
-      if (isNeeded.peek() || !hasReason(error, CODE_REQUIRED)) throw error;
+      if (isNeeded.peek() || loginRefusalOf(error) !== "codeRequired") throw error;
       isNeeded.value = true;
       return undefined;
     }

@@ -8,7 +8,16 @@ import { unavailabilityReason, type HostView } from "./view";
 
 const POLL_INTERVAL_MS = 1_000;
 
-const statuses = signal<Record<Ref, string>>({});
+/** `state` is "unresponsive" or "recovering". `text` also has the countdown to a failover, and is only displayed. */
+interface HostStatus {
+  state: string;
+  text: string;
+}
+
+/** Read a value of host.get_unresponsive_hosts. This is the only reader of the transmitted text. */
+const decodeStatus = (text: string): HostStatus => ({ state: text.replace(/, failover in \d+ s$/, ""), text });
+
+const statuses = signal<Record<Ref, HostStatus>>({});
 const hasUnresponsiveHost = computed(() => [...currentRecords.host.value.values()].some((host) => host.is_unresponsive));
 
 effect(() => {
@@ -19,7 +28,7 @@ effect(() => {
     // Without a response the countdown is unknown, and is not shown.
     const result = await call<Record<Ref, string>>("host.get_unresponsive_hosts").catch(() => ({}));
     if (!isActive) return;
-    statuses.value = result;
+    statuses.value = Object.fromEntries(Object.entries<string>(result).map(([ref, text]) => [ref, decodeStatus(text)]));
     timer = setTimeout(poll, POLL_INTERVAL_MS);
   }
   timer = setTimeout(poll);
@@ -37,11 +46,8 @@ effect(() => {
  */
 export function statusOf(host: HostView): string {
   if (!host.live || (host.is_unresponsive && host.stops_for)) return unavailabilityReason(host);
-  return host.is_unresponsive ? (!pastRecords.value && statuses.value[host.ref]) || "unresponsive" : "";
+  return host.is_unresponsive ? (!pastRecords.value && statuses.value[host.ref]?.text) || "unresponsive" : "";
 }
 
-/** Remove ", failover in N s" from a host status, for texts that are not refreshed every second. */
-export const withoutCountdown = (text: string): string => text.replace(/, failover in \d+ s\b/, "");
-
 /** A value that changes whenever a status changes in more than its countdown. */
-export const statusesKey = computed(() => Object.entries(statuses.value).map(([ref, status]) => ref + withoutCountdown(status)).join());
+export const statusesKey = computed(() => Object.entries(statuses.value).map(([ref, status]) => ref + status.state).join());

@@ -5,14 +5,16 @@ from functools import partial
 from typing import Any, Final
 
 from shared.protocol.time_zones import UTC_NAME
-from shared.xenapi.vm_keys import BACKED_UP, BACKUP_CHECK
+from shared.protocol.working_snapshots import SnapshotPurpose
+from shared.xenapi.vm_keys import BACKED_UP, BACKUP_CHECK, job_kind
 from vmpool.backup.errors import BackupError, BackupNotFound
 from vmpool.backup.restore.verify import BootCriteria, run_boot_test
 from vmpool.backup.store.description import Backup, PassedBootTest
-from vmpool.backup.store.directory import SNAPSHOT, Store
+from vmpool.backup.store.directory import Store
 from vmpool.backup.store.listing import Item, Listing
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.transfer.run import copy_vm
+from vmpool.backup.transfer.snapshots import working_snapshot_of
 from vmpool.client.alerts import BACKUP_VERIFIED, AlertingBatch, create_alert
 from vmpool.client.errors import NotFound, wrap_os_error
 from vmpool.client.lookup import find
@@ -55,8 +57,8 @@ def back_up(
 def has_backup_snapshots(client: PoolClient) -> bool:
     """Return whether any VM has a backup's working snapshot, for any target."""
     snapshots = client.call("VM.get_all_records_where", 'field "is_a_snapshot" = "true"')
-    prefix = SNAPSHOT.format("")
-    return any(record.get("job", "").startswith(prefix) for record in snapshots.values())
+    marks = map(working_snapshot_of, snapshots.values())
+    return any(each is not None and each.purpose is SnapshotPurpose.BACKUP for each in marks)
 
 
 def back_up_each(
@@ -176,7 +178,7 @@ def select_vms_by_tags(client: PoolClient, tags: list[str]) -> dict[str, Any]:
         ref: vm
         for ref, vm in client.call("VM.get_all_records").items()
         if not (vm["is_a_template"] or vm["is_a_snapshot"] or vm["is_control_domain"])
-        and not vm.get("job", "").startswith(BACKUP_CHECK)
+        and job_kind(vm.get("job", "")) != BACKUP_CHECK
         and (not tags or not set(tags).isdisjoint(vm["tags"]))
     }
     if not found:

@@ -23,11 +23,15 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from shared.protocol.time_zones import format_time
-from shared.xenapi.vm_keys import INCOMPLETE_SUFFIX
+from shared.xenapi.start_blocks import (
+    StartBlock,
+    decode_start_block,
+    handover_block_reason,
+)
 from vmpool.backup.errors import SiteError
 from vmpool.backup.site.clocks import format_iso, pool_time
-from vmpool.backup.site.markers import HANDOVER_BLOCK_PREFIX
 from vmpool.backup.site.replication import SiteReplicator, ensure_replica_vm, replicas_of
+from vmpool.backup.transfer.snapshots import working_snapshot_of
 from vmpool.client.disks import destroy_with_disks, snapshots_of
 from vmpool.client.errors import ClientError
 from vmpool.client.tasks import run_task
@@ -93,12 +97,11 @@ def _block_starts(replicator: SiteReplicator) -> Iterator[None]:
     local, vm = replicator.local, replicator.vm
     blocked = local.call("VM.get_blocked_operations", vm)
     other_blocks = {
-        key: text for key, text in blocked.items() if not text.startswith(HANDOVER_BLOCK_PREFIX)
+        key: text
+        for key, text in blocked.items()
+        if decode_start_block(text) is not StartBlock.HANDOVER
     }
-    reason = (
-        f"{HANDOVER_BLOCK_PREFIX}{replicator.remote_name};"
-        " run `vmpool site failover` there to complete the switchover"
-    )
+    reason = handover_block_reason(replicator.remote_name)
     local.call(
         "VM.set_blocked_operations", vm, {**other_blocks, **dict.fromkeys(START_OPERATIONS, reason)}
     )
@@ -129,5 +132,6 @@ def _snapshot_diverged_vm(replicator: SiteReplicator, name: str) -> None:
         local, replicator.progress, "VM.snapshot", vm, label, [], label=f"Saving snapshot {label}"
     )
     for snapshot in snapshots_of(local, vm):
-        if snapshot["job"].endswith(INCOMPLETE_SUFFIX):
+        working = working_snapshot_of(snapshot)
+        if working is not None and working.is_incomplete and not working.is_deleting:
             destroy_with_disks(local, [snapshot["ref"]])

@@ -3,14 +3,10 @@
 The replication policies are in the event log, like those for replication between hosts.
 """
 
-from typing import Any, Final
+from typing import Any
 
 from shared.xenapi.vm_keys import REPLICA_OF, SITE_TIMESTAMP
 from vmpool.client.pool_client import PoolClient
-
-# Starts the reason in `blocked_operations` during a hand-over. The other pool's name follows.
-# Stored format: do not reword.
-HANDOVER_BLOCK_PREFIX: Final = "it moves to pool "
 
 
 def describe_replica_source(other_config: dict[str, str]) -> str:

@@ -32,11 +32,11 @@ from typing import Final
 
 from shared.protocol.disk_images import VHD
 from shared.protocol.settings import SITE_REPLICATION_RATE
+from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.xenapi.vm_keys import (
     REPLICA_OF,
     SITE_DISK_CONTENT_PREFIX,
     SITE_SEQUENCE_NUMBER,
-    SITE_SNAPSHOT,
     SITE_SOURCE_SNAPSHOT,
     SITE_TIMESTAMP,
 )
@@ -53,6 +53,7 @@ from vmpool.backup.transfer.snapshots import (
     SnapshotDisk,
     disks_by_device,
     json_fields,
+    working_snapshot_of,
 )
 from vmpool.client.disks import restore_tpm, snapshots_of
 from vmpool.client.errors import ApiError
@@ -221,16 +222,16 @@ class SiteReplicator:
 
     def run_final(self) -> None:
         """Replicate the final state of a halted VM, after completing any interrupted transfer."""
-        if resumable_snapshots(self.local, self.vm, self.label):
+        if resumable_snapshots(self.local, self.vm, self.working_snapshot):
             self.run()
         self.run()
 
     # --- the Writer interface
 
     @property
-    def label(self) -> str:
-        """The name of the local working snapshots for this remote pool."""
-        return SITE_SNAPSHOT.format(self.remote_name)
+    def working_snapshot(self) -> WorkingSnapshot:
+        """The mark of the local working snapshots for this remote pool."""
+        return WorkingSnapshot(SnapshotPurpose.SITE_REPLICATION, self.remote_name)
 
     def begin(self, snapshot: Snapshot, _cleanup: ExitStack) -> None:
         """Prepare the remote VM: copy the settings, create the disks, and load resume points.
@@ -490,7 +491,7 @@ class SiteReplicator:
         no such snapshot.
         """
         for snapshot in snapshots_of(self.local, self.vm):
-            if snapshot["job"] == self.label:
+            if working_snapshot_of(snapshot) == self.working_snapshot:
                 number, timestamp = (
                     next_sequence_number(self.local, self.vm),
                     to_iso_date(snapshot["snapshot_time"]),

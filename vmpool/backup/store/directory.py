@@ -60,7 +60,8 @@ from shared.protocol.restore_points import SEQUENCE_MAX, restore_points_of
 from shared.protocol.settings import BACKUP_RATE
 from shared.protocol.sr_locations import LVM
 from shared.protocol.time_zones import UTC_NAME, utc_offset_s
-from shared.xenapi.vm_keys import BACKUP_SNAPSHOT, RESTORE_POINT_FORMAT
+from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
+from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.errors import BackupError, BackupNotFound
 from vmpool.backup.store.checksums import DiskChecksums, write_manifest
 from vmpool.backup.store.damage import (
@@ -117,7 +118,6 @@ README_FILE: Final = "README.txt"
 # and the leftovers of an interrupted initialization.
 ALLOWED_IN_NEW_STORE: Final = ("lost+found", README_FILE, f".{IDENTITY_FILE}")
 NAME_RETRY_DELAY_S: Final = 0.1
-SNAPSHOT: Final = BACKUP_SNAPSHOT
 HELPER_VM_STOP_TIMEOUT_S: Final = 30.0
 LOCK_POLL_INTERVAL_S: Final = 0.1
 README: Final = """\
@@ -638,7 +638,8 @@ class DirectoryWriter:
         identity: str,
         store_context: AbstractContextManager[Store],
     ) -> None:
-        self.label, self.rate_limit = SNAPSHOT.format(identity), RateLimit(BACKUP_RATE)
+        self.working_snapshot = WorkingSnapshot(SnapshotPurpose.BACKUP, identity)
+        self.rate_limit = RateLimit(BACKUP_RATE)
         self._client, self._progress, self._store_context = client, progress, store_context
         # The new image and its base, both keyed by the UUID of the snapshot's disk.
         self._images: dict[str, Path] = {}

@@ -20,11 +20,11 @@ from shared.protocol.transfer import partial_content_id
 
 # The size of a part is this number of bytes times a power of two, except at the end of the disk.
 PART_BYTES_MIN: Final = 4 << 20
-# UNTIL and SINCE are the separators in the text form of a resume point.
+# The separators in the stored form, which only `ResumePoint.parse` reads.
 # Stored format: do not reword.
-UNTIL: Final = " until "
+_UNTIL: Final = " until "
 # Stored format: do not reword.
-SINCE: Final = " since "
+_SINCE: Final = " since "
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,9 +47,9 @@ class ResumePoint:
     def parse(cls, text: str) -> "ResumePoint":
         """Parse the stored text form of a resume point. "" means that the target has no data."""
         partial_disk, _, rest = (
-            text.partition(UNTIL) if UNTIL in text else ("", "", f"0{SINCE}{text}")
+            text.partition(_UNTIL) if _UNTIL in text else ("", "", f"0{_SINCE}{text}")
         )
-        offset, _, before = rest.partition(SINCE)
+        offset, _, before = rest.partition(_SINCE)
         base, _, base_name = before.partition(" ")
         return cls(base=base, base_name=base_name, partial_disk=partial_disk, offset=int(offset))
 
@@ -58,7 +58,7 @@ class ResumePoint:
         before = f"{self.base} {self.base_name}".rstrip()
         if not self.partial_disk:
             return before
-        return f"{self.partial_disk}{UNTIL}{self.offset}{SINCE if before else ''}{before}"
+        return f"{self.partial_disk}{_UNTIL}{self.offset}{_SINCE if before else ''}{before}"
 
     def reconcile(self, disk: str, size: int, content: str) -> "ResumePoint":
         """Return the actual resume point after the target has reported a content ID mismatch.

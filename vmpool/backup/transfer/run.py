@@ -24,7 +24,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
-from shared.xenapi.vm_keys import INCOMPLETE_SUFFIX
+from shared.protocol.working_snapshots import WorkingSnapshot
 from vmpool.backup.transfer.parallel import MonitorFactory, transfer_disks
 from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.backup.transfer.resume_point import NO_RESUME_POINT, ResumePoint
@@ -73,10 +73,10 @@ class Writer(Protocol[T_co]):
     rate_limit: RateLimit
 
     @property
-    def label(self) -> str:
-        """The name of this target's working snapshots, which no other target uses.
+    def working_snapshot(self) -> WorkingSnapshot:
+        """The mark of this target's complete working snapshots, which no other target uses.
 
-        Snapshots are found by this name, because an interrupted snapshot call returns no reference.
+        Snapshots are found by this mark, because an interrupted snapshot call returns no reference.
         """
         ...
 
@@ -121,10 +121,10 @@ def copy_vm(client: PoolClient, progress: Progress, vm: str, writer: Writer[T_co
         transfer_disks(client, progress, progress_label, jobs, rate_limit=writer.rate_limit)
         result = writer.complete()
     if writer.mode is Mode.RESUMABLE:
-        client.call("VM.set_name_label", ref, writer.label)
+        client.call("VM.set_name_label", ref, writer.working_snapshot.encode())
     try:
         _delete_working_snapshots(
-            client, vm, writer.label, keep=[] if writer.mode is Mode.FULL else [ref]
+            client, vm, writer.working_snapshot, keep=[] if writer.mode is Mode.FULL else [ref]
         )
     except ClientError as error:
         if writer.mode is Mode.RESUMABLE:
@@ -138,12 +138,12 @@ def copy_vm(client: PoolClient, progress: Progress, vm: str, writer: Writer[T_co
     return result
 
 
-def resumable_snapshots(client: PoolClient, vm: str, label: str) -> list[str]:
+def resumable_snapshots(client: PoolClient, vm: str, working: WorkingSnapshot) -> list[str]:
     """Return the references of a VM's snapshots whose transfer was interrupted, newest first.
 
     A snapshot is omitted if it uses an SR on which the VM no longer has a disk.
     """
-    interrupted = find_working_snapshots(client, vm, label + INCOMPLETE_SUFFIX)
+    interrupted = find_working_snapshots(client, vm, working.as_incomplete())
     return [ref for ref in interrupted if srs_of(client, ref) <= srs_of(client, vm)]
 
 
@@ -156,22 +156,24 @@ def _working_snapshot(
     If the transfer fails, the snapshot is deleted, unless the target is resumable.
     """
     if writer.mode is Mode.RESUMABLE:
-        interrupted = resumable_snapshots(client, vm, writer.label)
+        interrupted = resumable_snapshots(client, vm, writer.working_snapshot)
         yield (
             interrupted[0]
             if interrupted
-            else take_snapshot(client, progress, vm, writer.label + INCOMPLETE_SUFFIX)
+            else take_snapshot(
+                client, progress, vm, writer.working_snapshot.as_incomplete().encode()
+            )
         )
         return
     before = client.call("VM.get_snapshots", vm)
     try:
-        yield take_snapshot(client, progress, vm, writer.label)
+        yield take_snapshot(client, progress, vm, writer.working_snapshot.encode())
     except BaseException:
         # An interrupted call may have left a partial response on the connection.
         client.disconnect()
         with suppress(ClientError):
             wait_for_snapshot(client, vm)
-            _delete_working_snapshots(client, vm, writer.label, keep=before)
+            _delete_working_snapshots(client, vm, writer.working_snapshot, keep=before)
         raise
 
 
@@ -191,15 +193,17 @@ def _send_disk(writer: Writer[object], disk: SnapshotDisk, new_monitor: MonitorF
     writer.write(disk, NO_RESUME_POINT, new_monitor)
 
 
-def _delete_working_snapshots(client: PoolClient, vm: str, label: str, *, keep: list[str]) -> None:
-    """Destroy a VM's working snapshots with a target's `label`, except for those in `keep`.
+def _delete_working_snapshots(
+    client: PoolClient, vm: str, working: WorkingSnapshot, *, keep: list[str]
+) -> None:
+    """Destroy a VM's working snapshots for the target of `working`, except for those in `keep`.
 
     `keep` contains references, because a snapshot that was requested earlier may appear late. An
     unreachable SR raises no error; a later transfer deletes the snapshots on it.
     """
     old = [
         ref
-        for ref in find_working_snapshots(client, vm, label, label + INCOMPLETE_SUFFIX)
+        for ref in find_working_snapshots(client, vm, working, working.as_incomplete())
         if ref not in keep
     ]
     try:

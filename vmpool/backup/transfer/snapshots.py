@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from shared.xenapi.vm_keys import DELETING_SUFFIX
+from shared.protocol.working_snapshots import WorkingSnapshot
 from vmpool.backup.errors import BackupError
 from vmpool.client.disks import snapshots_of
 from vmpool.client.errors import ApiError
@@ -114,9 +114,11 @@ def describe_snapshot(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
         disks.append(
             SnapshotDisk(uuid=vdi["uuid"], size=int(vdi["virtual_size"]), vdi=vdi, vbd=vbd)
         )
-    # This check must follow the reading of the disks. The pool renames a working snapshot before it
-    # deletes the snapshot's first disk.
-    if client.call("VM.get_name_label", snapshot).endswith(DELETING_SUFFIX):
+    # This check must follow the reading of the disks. The pool marks a working snapshot before it
+    # deletes the snapshot's first disk. Without a `job`, as in 0.1.0, only the name has the mark.
+    latest = client.call("VM.get_record", snapshot)
+    working = WorkingSnapshot.decode(latest.get("job") or latest["name_label"])
+    if working is not None and working.is_deleting:
         raise BackupError(
             f"{record['name_label']} was not transferred, because its backups or replication were "
             "turned off"
@@ -134,12 +136,17 @@ def describe_snapshot(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
     )
 
 
-def find_working_snapshots(client: PoolClient, vm: str, *labels: str) -> list[str]:
-    """Return the references of a VM's working snapshots with these labels, newest first.
+def working_snapshot_of(record: Record) -> WorkingSnapshot | None:
+    """Return the owner and state of a working snapshot, or None for any other VM record.
 
-    The label is read from the snapshot's `job` field, which the pool sets, and not from its name.
+    They are read from the `job` field, which the pool sets, and never from the name.
     """
-    return [each["ref"] for each in snapshots_of(client, vm) if each["job"] in labels]
+    return WorkingSnapshot.decode(record.get("job", ""))
+
+
+def find_working_snapshots(client: PoolClient, vm: str, *wanted: WorkingSnapshot) -> list[str]:
+    """Return the references of a VM's working snapshots that are in `wanted`, newest first."""
+    return [each["ref"] for each in snapshots_of(client, vm) if working_snapshot_of(each) in wanted]
 
 
 def disks_by_device(client: PoolClient, vm: str) -> dict[str, Record]:

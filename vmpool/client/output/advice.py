@@ -8,7 +8,10 @@ for it, is shown with its raw parameters.
 
 from typing import Final
 
-from shared.xenapi.totp import ENROLMENT_REQUIRED, WRONG_PASSWORD
+from shared.xenapi.totp import (
+    LoginRefusal,
+    decode_login_refusal,
+)
 from vmpool.client.errors import ApiError
 from vmpool.client.output.sizes import format_size
 
@@ -372,9 +375,10 @@ def explain(refusal: ApiError) -> str:
     template = short_form or ADVICE.get(refusal.code)
     if words[:2] == ["SR_BACKEND_FAILURE", "DISK_LOCKED"]:
         template = DISK_LOCKED_ADVICE
-    if refusal.code == "SESSION_AUTHENTICATION_FAILED" and words[-1] != WRONG_PASSWORD:
+    login = decode_login_refusal(refusal.description[1:])
+    if refusal.code == "SESSION_AUTHENTICATION_FAILED" and login is not LoginRefusal.WRONG_PASSWORD:
         template = "{1} cannot log in: {2}."  # The advice about the password does not apply.
-    if refusal.description[2:] == [ENROLMENT_REQUIRED]:
+    if login is LoginRefusal.ENROLMENT_REQUIRED:
         template = "{2}."
     if template is not None:
         try:

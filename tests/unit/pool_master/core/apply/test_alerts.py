@@ -235,11 +235,11 @@ def test_the_snapshot_alert_refers_to_the_original_vm() -> None:
 
 
 def test_alert_about_a_backup_snapshot_omits_its_internal_name() -> None:
-    snapshot = vm_created(OTHER_VM, OTHER_VM_UUID, name_label="backup for store 1234")
+    snapshot = vm_created(OTHER_VM, OTHER_VM_UUID, name_label=f"backup for store {OTHER_VM_UUID}")
     taken = structs.replace(snapshot, snapshot_of=VM)
     (alert,) = given(*a_pool(1), vm_created(), taken).pool.alerts.values()
     assert "for its backup" in alert.body
-    assert "1234" not in alert.body
+    assert OTHER_VM_UUID not in alert.body
 
 
 def test_busy_vms_do_not_hide_that_a_host_was_lost(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from pool_master.core.ha.headroom import Headroom
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import FenceDeviceVerified, HostUnresponsive, HostWatchdogSeen
 from pool_master.core.log.vm_group_events import VmGrouped
-from pool_master.core.recovery.restarts import HELD_BACK
+from pool_master.core.state.restart import HELD_BACK
 from shared.xenapi.enums import PlacementPolicy, VmOperation
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
 from shared.xenapi.refs import NULL_HOST, TaskRef, derive

@@ -17,10 +17,7 @@ from pool_master.core.vm.working_snapshots import decide_working_snapshots
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import NULL, VmRef
 from shared.xenapi.vm_keys import (
-    BACKUP_SNAPSHOT,
-    INCOMPLETE_SUFFIX,
     RESTORE_POINT_FORMAT,
-    SITE_SNAPSHOT,
     SITE_SOURCE_SNAPSHOT,
 )
 from tests.support.controllers import context_of, run_until_stable
@@ -32,8 +29,9 @@ from tests.unit.pool_master.core.vm import test_snapshot_schedules as vmss
 from tests.unit.pool_master.core.vm.test_replication import EVERY, go_on, ordered
 
 STORE: Final = "0f6b1c52-7d0e-4a39-9c41-52e8a7b3d6f0"
-OURS: Final = BACKUP_SNAPSHOT.format(STORE)
-FOREIGN: Final = BACKUP_SNAPSHOT.format("aaaaaaaa-7d0e-4a39-9c41-52e8a7b3d6f0")
+OURS: Final = f"backup for store {STORE}"
+FOREIGN: Final = "backup for store aaaaaaaa-7d0e-4a39-9c41-52e8a7b3d6f0"
+INCOMPLETE_SUFFIX: Final = ", which is being made"
 SCHEDULE: Final = {"target": "/srv/backups", "time": "02:00", "tags": "books", "keep_daily": "30"}
 
 
@@ -156,7 +154,7 @@ def test_the_replicas_of_another_pool_are_not_lost_by_an_edit() -> None:
 @pytest.mark.parametrize("site", ["", "cellar"])
 def test_the_working_snapshots_for_a_former_site_are_deleted(site: str) -> None:
     example = call(a_disk(hosts=1), "VM.replicate_to_pool", VM, "attic", 900, [24, 7])
-    label = SITE_SNAPSHOT.format("attic")
+    label = "for the replica in pool attic"
     take_snapshots(example, label, label + INCOMPLETE_SUFFIX)
     take_snapshots(example, label)
     last = example.pool.linked_refs("VM.snapshots", VM)[-1]
@@ -169,9 +167,17 @@ def test_the_working_snapshots_for_a_former_site_are_deleted(site: str) -> None:
         assert (order["every"], order["keep"]) == ("900", "24,7")
 
 
+def test_a_snapshot_that_garbage_collection_would_delete_immediately_is_refused() -> None:
+    example = call(a_disk(hosts=1), "VM.replicate_to_pool", VM, "attic")
+    refusal = example.when_called("VM.snapshot", VM, "for the replica in pool cellar").refusal
+    assert isinstance(refusal, OperationNotAllowed)
+    take_snapshots(example, "for the replica in pool cellar, by hand")
+    assert remaining(example) == ["for the replica in pool cellar, by hand"]
+
+
 def test_a_single_replication_to_a_site_keeps_its_working_snapshots() -> None:
     example = call(a_disk(hosts=1), "VM.replicate_to_pool", VM, "attic")
-    label = SITE_SNAPSHOT.format("attic")
+    label = "for the replica in pool attic"
     take_snapshots(example, label, label + INCOMPLETE_SUFFIX)
     call(example, "VM.report_site_replica", VM, "", "", "20200101T00:00:00Z")
     assert sorted(remaining(example.after(7 * 24 * 3_600))) == [label, label + INCOMPLETE_SUFFIX]

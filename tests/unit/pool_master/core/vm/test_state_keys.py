@@ -35,6 +35,9 @@ COMPLETE: Final = {
     keys.SITE_SEQUENCE_NUMBER: "7",
     keys.SITE_RETAINED_UNTIL: "2026-01-02T00:00:00Z",
 }
+FOR_SITE: Final = "for the replica in pool attic"
+INCOMPLETE: Final = f"{FOR_SITE}, which is being made"
+DELETING: Final = f"{INCOMPLETE}, which is being deleted"
 
 
 def logged(example: Example, role: str, cause: str, *events: ev.Event) -> Example:
@@ -116,7 +119,7 @@ def test_an_old_boot_check_is_recognised_by_its_author(
 
 
 def test_a_working_snapshot_that_a_user_has_renamed_is_not_the_jobs_any_more() -> None:
-    label = keys.SITE_SNAPSHOT.format("attic")
+    label = FOR_SITE
     example = logged(
         given(*a_pool(1), vm_created()), "pool-admin", "VM.snapshot", old_snapshot(label)
     )
@@ -125,6 +128,47 @@ def test_a_working_snapshot_that_a_user_has_renamed_is_not_the_jobs_any_more() -
         renamed = ev.FieldSet(object_class="VM", ref="snapshot", field="name_label", value=name)
         logged(example, "vm-admin", "VM.set_name_label", renamed)
         assert example.vm(VmRef("snapshot")).job == ""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "job"),
+    [
+        (INCOMPLETE, FOR_SITE, FOR_SITE),
+        (INCOMPLETE, DELETING, DELETING),
+        (INCOMPLETE, "for the replica in pool cellar", ""),
+        (INCOMPLETE, f"backup for store {UUID}", ""),
+        (FOR_SITE, INCOMPLETE, ""),
+        # A transfer may finish just after the pool has begun to delete its snapshot.
+        (DELETING, FOR_SITE, DELETING),
+        (DELETING, "keep this", DELETING),
+    ],
+)
+def test_a_rename_neither_changes_the_target_nor_hides_a_deletion(
+    old: str, new: str, job: str
+) -> None:
+    example = logged(
+        given(*a_pool(1), vm_created()), "pool-admin", "VM.snapshot", old_snapshot(old)
+    )
+    renamed = ev.FieldSet(object_class="VM", ref="snapshot", field="name_label", value=new)
+    assert (
+        logged(example, "pool-admin", "VM.set_name_label", renamed).vm(VmRef("snapshot")).job == job
+    )
+
+
+@pytest.mark.parametrize(
+    ("role", "name", "purpose"),
+    [
+        ("pool-admin", f"backup for store {UUID}", "backup"),
+        ("pool-admin", INCOMPLETE, "site_replication"),
+        ("pool-admin", "backup for store x", ""),
+        ("vm-power-admin", FOR_SITE, ""),
+    ],
+)
+def test_clients_see_the_purpose_of_working_snapshots_only(
+    role: str, name: str, purpose: str
+) -> None:
+    example = logged(given(*a_pool(1), vm_created()), role, "VM.snapshot", old_snapshot(name))
+    assert record(example, "VM", "snapshot")["snapshot_purpose"] == purpose
 
 
 @pytest.mark.parametrize("method", ["VM.clone", "VM.snapshot", "import", "restore", "preserve"])

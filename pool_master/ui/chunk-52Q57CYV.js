@@ -1,1 +1,0 @@
-import{d as r}from"./chunk-TWXRFW5A.js";import{L as i}from"./chunk-DT54IIGE.js";function s({method:n,children:o}){let e=r(n);return i("fieldset",{class:"permission",disabled:e!=="",title:e||void 0,children:o})}export{s as a};

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-3QTVS7PO.js";import"./chunk-7NB5UEYW.js";import"./chunk-DJAEOYD7.js";import"./chunk-HNICTUX3.js";import"./chunk-F25MM4FL.js";import"./chunk-VYWKFY6P.js";import"./chunk-TWXRFW5A.js";import"./chunk-PGULATDB.js";import"./chunk-DT54IIGE.js";export{a as CreateVm,c as images,b as isos};
