@@ -4,6 +4,7 @@ The master and the agent share these tables. The master rejects any other value,
 builds the domain from them.
 """
 
+from collections.abc import Mapping
 from typing import Final
 
 Q35: Final = "q35"
@@ -68,3 +69,13 @@ FIRMWARES: Final = ("", "bios", "uefi")
 SECURE_BOOT: Final = ("", "true", "1", "false", "0", "auto")
 # The key in VM.NVRAM.
 EFI_VARIABLES: Final = "EFI-variables"
+
+# The key in VM.platform that selects the default devices. A VM without it has version 1.
+HARDWARE_VERSION: Final = "hardware-version"
+FIRST_HARDWARE_VERSION: Final = "1"
+CURRENT_HARDWARE_VERSION: Final = "2"
+
+
+def has_current_hardware(platform: Mapping[str, str]) -> bool:
+    """Return whether a VM with this `VM.platform` gets the devices of the current version."""
+    return platform.get(HARDWARE_VERSION) == CURRENT_HARDWARE_VERSION
