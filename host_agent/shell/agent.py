@@ -284,7 +284,15 @@ class Agent:
     ) -> DiskTransfers:
         directory, host = Path(self._config.data_dir) / "transfers", self._config.host_uuid
         report = self._reporter.report
-        return DiskTransfers(storage, directory, host, images=images, files=files, report=report)
+        return DiskTransfers(
+            storage,
+            directory,
+            host,
+            images=images,
+            files=files,
+            report=report,
+            lease_left_s=self.lease.write_time_left_s,
+        )
 
     def _create_lease_keeper(
         self,

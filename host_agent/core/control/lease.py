@@ -333,7 +333,7 @@ class LeaseGuard:
 
     @property
     def writes_until(self) -> float:
-        """The deadline for the writes of offline merges.
+        """The deadline for the writes of imports and offline merges.
 
         It is no later than self-fencing, and is before `loss_at`. Peers' promises do not extend it
         beyond that time.

@@ -1,6 +1,7 @@
 """Streams one disk between a client's connection and this host, in a dedicated thread."""
 
 import io
+import math
 import os
 import socket
 import time
@@ -44,8 +45,8 @@ LINGER_TIMEOUT_S: Final = 5.0
 _TAIL_BYTES: Final = 512
 _HTTP_CONFLICT: Final = 409
 _HTTP_SERVICE_UNAVAILABLE: Final = 503
-# How long a thread may start writes after the event loop has last checked the lease. It limits how
-# long an import continues after the lease is lost or the event loop hangs.
+# The longest time for which a thread may start writes after the event loop has last checked the
+# lease. It limits how long an import continues if the event loop hangs.
 WRITE_PERMIT_S: Final = 2.0
 _PERMIT_POLL_INTERVAL_S: Final = 0.05
 # The longest single sleep of a rate-limited stream, so that it notices when it is stopped.
@@ -311,9 +312,13 @@ class WritingStream(Stream):
         super().__init__()
         self._permitted_until = 0.0
 
-    def permit(self) -> None:
-        """Allow the thread to write for the next WRITE_PERMIT_S seconds."""
-        self._permitted_until = time.monotonic() + WRITE_PERMIT_S
+    def permit(self, lease_left_s: float = math.inf) -> None:
+        """Allow the thread to write for the next WRITE_PERMIT_S seconds, or `lease_left_s` if less.
+
+        `lease_left_s` is the time until `LeaseGuard.writes_until`. A permit must not outlast it,
+        because the leader may then declare the host dead and give the disk to another host.
+        """
+        self._permitted_until = time.monotonic() + min(WRITE_PERMIT_S, lease_left_s)
 
     def await_permission(self) -> None:
         """Block until the thread has a valid permit to write.

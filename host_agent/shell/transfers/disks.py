@@ -12,6 +12,7 @@ result, or for at most 10 s after the command has succeeded.
 
 import asyncio
 import errno
+import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
@@ -99,7 +100,7 @@ class DiskTransfers:
     `directory` holds the staging files of SRs that have no directory of their own, and `host` is
     the host's UUID, which their names contain. `report` sends the failure of an unassigned upload
     to the leader. The attribute `streams` is the server for clients that transfer their data
-    directly.
+    directly. `lease_left_s` returns the seconds for which the host's lease still allows writes.
     """
 
     def __init__(
@@ -111,7 +112,9 @@ class DiskTransfers:
         images: Images = QEMU_IMAGES,
         files: ReceivedFiles | None = None,
         report: Report = discard_report,
+        lease_left_s: Callable[[], float] = lambda: math.inf,
     ) -> None:
+        self._lease_left_s = lease_left_s
         self.streams = StreamServer()
         self._uploads = UploadRegistry(self.streams, report)
         self._storage = storage
@@ -386,7 +389,7 @@ class DiskTransfers:
                 transfer.control.check()
                 newest_term = transfer.check()
                 if isinstance(transfer.stream, WritingStream):
-                    transfer.stream.permit()
+                    transfer.stream.permit(self._lease_left_s())
                 if transfer.stream.transferred_bytes > transfer.transferred_bytes:
                     transfer.last_active_at = anyio.current_time()
                     self._add_progress(
@@ -624,6 +627,7 @@ class DiskTransfers:
                 if 0 < transfer.size < offset + len(data):
                     raise VdiIoError(f"the content is larger than the disk: {transfer.size} bytes")
                 await transfer.check_space(offset, data)
+                transfer.check()  # The space check may have waited for slow storage.
                 await transfer.content.write(offset, data)
                 self._add_progress(transfer, offset + len(data) - transfer.transferred_bytes)
             case EndTransfer(is_complete=is_complete, length=length):

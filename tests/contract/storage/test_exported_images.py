@@ -445,6 +445,25 @@ async def test_a_disk_is_released_when_the_relaying_master_loses_the_leadership(
             await importing
 
 
+@pytest.mark.parametrize(("left_s", "permit_s"), [(0.25, 0.25), (60.0, WRITE_PERMIT_S)])
+async def test_a_write_permit_ends_before_the_host_can_be_declared_dead(
+    tmp_path: Path, left_s: float, permit_s: float
+) -> None:
+    bench = Bench(tmp_path)
+    await bench.begin()
+    transfers = DiskTransfers(bench.storage, tmp_path / "transfers", lease_left_s=lambda: left_s)
+    action = ImportDisk(storage=bench.sr, location=bench.top, format=QCOW2, size=SIZE, content=VHD)
+    started_at = time.monotonic()
+    importing = asyncio.create_task(transfers.run("one", action, calm(), lambda: 1))
+    await opened(transfers)
+    stream = transfers._open["one"].stream
+    assert isinstance(stream, ImportStream)
+    assert started_at <= stream._permitted_until - permit_s <= time.monotonic()
+    await transfers.handle(EndTransfer(transfer="one", is_complete=False))
+    with pytest.raises(DiskUntouched):
+        await importing
+
+
 async def test_uploaded_data_is_written_before_its_file_is_closed(tmp_path: Path) -> None:
     """Later its descriptor would mean another file, into which the rest would be written."""
     bench, busy = Bench(tmp_path), threading.Event()
