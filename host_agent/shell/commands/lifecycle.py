@@ -131,23 +131,32 @@ async def _start(
     released the guest, no domain is created (see `_finish_start`).
 
     Raises:
-        HostNotLive: the lease was lost during the start. The domain has been destroyed. The first
-            attempt to adopt a domain is exempt from this check.
+        HostNotLive: the lease was lost during the start. The domain has been destroyed. An
+            adoption is exempt from this check.
     """
     if pending.was_guest_released:
         return await _finish_start(host, pending, config)
     await _create_boot_images(host, pending, config)
     async with host.start_slots.slot(pending.command.owner):
         observation = await host.hypervisor.start(config, paused=True)
-    if host.has_lost_lease(pending) and not config.adopts:
-        # The pool may have started the VM elsewhere. That is impossible for a VM that is being
-        # adopted.
-        await host.hypervisor.destroy(config.vm_uuid, config.incarnation)
-        raise HostNotLive
+    await _abort_start_if_lease_lost(host, pending, config)
     if paused or observation.state is not DomainState.PAUSED:
         return observation
     await pending.record_guest_release()
     return await _unpause_new_domain(host, config)
+
+
+async def _abort_start_if_lease_lost(
+    host: Host, pending: PendingCommand, config: DomainConfig
+) -> None:
+    """Destroy the new domain and raise HostNotLive if the lease was lost during the start.
+
+    The pool may have started the VM elsewhere. That is impossible for a VM that is being adopted,
+    so its domain, which has a guest's memory, is never destroyed.
+    """
+    if host.has_lost_lease(pending) and not config.adopts:
+        await host.hypervisor.destroy(config.vm_uuid, config.incarnation)
+        raise HostNotLive
 
 
 async def _unpause_new_domain(host: Host, config: DomainConfig) -> DomainObservation:
@@ -188,7 +197,7 @@ async def _finish_start(
 
     Raises:
         HostNotLive: the guest was still paused and the lease was lost. The domain has been
-            destroyed.
+            destroyed. An adoption is exempt from this check.
     """
     seen = await host.hypervisor.observe(config.vm_uuid)
     if seen is None or seen.incarnation != config.incarnation:
@@ -197,9 +206,7 @@ async def _finish_start(
         )
     if seen.state is not DomainState.PAUSED:
         return seen
-    if host.has_lost_lease(pending):
-        await host.hypervisor.destroy(config.vm_uuid, config.incarnation)
-        raise HostNotLive
+    await _abort_start_if_lease_lost(host, pending, config)
     return await _unpause_new_domain(host, config)
 
 

@@ -1,8 +1,17 @@
-"""Persists the lease state for the next agent, without making a renewal wait for the disk."""
+"""Persists the lease state for the next agent, without making a renewal wait for the disk.
 
+A promise to a peer must also survive a power failure, because the peer's guests keep running on it.
+Peers renew their requests several times per second and wait only briefly for a response, so only
+the first promise to each peer is synced to disk. That is safe because the monotonic clock restarts
+at a reboot: the stored promise then lasts for its whole length again (`restore`), which outlasts
+any renewal of that length from before the reboot.
+"""
+
+import math
 from dataclasses import replace
 from typing import Final
 
+import anyio
 from msgspec import structs
 
 from host_agent.core.control.journal_state import JournalChange, TermSeen, ValueStored
@@ -23,6 +32,8 @@ NO_WATCHDOG_KEY: Final = "no watchdog"
 PROMISES_KEY: Final = "promises"
 # The key in the promises entry for the longest remaining time. All other keys are peer UUIDs.
 LONGEST_PROMISE: Final = ""
+# An agent starts at least this long after a boot, which lengthens each restored promise.
+BOOT_S_MIN: Final = 1.0
 
 
 class LeaseJournal:
@@ -35,6 +46,12 @@ class LeaseJournal:
         self._journal, self._boot_id = journal, boot_id
         self.durable = self._recorded = initial
         self._is_dirty, self._dirtied = False, Notifier()
+        # By peer, how long a promise would last after a reboot: according to the newest entry, and
+        # to the shortest entry since the start of the latest sync and of the last completed sync.
+        self._recorded_s: dict[str, float] = {}
+        self._syncing_s: dict[str, float] = {}
+        self._synced_s: dict[str, float] = {}
+        self._next_sync: anyio.Event | None = None
 
     def restore(self, now: float) -> LeaseGuard:
         """Return the initial state with the previous agent's last grant and promises.
@@ -117,15 +134,39 @@ class LeaseJournal:
         longest_s = max(0.0, guard.promised_until - now)
         stored = encode({**guard.promises, LONGEST_PROMISE: longest_s})
         self._write_behind(ValueStored(name=PROMISES_KEY, value=stored.hex()))
+        self._recorded_s = dict.fromkeys(guard.promises, longest_s)
+        # After a power failure, the journal may end with any entry since the last sync.
+        for lengths in (self._syncing_s, self._synced_s):
+            for peer, length_s in lengths.items():
+                lengths[peer] = min(length_s, self._recorded_s.get(peer, -math.inf))
+
+    async def sync_promise(self, peer: str, promise_s: float) -> None:
+        """Wait until the recorded promise to `peer`, of `promise_s` seconds, survives a power failure.
+
+        `run` performs the sync, so it completes even if the caller is cancelled.
+        """
+        if promise_s <= self._synced_s.get(peer, -math.inf) + BOOT_S_MIN:
+            return
+        synced = self._next_sync = self._next_sync or anyio.Event()
+        self._write_behind()
+        await synced.wait()
 
     async def run(self) -> None:
-        """Flush the journal after each recorded change and advance `durable`, until cancelled."""
+        """Flush the journal after each recorded change and advance `durable`, until cancelled.
+
+        The journal is also synced to disk if `sync_promise` has requested that.
+        """
         while True:
             if not self._is_dirty:
                 await self._dirtied.wait()
             self._is_dirty, recorded = False, self._recorded
             await self._journal.write()
             self.durable = recorded
+            if (synced := self._next_sync) is not None:
+                self._next_sync, self._syncing_s = None, dict(self._recorded_s)
+                await self._journal.sync()
+                self._synced_s = self._syncing_s
+                synced.set()
 
     def _record_value(self, name: str, value: str) -> None:
         if self._journal.state.lease_values.get(name, "") != value:

@@ -256,7 +256,7 @@ class LeaseKeeper:
         return self.guard.losses_at(self._clock())
 
     def write_time_left_s(self) -> float:
-        """Return the seconds for which an offline merge may still write without a new lease.
+        """Return the seconds for which an import or offline merge may write without a new lease.
 
         The result is negative once that deadline has passed.
         """
@@ -271,16 +271,20 @@ class LeaseKeeper:
         """Return this host's lease status to a peer, and make or release a promise to it.
 
         A host whose lease has expired, or is in its last third, promises to start no guest for the
-        requested time. The promise is durable before the response is returned.
+        requested time. The response is returned only when the promise would survive a power
+        failure.
         """
         answer, guard = self.guard.answer_peer(request, self._clock())
-        await self._persist_promises(guard)
+        await self._persist_promises(guard, request.asker)
         return answer
 
-    async def _persist_promises(self, guard: LeaseGuard) -> None:
-        """Set the lease state to `guard`, and flush the journal if its promises are new."""
+    async def _persist_promises(self, guard: LeaseGuard, asker: str) -> None:
+        """Set the lease state to `guard`, flush its new promises, and sync a promise to `asker`."""
+        promise_s = guard.promises.get(asker, -math.inf) - self._clock()
         if self._set_promises(guard):
             await self._journal.write()
+        if promise_s > 0:
+            await self._lease_journal.sync_promise(asker, promise_s)
 
     def _set_promises(self, guard: LeaseGuard) -> bool:
         """Set the lease state to `guard`, and return whether its promises have changed.
@@ -601,7 +605,8 @@ class LeaseKeeper:
 
     async def _promise(self, asker: str, promise_s: float) -> None:
         """Durably promise the peer `asker` to start nothing for `promise_s` seconds."""
-        await self._persist_promises(self.guard.with_promise_to(asker, promise_s, self._clock()))
+        guard = self.guard.with_promise_to(asker, promise_s, self._clock())
+        await self._persist_promises(guard, asker)
 
     async def _query_peers(
         self, others: Mapping[str, str], request: PeerRequest

@@ -6,9 +6,9 @@ order, and writers that arrive during a flush share the next one (group commit).
 the agent exits, because its state would be ahead of the journal.
 
 "Durable" means that a change survives a crash of the agent. A write does not wait for the disk, so
-a power failure, which stops the guests anyway, can lose the latest changes, including promises to
-peers. Only the record of an agent's start is synced to disk, because report sequence numbers
-continue from it (`journal_state.EPOCH_REPORTS`).
+a power failure, which stops the guests anyway, can lose the latest changes. Two kinds of change are
+synced to disk: the record of an agent's start, because report sequence numbers continue from it
+(`journal_state.EPOCH_REPORTS`), and promises to peers, because the peers' guests keep running.
 """
 
 import uuid
@@ -24,6 +24,7 @@ from host_agent.core.control.journal_state import (
     JournalChange,
     JournalState,
 )
+from shared.process.files import fsync_path
 from shared.process.sqlite import open_database
 from shared.protocol.codec import DecodeError, decode, encode
 
@@ -53,6 +54,10 @@ class Journal(Protocol):
         """Apply changes immediately. They become durable with the next `write`; a crash loses them."""
         ...
 
+    async def sync(self) -> None:
+        """Return when all earlier changes would survive a power failure. Writes do not wait for it."""
+        ...
+
     async def close(self) -> None:
         """Flush all pending changes, and close the journal."""
         ...
@@ -75,7 +80,7 @@ async def open_journal(path: Path, *, commands_max: int, changes_max: int) -> "S
     connection = await open_database(path)
     try:
         state, count = await _load_state(connection, JournalState(commands_max=commands_max))
-        journal = SqliteJournal(connection, state, stored=count, changes_max=changes_max)
+        journal = SqliteJournal(connection, state, path=path, stored=count, changes_max=changes_max)
         started = AgentStarted(journal=state.journal or str(uuid.uuid4()), epoch=state.epoch + 1)
         await journal.write(started)
         await connection.execute("PRAGMA synchronous = NORMAL")
@@ -137,10 +142,12 @@ class SqliteJournal:
         connection: aiosqlite.Connection,
         state: JournalState,
         *,
+        path: Path,
         stored: int,
         changes_max: int,
     ) -> None:
         self._connection = connection
+        self._write_ahead_log = path.with_name(f"{path.name}-wal")
         self._state = state
         self._stored = stored
         self._changes_max = changes_max
@@ -177,6 +184,13 @@ class SqliteJournal:
             self._state.apply(change)
             self._pending.append(encode(change))
         self._applied += len(changes)
+
+    async def sync(self) -> None:
+        """Flush all changes, and sync them to disk in a thread. Raises OSError if the sync fails."""
+        await self.write()
+        # SQLite syncs a transaction itself before it leaves the write-ahead log. It holds no lock
+        # on that file, so closing a second descriptor releases none.
+        await anyio.to_thread.run_sync(fsync_path, self._write_ahead_log, abandon_on_cancel=True)
 
     async def close(self) -> None:
         """Flush, then close the database even on failure: its thread would keep the process alive."""

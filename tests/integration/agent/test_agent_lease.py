@@ -3,10 +3,16 @@
 from dataclasses import replace
 
 import anyio
+import pytest
+from msgspec import structs
 
 from host_agent.core.control.journal_state import ValueStored
+from host_agent.core.control.lease import PeerRequest
+from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.lease.lease_journal import LONGEST_PROMISE, PROMISES_KEY
+from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.machine import SimulatedTimings
+from host_agent.shell.simulated.storage import SimulatedStorage
 from pool_master.core.leases.lease import LeaseTimes
 from shared.protocol.codec import encode
 from shared.protocol.messages import (
@@ -33,7 +39,8 @@ from tests.support.agents import (
     pool_of,
     seconds_until_fenced,
 )
-from vmpool.simulator.memory.journal import MemoryJournalDisk, open_memory_journal
+from tests.support.commands import runner_on
+from vmpool.simulator.memory.journal import MemoryJournal, MemoryJournalDisk, open_memory_journal
 from vmpool.simulator.world.virtual_time import virtual
 
 
@@ -454,3 +461,65 @@ async def test_a_host_that_a_restored_pool_does_not_know_self_fences_within_seco
         del pool.leader.peers[HOST]
         pool.leader.is_silent, pool.leader.refused = False, {HOST}
         assert await seconds_until_fenced(pool) < LeaseTimes().promised_dead_after_s
+
+
+@virtual
+async def test_a_promise_survives_a_power_failure() -> None:
+    async with agent_test_bed() as pool:
+        pool.leader.is_silent = True
+        async with pool.agent() as agent:
+            await agent.lease.answer_peer(PeerRequest(asker=host_uuid(2), promise_s=60.0))
+        pool.disks[1].named_values = dict(pool.disks[1].synced_values)
+        pool.leader.is_silent = False
+        async with pool.agent() as agent:
+            await anyio.sleep(55.0)
+            assert not agent.lease.may_start()
+            await anyio.sleep(10.0)
+            assert agent.lease.may_start()
+
+
+@virtual
+async def test_a_slow_sync_delays_only_a_new_or_longer_promise(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sync = MemoryJournal.sync
+
+    async def slow_sync(journal: MemoryJournal) -> None:
+        await anyio.sleep(3.0)
+        await sync(journal)
+
+    monkeypatch.setattr(MemoryJournal, "sync", slow_sync)
+    async with agent_test_bed() as pool:
+        pool.leader.is_silent = True
+        async with pool.agent() as agent:
+
+            async def responds(peer: int, promise_s: float) -> bool:
+                request = PeerRequest(
+                    asker=host_uuid(peer), promise_s=promise_s, is_release=not promise_s
+                )
+                with anyio.move_on_after(0.5) as timeout:
+                    await agent.lease.answer_peer(request)
+                await anyio.sleep(4.0)
+                return not timeout.cancelled_caught
+
+            for peer, promise_s in ((2, 60.0), (3, 60.0), (2, 120.0)):
+                assert [await responds(peer, promise_s) for _ in range(3)] == [False, True, True]
+            assert await responds(2, 0.0), "a release needs no sync"
+            assert not await responds(2, 120.0), "the disk may have the release"
+
+
+@pytest.mark.parametrize("adopts", [False, True])
+@virtual
+async def test_a_repeated_start_after_a_lease_loss_never_destroys_an_adopted_guest(
+    adopts: bool,
+) -> None:
+    pool = AgentTestBed()
+    hypervisor = SimulatedHypervisor(pool.fabric, "host1", timings=pool.timings)
+    await hypervisor.start(domain(), paused=True)
+    start = command("start", StartDomain(config=structs.replace(domain(), adopts=adopts)))
+    pending = PendingCommand(
+        command=start, arrived_at=0.0, lease_losses=-1, was_guest_released=True
+    )
+    outcome = await runner_on(hypervisor, SimulatedStorage({}, "host1")).run(pending)
+    assert isinstance(outcome, CommandSucceeded if adopts else CommandFailed)
+    assert pool.running() == ([VM] if adopts else [])

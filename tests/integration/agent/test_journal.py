@@ -1,5 +1,6 @@
 """The contract of both command journals: order, durability, batched flushes, restarts."""
 
+import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -239,3 +240,25 @@ async def test_a_full_disk_leaves_no_hole_and_keeps_no_thread(tmp_path: Path) ->
     again = await open_journal(tmp_path / "journal", commands_max=5, changes_max=20)
     assert again.state.lease_values == {}
     await again.close()
+
+
+async def test_a_sync_includes_changes_that_are_not_flushed(opener: Opener) -> None:
+    async with opened(opener) as journal:
+        journal.write_behind(report(journal))
+        await journal.sync()
+        assert journal.durable_sequence == journal.state.last_sequence
+
+
+async def test_a_sync_reaches_the_file_that_has_the_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced: list[bytes] = []
+    async with opened(
+        lambda: open_journal(tmp_path / "j", commands_max=5, changes_max=20)
+    ) as journal:
+        monkeypatch.setattr(
+            os, "fsync", lambda descriptor: synced.append(os.read(descriptor, 1 << 20))
+        )
+        journal.write_behind(ValueStored(name="promises", value="to a peer"))
+        await journal.sync()
+    assert b"to a peer" in b"".join(synced)

@@ -23,6 +23,7 @@ class MemoryJournalDisk:
         flush_s: The duration of a flush that starts now.
         current_flush_s: The duration of the flush that is in progress, or 0.
         full_faults: The number of active faults that make the disk full.
+        synced_values: The named values at the last sync, which a power failure cannot lose.
     """
 
     def __init__(self, name: str, *, flush_s: float = 0.0, commands_max: int = 1_000) -> None:
@@ -34,12 +35,13 @@ class MemoryJournalDisk:
         self.full_faults = 0
         # Only the latest change of each named value, to save memory in large pools.
         self.named_values: dict[str, bytes] = {}
+        self.synced_values: dict[str, bytes] = {}
         self.on_flushed: Callable[[], None] = lambda: None
 
     def reset(self) -> None:
         """Discard the journal, and start an empty one under a new name."""
         self.name += "+"
-        self.changes, self.named_values = [], {}
+        self.changes, self.named_values, self.synced_values = [], {}, {}
 
 
 async def open_memory_journal(disk: MemoryJournalDisk) -> "MemoryJournal":
@@ -104,6 +106,10 @@ class MemoryJournal:
             name = change.name if isinstance(change, ValueStored) else ""
             self._waiting.append((name, encode(change)))
         self._written += len(changes)
+
+    async def sync(self) -> None:
+        await self.write()
+        self._disk.synced_values = dict(self._disk.named_values)
 
     async def close(self) -> None:
         with anyio.CancelScope(shield=True):
