@@ -1,4 +1,7 @@
-"""Confirmation prompts for commands that delete restore points or use an older one."""
+"""Confirmation prompts for commands that can lose data or cause a split brain.
+
+Only --yes confirms a command. An output format such as --json never does.
+"""
 
 from typing import Any, Final
 

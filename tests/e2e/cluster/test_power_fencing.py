@@ -94,5 +94,5 @@ def test_all_vms_restart_after_the_pool_has_cut_the_power_of_their_host(tmp_path
         # A poll that overlaps the power cut may be the first to see the result.
         assert lost["evidence"].startswith("fence_fake ")
         assert (cluster.data / "host1.outlet").read_text() == "off"
-        vmpool_on(cluster, "host", "declare-dead", "host1", "--reason", "smoke", "--json")
+        vmpool_on(cluster, "host", "declare-dead", "host1", "--reason", "smoke", "--yes")
         assert cluster.call_with_retry(lambda x: x.host.get_enabled(hosts["host1"])) is False

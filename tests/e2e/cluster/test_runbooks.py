@@ -78,7 +78,9 @@ def test_a_pool_restored_from_a_backup_takes_over_the_running_guests(tmp_path: P
         wipe_servers(cluster)
         # when: the runbook is followed on any master, whether it was a standby or the leader
         config = cluster.config("master2")
-        run_vmpool(cluster.data, "pool", "restore", str(backup), "--config", str(config), "--yes")
+        restore = ("pool", "restore", str(backup), "--config", str(config))
+        assert "--yes" in run_vmpool(cluster.data, *restore, "--json", code=1).stderr
+        run_vmpool(cluster.data, *restore, "--yes")
         cluster.parts["master2"].start()
         # then: a VM that is Halted in the backup can never be started a second time
         start_again = partial(start_anywhere, vm=refs["starts"])

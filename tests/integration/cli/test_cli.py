@@ -279,6 +279,10 @@ def test_every_command_that_reads_can_show_the_pool_as_it_was(pool: RunningPool)
     vmpool(pool, "vm", "stop", name, "--force")
 
 
+def test_json_output_does_not_confirm_that_a_host_is_dead(pool: RunningPool) -> None:
+    assert "--yes" in refusal(pool, "host", "declare-dead", "host1", "--reason", "off", "--json")
+
+
 def test_a_host_whose_guests_are_all_the_pools_has_none_to_adopt(pool: RunningPool) -> None:
     create_vm(pool, "own")
     vmpool(pool, "vm", "start", "own", "--on", "host1")

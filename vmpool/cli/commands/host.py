@@ -10,6 +10,7 @@ import typer
 from rich.text import Text
 
 from shared.xenapi.host_status import UNKNOWN_HOST
+from vmpool.client.confirmation import confirm
 from vmpool.client.errors import ApiError
 from vmpool.client.lookup import find
 from vmpool.client.options import (
@@ -394,17 +395,16 @@ def declare_dead(
 ) -> None:
     """Confirm that a host is powered off, so that its VMs can be started elsewhere.
 
-    Its VMs are marked as Halted. With --yes or --json, you are not asked for confirmation.
+    Its VMs are marked as Halted. You are asked for confirmation unless --yes is given.
     """
     with pool_session(context) as client:
         ref = find(client, "host", host)
-        if not yes and not as_json:
+        if not yes:
             name = client.call("host.get_name_label", ref)
-            typer.confirm(
-                f"Are you sure that {name} is powered off? If a guest still runs there, starting "
-                "it elsewhere corrupts its disks.",
-                abort=True,
-                err=True,
+            confirm(
+                f"{name} must be powered off. If a guest still runs there, starting it elsewhere "
+                "corrupts its disks.",
+                is_confirmed=False,
             )
         client.call("host.declare_dead", ref, reason)
         _print_host_state(client, ref, as_json=as_json)

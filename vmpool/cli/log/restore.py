@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from vmpool.client.confirmation import confirm
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.log_location import LogLocation, locate_log, restore_log
 from vmpool.client.options import JsonFlag, options_of
@@ -53,8 +54,8 @@ def restore(
 ) -> None:
     """Restore lost records of the event log from the masters' log replicas.
 
-    The restore is refused if the replicas contradict the log. With --yes or --json, you are not
-    asked for confirmation.
+    The restore is refused if the replicas contradict the log. You are asked for confirmation
+    unless --yes is given.
     """
     if not (from_replica or from_copy):
         raise UsageError("--from-replica is required")
@@ -75,8 +76,8 @@ def restore(
             _print_plan(plan, found, terminal)
         if dry_run or not plan.missing:
             return False
-        if not (yes or terminal.is_json):
-            typer.confirm("Append these records?", abort=True, err=True)
+        if not yes:
+            confirm("The missing records will be appended to the event log.", is_confirmed=False)
         return True
 
     result = _run_restore(location, found, confirm_plan)

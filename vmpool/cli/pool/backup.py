@@ -28,6 +28,7 @@ from pool_master.shell.log.backup_format import (
     Manifest,
 )
 from shared.process.archives import open_untrusted_tar
+from vmpool.client.confirmation import confirm
 from vmpool.client.errors import OperationError
 from vmpool.client.log_location import LogLocation, locate_log, restore_log
 from vmpool.client.options import JsonFlag
@@ -155,7 +156,7 @@ def restore(
     masters may already be running, because they wait for the event log.
 
     Stop all masters and NATS servers of the old pool first, or VMs may run twice (split brain).
-    With --yes or --json, you are not asked to confirm that.
+    You are asked to confirm that, unless --yes is given.
     """
     import asyncio
 
@@ -171,12 +172,11 @@ def restore(
         terminal.print_text(
             f"backup of {manifest.made}: {manifest.events} events of the pool {manifest.pool}"
         )
-        if not (yes or terminal.is_json):
-            typer.confirm(
-                "Are all masters and NATS servers of the old pool permanently stopped? If one is "
-                "still running, VMs may run twice (split brain)",
-                abort=True,
-                err=True,
+        if not yes:
+            confirm(
+                "All masters and NATS servers of the old pool must be permanently stopped. If one "
+                "is still running, VMs may run twice (split brain).",
+                is_confirmed=False,
             )
         location.replica_path.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(dir=location.replica_path.parent, prefix=".restore-") as staging:

@@ -481,7 +481,7 @@ def destroy(
 ) -> None:
     """Destroy a halted VM. Its disks are kept unless --disks is given.
 
-    You are asked for confirmation only on a terminal, and not with --yes or --json.
+    You are asked for confirmation only on a terminal, and not with --yes.
     """
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
@@ -492,7 +492,7 @@ def destroy(
         for each in refs:
             vdis |= owned_disks(client, client.call("VM.get_record", each))
         names = ", ".join(disk["name_label"] or disk["uuid"] for disk in vdis.values())
-        if not yes and terminal.err.is_interactive and not as_json:
+        if not yes and terminal.err.is_interactive:
             with_disks = f" with {names}" if disks and vdis else ""
             typer.confirm(f"Destroy {name} ({uuid}){with_disks}?", abort=True, err=True)
         for each in refs:
