@@ -33,16 +33,17 @@ async def proxy_request(
     host's logs is redirected.
 
     A session is always forwarded. An Authorization header is forwarded only over HTTPS, to a server
-    that is verified with `tls_context`.
+    that is verified with `tls_context`. Credentials that `credentials_of` ignores in a cross-origin
+    request are not forwarded, because the other server does not receive the Origin header.
 
     Returns:
         None if there are no credentials to forward, the server does not respond, the response
         exceeds RESPONSE_BYTES_MAX, or the status is 3xx or 5xx.
     """
-    headers = {}
-    if session := credentials_of(request).session:
-        url = url.include_query_params(session_id=session)
-    elif tls_context is not None and url.scheme == "https" and AUTHORIZATION in request.headers:
+    headers, credentials = {}, credentials_of(request)
+    if credentials.session:
+        url = url.include_query_params(session_id=credentials.session)
+    elif credentials.password and tls_context is not None and url.scheme == "https":
         headers = {AUTHORIZATION: request.headers[AUTHORIZATION]}
     else:
         return None

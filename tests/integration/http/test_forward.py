@@ -66,6 +66,8 @@ async def test_a_password_is_sent_only_to_a_verified_member_of_the_pool(tmp_path
         answer = await proxy_request(url, asked, api_client_context(text=ours.certificate))
         assert answer is not None
         assert bytes(answer.body) == b"Basic cm9vdDpzZWNyZXQ="
+        forged = request("", **asked.headers, host="standby", origin="https://attacker.example")
+        assert await proxy_request(url, forged, api_client_context(text=ours.certificate)) is None
         stranger = api_client_context(text=Authority.create("lab").certificate)
         for trusted in (stranger, None):
             assert await proxy_request(url, asked, trusted) is None
