@@ -354,3 +354,9 @@ def test_pending_restarts_survive_a_crash_of_the_machine_service(
     for _ in range(2):
         Member(store, FIRST, programs)._apply_plan(plan, plan.machines[0])
     assert programs.done == ["reload", AGENT_UNIT, "reload"]
+
+
+def test_a_recreated_configuration_file_is_not_world_readable(tmp_path: Path) -> None:
+    modes = {Path("etc/vmpool/nats.conf"): 0o640, Path("etc/pki/CA/cacrl.pem"): 0o644}
+    replace_files(dict.fromkeys(modes, b"content"), root=tmp_path)
+    assert {path: (tmp_path / path).stat().st_mode & 0o777 for path in modes} == modes

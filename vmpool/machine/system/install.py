@@ -10,6 +10,7 @@ from typing import Final
 import deploy
 from shared.process.programs import run_program
 from vmpool.machine.config.machine_files import (
+    ETC,
     ROOT,
     Identity,
     machine_files,
@@ -94,18 +95,24 @@ def _run_script(*arguments: str) -> None:
 def replace_files(files: Mapping[Path, bytes], root: Path = ROOT) -> list[Path]:
     """Write the files whose content differs, and return their paths.
 
-    An existing file keeps its owner and mode. A new file is world-readable.
+    An existing file keeps its owner and mode. A new file in /etc/vmpool may contain passwords, as
+    nats.conf does, so only its owner and the directory's group can read it. Other new files are
+    certificates and revocation lists, and are world-readable.
     """
     changed = []
     for path, content in files.items():
         file = root / path
         if file.exists() and file.read_bytes() == content:
             continue
-        # New files are expected to be public, such as revocation lists.
         previous = file.stat() if file.exists() else None
         write_private(file, content)
-        file.chmod(previous.st_mode & 0o777 if previous else 0o644)
         if previous:
             os.chown(file, previous.st_uid, previous.st_gid)
+            file.chmod(previous.st_mode & 0o777)
+        elif path.is_relative_to(ETC):
+            os.chown(file, -1, (root / ETC).stat().st_gid)
+            file.chmod(0o640)
+        else:
+            file.chmod(0o644)
         changed.append(path)
     return changed
