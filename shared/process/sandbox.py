@@ -57,6 +57,7 @@ IMAGE_CHECK_CPU_S_MAX: Final = 1_800
 _OOM_SCORE_ADJ: Final = "500"
 # A lower priority than the parent process, which may have a lease to renew.
 _NICENESS: Final = 10
+_PRLIMIT_FLAGS: Final = {RLIMIT_CPU: "--cpu", RLIMIT_DATA: "--data"}
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
@@ -72,9 +73,12 @@ def start_sandboxed(
 
     The process receives SIGTERM when its parent exits, provided that setpriv is installed.
 
-    The process runs at a low priority, and the OOM killer prefers it. Unless `options` override
-    them, its standard input is /dev/null and its umask is 077. Without Landlock, its file access is
-    not restricted.
+    The CPU and memory limits apply from the first instruction of `argv`, provided that prlimit is
+    installed. Otherwise they are set just after the start. Both tools are part of util-linux.
+
+    Just after the start, the process also gets a low priority, and the OOM killer prefers it.
+    Unless `options` override them, its standard input is /dev/null and its umask is 077. Without
+    Landlock, its file access is not restricted.
 
     Args:
         argv: The command line.
@@ -88,6 +92,10 @@ def start_sandboxed(
     """
     if setpriv := shutil.which("setpriv"):
         argv = (setpriv, "--pdeathsig", "TERM", "--", *argv)
+    limits = _resource_limits({RLIMIT_CPU: cpu_s_max, RLIMIT_DATA: memory_bytes_max})
+    if prlimit := shutil.which("prlimit"):
+        flags = (f"{_PRLIMIT_FLAGS[kind]}={soft}:{hard}" for kind, (soft, hard) in limits.items())
+        argv = (prlimit, *flags, "--", *argv)
     started: Future[subprocess.Popen[bytes]] = Future()
     # New files are private to their owner. libvirt gives a guest's QEMU access to its disks.
     options = {"stdin": subprocess.DEVNULL, "umask": 0o077, **options}
@@ -109,22 +117,30 @@ def start_sandboxed(
         Thread(target=start, args=(rules,), name="sandbox", daemon=True).start()
         process = started.result()
     # The restricted thread cannot do this, because it cannot open files in /proc.
-    _apply_limits(process.pid, {RLIMIT_CPU: cpu_s_max, RLIMIT_DATA: memory_bytes_max})
+    _apply_limits(process.pid, {} if prlimit else limits)
     return process
 
 
-def _apply_limits(pid: int, limits: Mapping[int, int]) -> None:
+def _resource_limits(wanted: Mapping[int, int]) -> dict[int, tuple[int, int]]:
+    """Return (soft, hard) by resource, for each wanted limit that is below the inherited one."""
+    limits = {}
+    for kind, soft in wanted.items():
+        inherited, _ = resource.getrlimit(kind)
+        is_lower = inherited == resource.RLIM_INFINITY or soft < inherited
+        if soft != resource.RLIM_INFINITY and is_lower:
+            # At the hard CPU limit, the kernel would send SIGKILL instead of SIGXCPU.
+            limits[kind] = (soft, soft + 1)
+    return limits
+
+
+def _apply_limits(pid: int, limits: Mapping[int, tuple[int, int]]) -> None:
     """Set resource limits, a low CPU priority and a high OOM score for the process.
 
     Failures are ignored.
     """
-    for kind, soft in limits.items():
-        # At the hard CPU limit, the kernel would send SIGKILL instead of SIGXCPU.
-        hard = soft if soft == resource.RLIM_INFINITY else soft + 1
-        # The process may have exited already, or have a lower limit.
-        with suppress(OSError, ValueError):
-            resource.prlimit(pid, kind, (soft, hard))
-    with suppress(OSError):
+    with suppress(OSError):  # The process may have exited already.
+        for kind, limit in limits.items():
+            resource.prlimit(pid, kind, limit)
         os.setpriority(os.PRIO_PROCESS, pid, _NICENESS)
         Path(f"/proc/{pid}/oom_score_adj").write_text(_OOM_SCORE_ADJ)
 

@@ -21,7 +21,7 @@ import sys
 import time
 from pathlib import Path
 
-_TOOLS = {"qemu-img", "qemu-nbd", "setpriv"}
+_TOOLS = {"qemu-img", "qemu-nbd", "prlimit", "setpriv"}
 
 
 def wait_for_deadline(deadline: float) -> None:
