@@ -244,7 +244,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 leader_jobs=(*calls.jobs, incoming.abandon_stalled),
                 wait_for_complete_log=wait_for_log,
             )
-            tasks = _background_tasks(config, bus, event_log, replica, api)
+            tasks = _background_tasks(config, bus, parts)
             await _run_with_background_tasks(Master(parts), api, *tasks)
     finally:
         await replica.close()
@@ -285,19 +285,21 @@ async def _run_with_background_tasks(
 
 
 def _background_tasks(
-    config: MasterConfig, bus: NatsBus, event_log: JetStreamLog, replica: LogReplica, api: Api
+    config: MasterConfig, bus: NatsBus, parts: MasterParts
 ) -> tuple[Callable[[PeriodicJobs], AbstractAsyncContextManager[None]], ...]:
     """Return the factories of the background tasks that every master runs.
 
     The tasks sign checkpoints, verify the event log against the checkpoints and the log replica,
     and write the state of the periodic jobs to a file.
     """
-    checkpoints = _checkpoint_loop(config, replica, bus)
-    leader_services, stored_checkpoints = (
-        api.leader.require_services,
+    checkpoints = _checkpoint_loop(config, parts.replica, bus)
+    log_check = LogCheck(
+        parts.event_log,
+        parts.replica,
+        parts.master_registry,
+        parts.metrics,
         checkpoints.stored_checkpoints,
     )
-    log_check = LogCheck(event_log, replica, leader_services, api.metrics, stored_checkpoints)
 
     def periodic_jobs(jobs: PeriodicJobs) -> AbstractAsyncContextManager[None]:
         write_job_states = jobs.runner(jobs.write_states, Path(config.data_dir))

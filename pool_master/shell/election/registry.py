@@ -39,6 +39,20 @@ ATTEMPTS_MAX: Final = 5
 EXTENDING_FORMAT_MAX: Final = 3
 
 
+class LogDamage(Struct, frozen=True, kw_only=True):
+    """The damage that a master has found in the event log or in its log replica.
+
+    Attributes:
+        places: identifies the findings, so that the same damage raises only one alert.
+        text: the findings and the runbook, for operators.
+        check: the number of the verification, counted from the start of the master.
+    """
+
+    places: str
+    text: str
+    check: int
+
+
 class MasterEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One master's entry in the registry.
 
@@ -52,6 +66,7 @@ class MasterEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
         beat: a counter that increases with each update.
         archived: the position up to which it has archived the event log.
         time_us: its wall clock at the update (UTC, microseconds); 0 if it has not sent one.
+        log_damage: the damage that its latest verification of the event log has found, if any.
     """
 
     name: str
@@ -62,6 +77,7 @@ class MasterEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
     beat: int = 0
     archived: int = 0
     time_us: int = 0
+    log_damage: LogDamage | None = None
 
 
 class _RegistryValue(Struct, frozen=True):

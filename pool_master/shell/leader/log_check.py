@@ -1,9 +1,9 @@
 """Verifies the event log periodically, so that damage is found before records are needed.
 
 Once a day, every master compares the whole stream with its log replica and its signed checkpoints.
-Damage is reported in the master's service log and as a metric. Only the leader also raises an
-alert, because a standby cannot write events. Independently, the leader raises an alert about
-foreign messages, which are messages in the stream that no master wrote.
+Damage is reported in the master's service log, as a metric, and in its entry of the master
+registry. The leader raises an alert for each such entry, because a standby cannot write events. It
+also raises an alert about foreign messages, which are messages in the stream that no master wrote.
 
 A master that finds damage continues to serve, because its state in memory is intact. The operator
 repairs the log by following the runbook. The comparison pauses after each batch, to limit the load
@@ -12,22 +12,23 @@ on a busy master.
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Final
 
 import structlog
+from msgspec.structs import replace
 
 from pool_master.core.api.message import create as create_alert
 from pool_master.core.log.events import Event
 from pool_master.core.log.hash_chain import is_foreign
 from pool_master.core.state.pool import Pool
-from pool_master.shell.api.caller import LeaderServices
+from pool_master.shell.election.registry import LogDamage, MasterRegistry
 from pool_master.shell.log.checkpoints import ParsedCheckpoints
 from pool_master.shell.log.foreign import ALERT as FOREIGN
 from pool_master.shell.log.foreign import ForeignRecords
 from pool_master.shell.log.replica import LogReplica, LogReplicaError
 from pool_master.shell.log.stream import EventLog, LogUnavailable
-from pool_master.shell.log.verify import Runbook, VerifyReport, verify
+from pool_master.shell.log.verify import Runbook, verify
 from pool_master.shell.log.writer import FOREIGN_READ_BATCH, Proposal, Writer
 from pool_master.shell.process.metrics import Metrics
 from shared.process.periodic_jobs import periodic
@@ -42,6 +43,8 @@ CHECK_INTERVAL_S: Final = 24 * 3_600.0
 BATCH_PAUSE_S: Final = 0.1
 ALERT: Final = "LOG_DAMAGED"
 ALERT_PRIORITY: Final = 2
+# Keeps the master registry small, which every master rewrites continuously.
+DAMAGE_CHARS_MAX: Final = 1_000
 # Limits the number of alerts when something writes many foreign messages.
 FOREIGN_ALERT_INTERVAL_S: Final = 600.0
 
@@ -49,21 +52,22 @@ FOREIGN_ALERT_INTERVAL_S: Final = 600.0
 class LogCheck:
     """Verifies the event log in the background.
 
-    `leader_services` returns the leader's services, or raises XenApiError if this master is not the
-    leader. `checkpoints` returns the signed checkpoints to compare with, and may block.
+    Damage is published in this master's entry of `registry`. `checkpoints` returns the signed
+    checkpoints to compare with, and may block.
     """
 
     def __init__(
         self,
         event_log: EventLog,
         replica: LogReplica,
-        leader_services: Callable[[], Awaitable[LeaderServices]],
+        registry: MasterRegistry,
         metrics: Metrics,
         checkpoints: Callable[[], ParsedCheckpoints] = ParsedCheckpoints,
     ) -> None:
         self._log = event_log
         self._replica = replica
-        self._leader_services = leader_services
+        self._registry = registry
+        self._checks = 0
         self._metrics = metrics
         self._checkpoints = checkpoints
 
@@ -82,21 +86,34 @@ class LogCheck:
         signed = (await asyncio.to_thread(self._checkpoints)).checkpoints
         report = await verify(self._log, self._replica, checkpoints=signed, pause_s=BATCH_PAUSE_S)
         self._metrics.log_findings.set(len(report.findings))
+        self._checks += 1
+        damage = None
         if not report.is_intact:
             log.error("log_check.damaged", what=report.summary, runbook=report.runbook)
-            await self._alert(report)
+            places = ",".join(f"{each.where}/{each.position}" for each in report.findings)
+            damage = LogDamage(
+                places=places[:DAMAGE_CHARS_MAX],
+                text=f"{report.summary[:DAMAGE_CHARS_MAX]}. See {report.runbook}.",
+                check=self._checks,
+            )
+        self._registry.me = replace(self._registry.me, log_damage=damage)
 
-    async def _alert(self, report: VerifyReport) -> None:
-        """Raise an alert for these findings, if this master leads and the alert is new."""
-        try:
-            writer = (await self._leader_services()).writer
-        except XenApiError as error:
-            log.info("log_check.no_leader", why=str(error))
-            return
-        master = writer.pool.master
-        found = ",".join(f"{each.where}/{each.position}" for each in report.findings)
-        text = f"Master {master}: {report.summary}. See {report.runbook}."
-        await raise_alert(writer, ALERT, f"{ALERT}/{master}/{found}", text, about=master)
+
+@periodic("alerts about damage in the log", every_s=10.0)
+async def report_log_damage(
+    writer: Writer, registry: MasterRegistry, reported: dict[str, LogDamage]
+) -> None:
+    """Raise an alert for the damage that this master or another live master has found.
+
+    `reported` persists between calls, and has the last reported damage by master. An alert that an
+    operator has dismissed therefore returns only after the next verification or leader election.
+    """
+    for master in (registry.me, *registry.live_masters()):
+        name, damage = master.name, master.log_damage
+        if damage is not None and damage != reported.get(name):
+            command_id, text = f"{ALERT}/{name}/{damage.places}", f"Master {name}: {damage.text}"
+            await raise_alert(writer, ALERT, command_id, text, about=name)
+            reported[name] = damage
 
 
 @periodic("alerts about foreign messages in the log", every_s=5.0)

@@ -60,7 +60,7 @@ from pool_master.shell.leader.clock_monitor import ClockMonitor
 from pool_master.shell.leader.credentials import PoolSecrets
 from pool_master.shell.leader.floods import report_floods
 from pool_master.shell.leader.frame_filter import FrameFilterSync
-from pool_master.shell.leader.log_check import report_foreign_records
+from pool_master.shell.leader.log_check import report_foreign_records, report_log_damage
 from pool_master.shell.leader.notifier import Notifier
 from pool_master.shell.leader.outgoing import OutgoingVms
 from pool_master.shell.leader.readiness import probe_readiness
@@ -469,6 +469,7 @@ class Master:
             jobs.runner(record_certificate, writer, parts.certificate),
             jobs.runner(report_expiry, writer, parts.host_ca, parts.certificate),
             jobs.runner(report_foreign_records, parts.event_log, writer, self._follower.foreign),
+            jobs.runner(report_log_damage, writer, parts.master_registry, {}),
             jobs.runner(report_floods, writer, parts.flooding),
             jobs.runner(report_masters, writer, self._leadership_transfer().masters, {}),
             jobs.runner(unregister_removed_masters, writer, parts.master_registry, {}),
