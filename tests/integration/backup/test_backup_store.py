@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from host_agent.shell.images import nbd
 from vmpool.backup.file_restore.files import export_disks
+from vmpool.backup.jobs.pool_records import _boot_state
 from vmpool.backup.store import prune
 from vmpool.backup.store.description import DESCRIPTION, Backup, Disk, PassedBootTest
 from vmpool.backup.store.directory import Store
@@ -26,6 +27,7 @@ from vmpool.backup.store.images import (
     commit_to_backing,
     set_backing_image,
 )
+from vmpool.cli.backup.maintenance import backup_row
 from vmpool.client.errors import ClientError, NotFound, OperationError
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-img") is None, reason="there is no qemu-img")
@@ -111,6 +113,17 @@ def test_a_vm_that_never_boots_keeps_no_other_from_being_checked(store: Store) -
         store.write_description(backup)
     shutil.rmtree(store.directory / VM)
     assert store.untested_backups() == [new, longest, broken]
+
+
+def test_a_failed_boot_test_overrides_an_earlier_passed_one(store: Store) -> None:
+    proof = PassedBootTest(at=datetime(2026, 12, 21, tzinfo=UTC), sign="")
+    backup = replace(add(store, 0), proof=proof, failed=datetime(2026, 12, 22, tzinfo=UTC))
+    store.write_description(backup)
+
+    row = backup_row(store, backup)
+    assert (row["booted"], bool(row["failed"])) == ("", True)
+    assert [_boot_state(item) for item in store.listing().items] == ["failed"]
+    assert store.untested_backups() == [backup]
 
 
 def test_the_directory_is_self_contained_and_can_be_moved(store: Store) -> None:

@@ -173,11 +173,8 @@ class PoolRecords:
 
 
 def _boot_state(item: Item) -> str:
-    """Return an item's `BackupState` value: booted, failed or not yet tested.
-
-    A passed boot test takes precedence over a later failed one.
-    """
-    if item.backup and item.backup.proof:
+    """Return an item's `BackupState` value: the result of its latest boot test, if any."""
+    if item.backup and item.backup.passed_test:
         return BackupState.BOOTED.value
     return (
         BackupState.FAILED if item.backup and item.backup.failed else BackupState.UNPROVEN

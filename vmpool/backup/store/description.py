@@ -67,7 +67,7 @@ class Backup(Struct, frozen=True, kw_only=True):
             uses it to determine the backup's day.
         pool: The UUID of the VM's pool.
         vtpm: The base64-encoded state of the VM's TPM, or None if the VM had no TPM.
-        proof: The last boot test that passed, if any.
+        proof: The last boot test that passed, if any. Use `passed_test` for the current result.
         failed: The time of the last failed boot test, unless a later test passed.
     """
 
@@ -94,6 +94,11 @@ class Backup(Struct, frozen=True, kw_only=True):
             if not is_safe_name(name):
                 raise ValueError(f"{name[:100]!r} is not a valid name for a VM, backup or disk")
         _parse_backup_name(self.made)
+
+    @property
+    def passed_test(self) -> PassedBootTest | None:
+        """The latest boot test if it passed; None if it failed or the backup was never tested."""
+        return None if self.failed else self.proof
 
     @property
     def has_checksums(self) -> bool:
@@ -158,7 +163,7 @@ def describe_backup(
 
 
 def select_untested(backups: Iterable[Backup]) -> list[Backup]:
-    """Return each VM's latest backup, unless that backup has passed a boot test.
+    """Return each VM's latest backup, unless that backup passed its latest boot test.
 
     `backups` must list each VM's oldest backup first. The result starts with the VMs that were
     never tested, followed by the VMs whose last test was longest ago.
@@ -167,9 +172,9 @@ def select_untested(backups: Iterable[Backup]) -> list[Backup]:
     tested_at: dict[str, datetime] = {}
     for backup in backups:
         last[backup.vm] = backup
-        test_time = backup.proof.at if backup.proof else backup.failed
+        test_time = backup.passed_test.at if backup.passed_test else backup.failed
         if test_time is not None:
             tested_at[backup.vm] = max(test_time, tested_at.get(backup.vm, test_time))
-    untested = [backup for backup in last.values() if backup.proof is None]
+    untested = [backup for backup in last.values() if backup.passed_test is None]
     never = datetime.min.replace(tzinfo=UTC)
     return sorted(untested, key=lambda backup: tested_at.get(backup.vm, never))

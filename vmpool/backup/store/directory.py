@@ -408,7 +408,7 @@ class Store:
         return self.listing(vm).backups
 
     def untested_backups(self) -> list[Backup]:
-        """Return each VM's latest backup, unless that backup has passed a boot test.
+        """Return each VM's latest backup, unless that backup passed its latest boot test.
 
         VMs that were never tested come first, followed by the VMs whose last test was longest ago.
         """

@@ -398,7 +398,7 @@ class Bucket:
         return self.listing(vm).backups
 
     def untested_backups(self) -> list[Backup]:
-        """Return each VM's latest backup, unless that backup has passed a boot test.
+        """Return each VM's latest backup, unless that backup passed its latest boot test.
 
         VMs that were never tested come first, followed by the VMs whose last test was longest ago.
         """
@@ -483,7 +483,7 @@ class Bucket:
 
         That snapshot contains the local staging `store` without its images.
         """
-        times = {"booted": backup.proof and backup.proof.at, "failed": backup.failed}
+        times = {"booted": backup.passed_test and backup.passed_test.at, "failed": backup.failed}
         values = {
             key: f"{test_time:{RESTORE_POINT_FORMAT}}"
             for key, test_time in times.items()

@@ -85,7 +85,7 @@ class BackupTarget(Protocol):
         ...
 
     def untested_backups(self) -> list[Backup]:
-        """Return each VM's latest backup, unless that backup has passed a boot test."""
+        """Return each VM's latest backup, unless that backup passed its latest boot test."""
         ...
 
     def location_of(self, backup: Backup) -> str:
