@@ -20,6 +20,19 @@ def options_of(context: typer.Context) -> GlobalOptions:
     return options if isinstance(options, GlobalOptions) else GlobalOptions()
 
 
+def given_options(context: typer.Context) -> list[str]:
+    """Return the names of the parameters that are on the command line, such as `--limit`.
+
+    Parameters that come from an environment variable or a default are omitted.
+    """
+    return [
+        parameter.opts[0]
+        for parameter in context.command.params
+        if (source := context.get_parameter_source(parameter.name or ""))
+        and source.name == "COMMANDLINE"
+    ]
+
+
 @contextmanager
 def pool_session(context: typer.Context) -> Iterator[PoolClient]:
     """Yield a client that is logged in to the pool that the global options select."""

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 import typer
@@ -41,6 +41,7 @@ from vmpool.cli.backup.options import (
     MadeAlias,
     RestorePointOption,
     ToOption,
+    reject_unused_options,
 )
 from vmpool.cli.backup.pool_backups import (
     OnlyTags,
@@ -58,7 +59,7 @@ from vmpool.cli.disks.vdi import SrOption
 from vmpool.client.alerts import BACKUP_NOT_VERIFIED, BACKUPS_COPIED, AlertingBatch, create_alert
 from vmpool.client.errors import UsageError, interruptible
 from vmpool.client.lookup import find
-from vmpool.client.options import JsonFlag, pool_session
+from vmpool.client.options import JsonFlag, given_options, pool_session
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.output.sizes import format_size, parse_deadline
 from vmpool.client.pool_client import PoolClient
@@ -72,6 +73,12 @@ app = typer.Typer(
 )
 app.command()(schedule)
 app.command("list")(maintenance.list_backups)
+
+# The options of `verify` that the pool's own boot tests do not have.
+BOOT_TEST_OPTIONS: Final = (
+    *("--restore-point", "--made", "--limit", "--at-most"),
+    *("--expect", "--port", "--timeout"),
+)
 
 NetworkOption = Annotated[
     str,
@@ -151,11 +158,14 @@ def run(
     """
     if vm and tag:
         raise UsageError("--vm cannot be combined with --tag")
+    reject_unused_options(context, to, "--new", "--copy-to", flag="--to")
     terminal, rows = Terminal(is_json=as_json), list[dict[str, Any]]()
     if to is None:
         with pool_session(context) as client:
             run_in_pool(client, terminal, vm or [], tag or [], schedule_name)
         return
+    if copy_to and not isinstance(to, Store):
+        _reject_copy(context, terminal, to)
     with pool_session(context) as client, interruptible("earlier backups are not affected"):
         batch = AlertingBatch(client, terminal, BACKUP_FAILED)
         with batch.item():
@@ -171,6 +181,17 @@ def run(
                     create_alert(client, BACKUPS_COPIED, f"{to.name} was copied to {copy_to}.")
     terminal.print_json({"backups": rows, "failed": batch.failed})
     batch.finish("not backed up")
+
+
+def _reject_copy(context: typer.Context, terminal: Terminal, target: BackupTarget) -> None:
+    """Raise a `UsageError` for --copy-to with a target that is not a directory.
+
+    The option's environment variable only causes a warning, so that nightly backups keep running.
+    """
+    reason = f"only a directory can be copied, and {target.name} is not a directory"
+    if "--copy-to" in given_options(context):
+        raise UsageError(f"--copy-to cannot be used: {reason}. Omit it, or use --to DIR.")
+    terminal.print_note(f"{COPY_REPOSITORY_VARIABLE} is ignored: {reason}.", "yellow")
 
 
 def _report_skipped(client: PoolClient, terminal: Terminal, target: BackupTarget) -> None:
@@ -229,6 +250,7 @@ def restore_vm(
     If the original VM no longer exists, the restored VM takes over its identity.
     """
     terminal, restore_point = Terminal(is_json=as_json), restore_point or made
+    reject_unused_options(context, source)
     if source is None:
         with pool_session(context) as client:
             options = {"made": restore_point, "name": name, "sr": sr, "network": network}
@@ -358,6 +380,7 @@ def read_files(
     from vmpool.backup.file_restore.files import backup_id, extract, list_files
     from vmpool.backup.file_restore.helper_vms import close_helper_vms
 
+    reject_unused_options(context, source, "--close")
     if source is None:
         with pool_session(context) as client:
             ref, chosen = select_in_pool(client, vm, schedule_name, restore_point)
@@ -411,14 +434,17 @@ def verify(
 ) -> None:
     """Test backups by booting temporary VMs from them in an isolated network.
 
-    --restore-point, --limit, --expect, --port and --timeout apply only with --from. Otherwise, the
-    pool tests the latest backups.
+    --restore-point, --limit, --expect, --port and --timeout require --from. Without it, the pool
+    tests the latest backups.
     """
     terminal, restore_point = Terminal(is_json=as_json), restore_point or made
+    reject_unused_options(context, source, *BOOT_TEST_OPTIONS)
     if source is None:
         with pool_session(context) as client:
             verify_in_pool(client, terminal, vms or [], schedule_name)
         return
+    if restore_point and not vms:
+        raise UsageError("--restore-point requires a VM. Name the VMs whose backups to test.")
     passed, limit = list[dict[str, str]](), limit if at_most is None else at_most
     with pool_session(context) as client, interruptible("no test VM remains"):
         batch = AlertingBatch(client, terminal, BACKUP_NOT_VERIFIED)

@@ -30,6 +30,7 @@ from vmpool.cli.backup.options import (
     MadeAlias,
     PruneFromOption,
     RestorePointOption,
+    reject_unused_options,
 )
 from vmpool.cli.backup.pool_backups import (
     KeepDailyOption,
@@ -88,7 +89,7 @@ def list_backups(
 def backup_row(target: BackupTarget, backup: Backup) -> dict[str, Any]:
     """Return the JSON object that describes a backup. Sizes are in bytes.
 
-    "booted" and "failed" are the times of a passed and a failed boot test, or "" if there is none.
+    The time of the latest boot test is in "booted" if it passed, and in "failed" if it failed.
     "folder" is the backup's directory, or the target's name for S3.
     """
     return {
@@ -97,7 +98,7 @@ def backup_row(target: BackupTarget, backup: Backup) -> dict[str, Any]:
         "made": backup.made,
         "size": sum(disk.size for disk in backup.disks),
         "stored": target.bytes_used(backup),
-        "booted": format_time(backup.proof.at) if backup.proof else "",
+        "booted": format_time(backup.passed_test.at) if backup.passed_test else "",
         "failed": format_time(backup.failed) if backup.failed else "",
         "folder": str(target.path(backup)) if isinstance(target, Store) else target.name,
     }
@@ -114,10 +115,7 @@ def _item_row(target: BackupTarget, item: Item, point: RestorePoint, name: str) 
 
 
 def _boot_test_cell(row: dict[str, Any]) -> Text:
-    """Return a table cell with the result and time of a backup's boot test.
-
-    A passed test takes precedence over a failed one. With neither, the cell says "not tested".
-    """
+    """Return a table cell with the result and time of a backup's latest boot test, if any."""
     if row["booted"]:
         return Text(f"passed {row['booted']}", style="green")
     return (
@@ -185,6 +183,7 @@ def _set_pin(
         verb: "pin" or "unpin".
     """
     terminal = Terminal()
+    reject_unused_options(context, source)
     if source is None:
         with pool_session(context) as client:
             ref, chosen = select_in_pool(client, vm, schedule_name, made)
@@ -228,6 +227,7 @@ def delete(
             confirm(f"{warning}: {abbreviate(names)}.", is_confirmed=yes)
         return names
 
+    reject_unused_options(context, source)
     if source is None:
         with pool_session(context) as client:
             names = delete_in_pool(client, vm, schedule_name, choose)
@@ -267,6 +267,7 @@ def scrub(
     The exit status is 1 if a backup is damaged.
     """
     terminal = Terminal()
+    reject_unused_options(context, source, "--mbit")
     if source is None:
         with pool_session(context) as client:
             scrub_in_pool(client, terminal, vms or [], schedule_name)

@@ -5,6 +5,8 @@ from typing import Annotated, Final
 import typer
 
 from vmpool.backup.targets.target import BackupTarget, resolve_target
+from vmpool.client.errors import UsageError
+from vmpool.client.options import given_options
 
 TARGET_VARIABLE: Final = "VMPOOL_BACKUPS"
 TARGET_METAVAR: Final = "DIR|S3_URL"
@@ -52,3 +54,26 @@ RestorePointOption = Annotated[
         "Default: the latest backup.",
     ),
 ]
+
+
+def reject_unused_options(
+    context: typer.Context, store: BackupTarget | None, *store_only: str, flag: str = "--from"
+) -> None:
+    """Raise a `UsageError` if an option on the command line would have no effect.
+
+    Args:
+        store: The backup store that the option `flag` selects, or None if the pool does the work.
+            --schedule has no effect with a store.
+        store_only: The options that have no effect without a store.
+    """
+    given = given_options(context)
+    if store is not None and "--schedule" in given:
+        raise UsageError(
+            f"--schedule cannot be combined with {flag} or {TARGET_VARIABLE}, because a schedule "
+            "has its own backup store. Use only one of them."
+        )
+    if store is None and (unused := ", ".join(x for x in given if x in store_only)):
+        raise UsageError(
+            f"{unused} cannot be used without {flag}, because the pool then does the work with "
+            f"its own settings. Add {flag}, or omit {unused}."
+        )

@@ -158,6 +158,15 @@ def _is_raw(source: InputFile) -> bool:
         return False
 
 
+def assert_image_fits(name: str, image_size: int, disk_size: int) -> None:
+    """Raise an `OperationError` if the disk is too small. Sizes are in bytes; 0 always fits."""
+    if 0 < disk_size < image_size:
+        raise OperationError(
+            f"{name} has a size of {format_size(image_size)}, and the disk cannot be smaller than "
+            "the image"
+        )
+
+
 def import_disk(
     client: PoolClient,
     terminal: Terminal,
@@ -180,11 +189,7 @@ def import_disk(
         OperationError: `size` is smaller than the image.
     """
     image_size = image.header.virtual_size
-    if 0 < size < image_size:
-        raise OperationError(
-            f"{image.input.name} has a size of {format_size(image_size)}, and the disk cannot be "
-            "smaller than the image"
-        )
+    assert_image_fits(image.input.name, image_size, size)
     with provisional_disk(
         client, name, size or image_size, sr=sr, other_config=other_config
     ) as vdi:

@@ -15,7 +15,7 @@ from vmpool.cli.sim.results import ResultReporter
 from vmpool.cli.sim.scenario import play_scenarios
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.exit_codes import EXIT_REFUSED
-from vmpool.client.options import JsonFlag
+from vmpool.client.options import JsonFlag, given_options
 from vmpool.client.output.render import Terminal
 
 if TYPE_CHECKING:
@@ -185,18 +185,13 @@ def reject_conflicting_options(context: typer.Context) -> None:
     The conflicts are --scenario with any option outside `SCENARIO_OPTIONS`, --from-log with
     --hosts, and --only with --seeds. Only options on the command line count.
     """
-    given = [
-        name
-        for name in context.params
-        if (source := context.get_parameter_source(name)) and source.name == "COMMANDLINE"
-    ]
-    others = [x.opts[0] for x in context.command.params if x.name in given]
-    others = [x for x in others if x not in SCENARIO_OPTIONS]
-    if "scenario" in given and others:
+    given = given_options(context)
+    others = [x for x in given if x not in SCENARIO_OPTIONS]
+    if "--scenario" in given and others:
         raise UsageError(f"--scenario cannot be combined with {', '.join(others)}")
-    if "from_log" in given and "hosts" in given:
+    if "--from-log" in given and "--hosts" in given:
         raise UsageError("--hosts cannot be combined with --from-log, which has its own hosts")
-    if "only" in given and "seeds" in given:
+    if "--only" in given and "--seeds" in given:
         raise UsageError("--only needs a single seed: omit --seeds")
 
 

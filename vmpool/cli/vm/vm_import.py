@@ -20,6 +20,7 @@ from vmpool.cli.disks.cloud_init import (
 )
 from vmpool.cli.disks.cloud_init import cloud_init as read_cloud_init
 from vmpool.cli.disks.contents import (
+    assert_image_fits,
     attach,
     identify_disk_file,
     import_disk,
@@ -30,7 +31,7 @@ from vmpool.cli.disks.ovf_import import import_package
 from vmpool.cli.disks.ovf_package import is_ovf_descriptor, open_package
 from vmpool.cli.disks.url_import import import_url, is_url, url_file_name
 from vmpool.cli.disks.vdi import SizeOption, SrOption
-from vmpool.client.errors import UsageError, undo_on_error
+from vmpool.client.errors import OperationError, UsageError, undo_on_error
 from vmpool.client.input_file import InputFile, decompressed_head, open_input
 from vmpool.client.interfaces import create_vifs, networks_for
 from vmpool.client.lookup import find
@@ -39,6 +40,7 @@ from vmpool.client.options import (
     JsonFlag,
     NetworksOption,
     SecureBootFlag,
+    given_options,
     pool_session,
 )
 from vmpool.client.output.render import Terminal
@@ -49,6 +51,16 @@ from vmpool.client.vm_record import vm_record
 
 MEMORY_DEFAULT: Final = 1 << 30
 XVA, OVF = "xva", "ovf"
+# The pool imports exported VMs from a URL unchanged, so these options need a disk image there.
+_IMAGE_OPTIONS: Final = (
+    "--memory",
+    "--vcpus",
+    "--firmware",
+    "--secure-boot",
+    "--size",
+    "--network",
+)
+_EXPORT_SUFFIXES: Final = frozenset({".ova", ".ovf", ".xva"})
 _EMULATED_HINT: Final = (
     "{names}: using SATA disks and e1000 NICs, for which Windows has drivers. For better "
     "performance, install the virtio drivers in the guest, then set platform:disk_type and "
@@ -160,6 +172,7 @@ def import_vm(
     with ExitStack() as stack:
         source = None if is_url(file) else stack.enter_context(open_input(file))
         kind = detect_export_format(source) if source else ""
+        _check_url_options(file, given_options(context))
         hardware_options = memory or vcpus or firmware or secure_boot
         _check_options(
             kind, disk_options=size or network, hardware_options=hardware_options, only=only
@@ -180,10 +193,41 @@ def import_vm(
             for vm in vms:
                 create_vifs(client, vm, () if kind else networks)
                 add_seed_disk(client, terminal, vm, settings)
-            if kind:
-                _print_driver_hints(client, terminal, vms)
-            for vm in vms:
-                show_new_vm(client, terminal, vm)
+            _show_vms(client, terminal, vms, is_export=bool(kind))
+    if source is None and kind:
+        _fail_on_unapplied_options(given_options(context), vm_count=len(vms))
+
+
+def _show_vms(client: PoolClient, terminal: Terminal, vms: list[str], *, is_export: bool) -> None:
+    if is_export:
+        _print_driver_hints(client, terminal, vms)
+    for vm in vms:
+        show_new_vm(client, terminal, vm)
+
+
+def _check_url_options(file: str, given: list[str]) -> None:
+    """Raise a `UsageError` if `file` is a URL, and its name shows that an option cannot apply."""
+    if not is_url(file):
+        return
+    name = url_file_name(file)
+    is_export = not _EXPORT_SUFFIXES.isdisjoint(PurePath(name.lower()).suffixes[-2:])
+    if unusable := [x for x in given if x == "--only" or (is_export and x in _IMAGE_OPTIONS)]:
+        raise UsageError(
+            f"{', '.join(unusable)} cannot be used for {name}, because the pool imports exported "
+            "VMs from a URL unchanged. Change the VMs after the import, or download the file first."
+        )
+
+
+def _fail_on_unapplied_options(given: list[str], *, vm_count: int) -> None:
+    """Raise an `OperationError` if an option was not applied to exported VMs from a URL.
+
+    The VMs are kept, so that the download need not be repeated.
+    """
+    if unapplied := [x for x in given if x in _IMAGE_OPTIONS or (x == "--name" and vm_count > 1)]:
+        raise OperationError(
+            f"the import has finished without {', '.join(unapplied)}, because the URL contains "
+            "exported VMs instead of a disk image. Change the VMs with `vmpool vm set`."
+        )
 
 
 def _capacity(text: str) -> int:
@@ -261,8 +305,8 @@ def _import_from_url(
 ) -> tuple[list[str], str]:
     """Make the pool import the file at a URL, and create a VM for it if it is a disk image.
 
-    The disk is named after the VM, and enlarged if --size exceeds its size. For exported VMs, the
-    hardware and size options are ignored, and --name applies only if there is a single VM.
+    The disk is named after the VM, and enlarged if --size exceeds its size. Exported VMs are not
+    changed, except that --name renames a single VM. The caller reports the other options.
 
     Returns:
         The references of the new VMs, and "" for a disk image or OVF for exported VMs of any
@@ -274,19 +318,23 @@ def _import_from_url(
             client.call("VM.set_name_label", ref, options.name)
         return [ref, *others], OVF
     record = options.record(name=PurePath(url_file_name(url)).stem, memory=0, vcpus=1)
-    client.call("VDI.set_name_label", ref, f"{record['name_label']} disk")
-    if options.size > int(client.call("VDI.get_virtual_size", ref)):
-        run_command_task(
-            client, terminal, "VDI.resize", ref, options.size, label="Resizing the disk"
-        )
+    with undo_on_error(client.call, "VDI.destroy", ref):
+        client.call("VDI.set_name_label", ref, f"{record['name_label']} disk")
+        image_size = int(client.call("VDI.get_virtual_size", ref))
+        assert_image_fits(url_file_name(url), image_size, options.size)
+        if options.size > image_size:
+            run_command_task(
+                client, terminal, "VDI.resize", ref, options.size, label="Resizing the disk"
+            )
     return _create_vm_with_disk(client, record, ref), ""
 
 
 def _create_vm_with_disk(client: PoolClient, record: dict[str, Any], vdi: str) -> list[str]:
-    """Create a VM with this disk, and return [reference]. Destroy the disk if VM.create fails."""
+    """Create a VM with this disk, and return [reference]. On failure, destroy both."""
     with undo_on_error(client.call, "VDI.destroy", vdi):
         vm = str(client.call("VM.create", record))
-    attach(client, vm, vdi)
+        with undo_on_error(client.call, "VM.destroy", vm):
+            attach(client, vm, vdi)
     return [vm]
 
 

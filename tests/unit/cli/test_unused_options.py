@@ -1,0 +1,101 @@
+"""An option that would have no effect is refused or reported, instead of being ignored."""
+
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import typer
+from typer.testing import CliRunner
+
+from vmpool.cli.backup.command import app as backup_app
+from vmpool.cli.vm import vm_import
+from vmpool.client.errors import ApiError, OperationError, UsageError
+
+
+def error_of(app: typer.Typer, line: str) -> BaseException | None:
+    return CliRunner().invoke(app, line.split()).exception
+
+
+def import_error(line: str) -> BaseException | None:
+    app = typer.Typer()
+    app.command()(vm_import.import_vm)
+    return error_of(app, f"https://example.com/{line}")
+
+
+@pytest.mark.parametrize(
+    ("command", "option"),
+    [
+        ("run", "--new"),
+        ("run", "--copy-to elsewhere"),
+        ("run --to s3://bucket/path", "--copy-to elsewhere"),
+        ("run --to .", "--schedule offsite"),
+        ("verify web", "--restore-point 2026"),
+        ("verify --from .", "--restore-point 2026"),
+        ("verify", "--limit 1"),
+        ("verify", "--expect login"),
+        ("verify", "--port 22"),
+        ("verify", "--timeout 600"),
+        ("files web", "--close"),
+        ("scrub", "--mbit 1"),
+        *(
+            (f"{command} web --from .", "--schedule offsite")
+            for command in ("restore", "files", "verify", "scrub", "pin", "unpin")
+        ),
+        ("delete web --restore-point 2026 --from .", "--schedule offsite"),
+    ],
+)
+def test_a_backup_command_refuses_an_option_without_effect(
+    command: str, option: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RESTIC_PASSWORD", "secret")
+    error = error_of(backup_app, f"{command} {option}")
+    assert isinstance(error, UsageError)
+    assert str(error).startswith(option.split(maxsplit=1)[0])
+
+
+@pytest.mark.parametrize("name", ["web.ova", "web.XVA.zst?signature=1"])
+@pytest.mark.parametrize("option", ["--memory 2GiB", "--secure-boot", "--network lan", "--only a"])
+def test_an_option_for_exported_vms_is_refused_before_the_download(name: str, option: str) -> None:
+    error = import_error(f"{name} {option}")
+    assert isinstance(error, UsageError)
+    assert str(error).startswith(f"{option.split(maxsplit=1)[0]} cannot be used for web.")
+
+
+@pytest.fixture
+def client(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """A client whose pool imports every URL as the object "imported"."""
+    client = Mock()
+    monkeypatch.setattr(vm_import, "pool_session", lambda _: nullcontext(client))
+    monkeypatch.setattr(vm_import, "import_url", lambda *_: ["imported"])
+    for name in ("networks_for", "create_vifs", "show_new_vm", "_print_driver_hints"):
+        monkeypatch.setattr(vm_import, name, Mock())
+    return client
+
+
+def test_an_option_is_reported_if_a_url_turns_out_to_contain_exported_vms(client: Mock) -> None:
+    client.call.return_value = ["imported"]  # The result of VM.get_all.
+    assert import_error("download --name web") is None
+    error = import_error("download --name web --vcpus 2")
+    assert isinstance(error, OperationError)
+    assert "has finished without --vcpus," in str(error)
+
+
+def test_an_import_whose_disk_cannot_be_attached_leaves_nothing_behind(client: Mock) -> None:
+    def respond(method: str, *_: object) -> Any:
+        if method == "VBD.create":
+            raise ApiError(["OPERATION_NOT_ALLOWED", "refused"])
+        return {"VM.get_all": [], "VM.create": "vm"}.get(method, "0")
+
+    client.call.side_effect = respond
+    assert isinstance(import_error("web.qcow2 --vcpus 2"), ApiError)
+    last_calls = [call.args for call in client.call.call_args_list[-2:]]
+    assert last_calls == [("VM.destroy", "vm"), ("VDI.destroy", "imported")]
+
+
+def test_a_size_below_that_of_a_downloaded_image_is_refused(client: Mock) -> None:
+    client.call.side_effect = lambda method, *_: [] if method == "VM.get_all" else str(2 << 30)
+    assert "cannot be smaller" in str(import_error("web.qcow2 --size 1GiB"))
+    client.call.assert_called_with("VDI.destroy", "imported")
