@@ -120,16 +120,18 @@ class NbdServer:
 
         Raises:
             ServerBusy: The owner's quota is exhausted.
-            OSError: The port is in use.
+            OSError: The port is in use. No export is created.
         """
         self._enforce_quota(owner)
+        is_first = not self._open_port
+        if is_first:
+            self._open_port = self._listener.listen(self._listen, self._port, self._accept)
         name = secrets.token_hex(32)
         now = asyncio.get_running_loop().time()
         self._exports[name] = _Export(
             name, find, layers, session, now + EXPORT_TTL_S, owner, now + EXPORT_TTL_S
         )
-        if not self._open_port:
-            self._open_port = self._listener.listen(self._listen, self._port, self._accept)
+        if is_first:
             self.expire_exports()
         return self._open_port, name
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import socket
 import subprocess
 from contextlib import closing
 from dataclasses import replace
@@ -142,3 +143,15 @@ async def test_a_user_at_the_quota_loses_only_an_own_idle_export(
         await server.export(find, "two", owner="eve")
         assert "not available" in await read(port, first, tmp_path / "copy")
         assert await read(port, others, tmp_path / "copy") == ""
+
+
+async def test_an_export_that_cannot_listen_does_not_count_against_the_quota(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(nbd_server, "NBD_EXPORTS", replace(NBD_EXPORTS, per_user_max=1))
+    find = partial(found, image(tmp_path))
+    with socket.create_server(("127.0.0.1", 0)) as occupant:
+        server = NbdServer(listen="127.0.0.1", port=occupant.getsockname()[1], tls=lambda: None)
+        for _ in range(2):
+            with pytest.raises(OSError, match="in use"):
+                await server.export(find, "one", owner="eve")
