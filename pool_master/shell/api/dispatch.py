@@ -73,6 +73,18 @@ TASK_RECHECK_INTERVAL_S: Final = 30.0
 # A host learns of a change with its next lease renewal, and confirms it with the following one.
 HOSTS_INFORMED_TIMEOUT_S: Final = 5.0
 ASYNC_PREFIX: Final = "Async."
+# The methods of kind SHELL that would fail, or take effect twice, if a retry were executed.
+NON_IDEMPOTENT_SHELL_METHODS: Final = (
+    "host.restart_agent",
+    "pool.create_join_token",
+    "pool.enable_external_auth",
+    "pool.send_test_alert",
+    "session.begin_totp_enrolment",
+    "session.change_password",
+    "session.confirm_totp_enrolment",
+    "session.disable_totp",
+    "subject.create_token",
+)
 # A user who has reached the quota needs this method to end waiting calls. It never waits itself.
 _QUOTA_EXEMPT_METHODS: Final = ("session.logout",)
 
@@ -160,14 +172,16 @@ class Api:
         return None if session is None else session.quota_owner
 
     def may_change_state(self, method: str) -> bool:
-        """Return whether the method is a command, an operation or an `Async.` call.
+        """Return whether a retry of the method must be deduplicated.
 
-        An `Async.` query counts as a change because it creates a task. A synchronous call of kind
-        SHELL does not count, even if it writes events. The result is False for an unknown method.
+        That is the case for commands, operations, NON_IDEMPOTENT_SHELL_METHODS, and all `Async.`
+        calls, which create a task. The result is False for an unknown method.
         """
-        definition = method_table().get(self._canonical_name(method))
+        name = self._canonical_name(method)
+        definition = method_table().get(name)
         return definition is not None and (
             method.startswith(ASYNC_PREFIX)
+            or name in NON_IDEMPOTENT_SHELL_METHODS
             or definition[1].kind in {MethodKind.COMMAND, MethodKind.OPERATION}
         )
 

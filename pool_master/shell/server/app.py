@@ -91,7 +91,7 @@ class ApiPort(Protocol):
     def may_change_state(self, method: str) -> bool:
         """Return whether a retry of this method must be deduplicated.
 
-        That is the case for commands, operations and `Async.` calls.
+        That is the case for commands, operations, `Async.` calls and some methods of kind SHELL.
         """
         ...
 

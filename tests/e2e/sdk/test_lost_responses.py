@@ -11,11 +11,15 @@ from urllib.parse import urlsplit
 import pytest
 import XenAPI
 
+from pool_master.core.api.classes import method_table
+from pool_master.core.schema.datamodel import MethodKind
+from pool_master.shell.api.dispatch import NON_IDEMPOTENT_SHELL_METHODS
+from shared.xenapi.refs import role_ref
 from tests.e2e.sdk.test_sdk_storage import a_disk, an_sr, plugged
 from tests.support.pool import RunningPool
 from tests.support.vms import vm_record
 
-MAKING = (b".create<", b".clone<", b".snapshot<")
+MAKING = (b".create<", b".clone<", b".snapshot<", b".create_token<")
 
 
 class Cuts:
@@ -124,3 +128,24 @@ def test_a_call_whose_response_was_lost_creates_its_object_once(
         for pbd in xenapi.SR.get_PBDs(sr):
             xenapi.PBD.unplug(pbd)
         xenapi.SR.destroy(sr)
+
+
+def test_a_token_whose_response_was_lost_is_returned_to_the_retry(
+    simulated_pool: RunningPool,
+) -> None:
+    cuts = Cuts(is_answered=True)
+    with (
+        cutting_proxy(simulated_pool.server, cuts) as proxy,
+        session_through(proxy, simulated_pool) as xenapi,
+    ):
+        before = set(xenapi.subject.get_all())
+        token = xenapi.subject.create_token("cut", role_ref("read-only"), "29991231T00:00:00Z", [])
+        (subject,) = set(xenapi.subject.get_all()) - before
+        assert cuts.bodies
+        assert xenapi.subject.get_uuid(subject).replace("-", "") in token
+        xenapi.subject.destroy(subject)
+
+
+def test_the_deduplicated_shell_methods_exist() -> None:
+    kinds = {method_table()[name][1].kind for name in NON_IDEMPOTENT_SHELL_METHODS}
+    assert kinds == {MethodKind.SHELL}
