@@ -196,6 +196,7 @@ async def test_a_guest_that_powers_off_is_reported_and_leaves_its_definition(kin
         assert (seen.vm_uuid, seen.incarnation, seen.domid) == (guest.vm_uuid, 7, -1)
         assert seen.ended is DomainChange.POWERED_OFF
         assert await hypervisor.inventory() == (seen,)
+        assert await hypervisor.migration_status(guest.vm_uuid, 7) == "not_here"
         await hypervisor.destroy(guest.vm_uuid, 7)
         assert await hypervisor.inventory() == ()
 

@@ -4,6 +4,7 @@ VMPOOL_SIM_SEEDS=N runs N seeds instead of 6 (`make nightly`: 200). VMPOOL_SIM_S
 S, and VMPOOL_SIM_FIRST=S starts at seed S. VMPOOL_SIM_LOG=1 shows the service logs.
 """
 
+import inspect
 import os
 from functools import cache
 from pathlib import Path
@@ -11,9 +12,11 @@ from typing import Final
 
 import pytest
 
+from host_agent.shell.simulated import storage
 from tests.support.parallel import background_processes
 from vmpool.simulator.checks.coverage import Situation
-from vmpool.simulator.faults.draw import draw_faults
+from vmpool.simulator.faults.draw import STORAGE_POINTS, TRANSFER_POINTS, draw_faults
+from vmpool.simulator.memory import images
 from vmpool.simulator.runs.campaign import Summary
 from vmpool.simulator.runs.simulation import simulate
 from vmpool.simulator.world.config import (
@@ -96,6 +99,13 @@ def test_every_fault_kind_is_drawn(kind: str) -> None:
     others = SimulationConfig(kinds=tuple(other for other in named if other != kind))
     seeds, every = range(1, ENOUGH), SimulationConfig(kinds=named)
     assert any(draw_faults(seed, every) != draw_faults(seed, others) for seed in seeds)
+
+
+def test_every_drawn_storage_fault_point_exists() -> None:
+    source = inspect.getsource(storage) + inspect.getsource(images)
+    for point in (*STORAGE_POINTS, *TRANSFER_POINTS):
+        if (name := point.removeprefix("storage.")) != point:
+            assert f'_simulate_call("{name}")' in source or f'_access("{point}")' in source, point
 
 
 def test_pool_of_five_hosts_has_enough_time_to_become_live() -> None:

@@ -532,12 +532,14 @@ class SimulatedHypervisor:
     async def migration_status(self, vm_uuid: str, incarnation: int) -> MigrationStatus:
         """Return whether the incarnation is here, leaving, or paused by a failed hand-over.
 
-        The result is NOT_HERE if the domain is missing, still incoming or of another incarnation. A
-        stopped domain counts as HERE.
+        The result is NOT_HERE if the domain is missing, stopped, still incoming or of another
+        incarnation.
         """
         await self._simulate_call("migration_status")
         domain = self._fabric.get(self._host, vm_uuid)
-        if domain is None or domain.comes_from or domain.config.incarnation != incarnation:
+        if domain is None or domain.config.incarnation != incarnation:
+            return MigrationStatus.NOT_HERE
+        if domain.domid < 0 or domain.comes_from:
             return MigrationStatus.NOT_HERE
         if domain.is_undecided:
             return MigrationStatus.UNDECIDED

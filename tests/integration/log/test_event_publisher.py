@@ -85,6 +85,20 @@ async def test_every_event_is_published_once() -> None:
 
 
 @virtual
+@pytest.mark.parametrize("count", [0, 1, 1_000])
+async def test_the_simulated_broker_loses_only_the_requested_events(count: int) -> None:
+    async with stage() as leader:
+        await leader.happens(*a_pool())
+        await asyncio.sleep(1.0)
+        published = leader.heard()
+
+        leader.lose_last(count)
+
+        assert published
+        assert leader.heard() == published[: max(0, len(published) - count)]
+
+
+@virtual
 async def test_lost_events_are_republished_although_nothing_new_happens() -> None:
     async with stage() as leader:
         await leader.happens(pool_created())

@@ -118,7 +118,7 @@ STORAGE_POINTS: Final = (
 )
 TRANSFER_POINTS: Final = (
     *("storage.image_options", "storage.empty", "storage.read", *("storage.write",) * 4),
-    *("disk_job", "disk_job.answer", "storage.rebased"),
+    *("disk_job", "disk_job.answer", "storage.finish_merge"),
 )
 DISK_MOVES_SHARE: Final = 0.5
 TRANSFERS_SHARE: Final = 0.5

@@ -317,11 +317,10 @@ class MemoryBroker:
     def lose_last(self, name: str, count: int) -> None:
         """Drop a stream's last `count` messages, as a killed server does with unsynced data.
 
-        Their sequence numbers are used again, and their message IDs are forgotten. A `count` of 0
-        drops all messages.
+        Their sequence numbers are used again, and their message IDs are forgotten.
         """
         stream = self.streams[name]
-        lost = sorted(stream.messages)[-count:]
+        lost = sorted(stream.messages)[max(0, len(stream.messages) - count) :]
         for sequence in lost:
             del stream.messages[sequence]
         stream.last_sequence -= len(lost)
