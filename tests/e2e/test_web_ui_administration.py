@@ -153,26 +153,95 @@ def test_a_user_who_may_manage_vms_creates_one(
 def test_a_vm_fails_over_to_its_replica_on_another_host(
     page: Any, pool: RunningPool, xenapi: Any, make_vm: MakeVm, homes: dict[str, str]
 ) -> None:
-    (_, here), (there, _) = homes.items()
     vm = make_vm("spare")
-    attach(xenapi, vm, new_disk(xenapi, sr=here))
-    (host,) = xenapi.host.get_by_name_label(there)
     # Simulate a revert to an earlier replica, after which all snapshots of the VM are marked as
     # replicas.
     xenapi.VM.add_to_other_config(vm, REPLICATES, "earlier")
-    xenapi.VM.replicate(vm, host, "OpaqueRef:NULL", 0, 0)
-    until(lambda: xenapi.VM.get_replication(vm).get("moment"), what="the VM has a replica")
+    host = replicate(xenapi, vm, homes)
     page.get_by_role("link", name="spare").click()
     page.get_by_role("button", name="Fail over to replica").click()
     page.get_by_role("dialog").get_by_role("button", name="Fail over").click()
 
     until(lambda: xenapi.VM.get_resident_on(vm) == host, what="the VM runs on the replica's host")
     xenapi.VM.hard_shutdown(vm)
+    destroy_replicated(pool, xenapi, vm)
+
+
+def replicate(xenapi: Any, vm: str, homes: dict[str, str]) -> str:
+    """Give a VM a disk on one host and a replica on the other, and return the replica's host."""
+    (_, here), (there, _) = homes.items()
+    attach(xenapi, vm, new_disk(xenapi, sr=here))
+    (host,) = xenapi.host.get_by_name_label(there)
+    xenapi.VM.replicate(vm, host, "OpaqueRef:NULL", 0, 0)
+    until(lambda: xenapi.VM.get_replication(vm).get("moment"), what="the VM has a replica")
+    return str(host)
+
+
+def destroy_replicated(pool: RunningPool, xenapi: Any, vm: str) -> None:
     xenapi.VM.stop_replication(vm, True)
     until(lambda: not xenapi.VM.get_replication(vm), what="the replication has stopped")
     for snapshot in xenapi.VM.get_snapshots(vm):
         vmpool(pool, "vm", "destroy", xenapi.VM.get_uuid(snapshot), "--disks", "--yes")
-    vmpool(pool, "vm", "destroy", "spare", "--disks", "--yes")
+    vmpool(pool, "vm", "destroy", xenapi.VM.get_uuid(vm), "--disks", "--yes")
+
+
+def respond_to(page: Any, responses: dict[str, dict[str, Any]]) -> None:
+    """Answer these API methods instead of the pool, each with its `result` or `error`."""
+
+    def respond(route: Any) -> None:
+        call = route.request.post_data_json
+        if response := responses.get(call["method"]):
+            route.fulfill(json={"jsonrpc": "2.0", "id": call["id"], **response})
+        else:
+            route.continue_()
+
+    page.route("**/jsonrpc", respond)
+
+
+NO_HOSTS: Final = {"error": {"code": 1, "message": "NO_HOSTS_AVAILABLE", "data": []}}
+
+
+@pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
+def test_a_failed_start_after_a_failover_does_not_offer_an_older_replica(
+    page: Any, pool: RunningPool, xenapi: Any, make_vm: MakeVm, homes: dict[str, str]
+) -> None:
+    vm = make_vm("no memory")
+    replicate(xenapi, vm, homes)
+    second = xenapi.VM.snapshot(vm, "second replica")
+    xenapi.VM.add_to_other_config(second, REPLICATES, xenapi.VM.get_uuid(second))
+    succeeded = xenapi.Async.VM.get_possible_hosts(vm)
+    respond_to(page, {"Async.VM.fail_over": {"result": succeeded}, "Async.VM.start": NO_HOSTS})
+    page.get_by_role("link", name="no memory").click()
+    page.get_by_role("button", name="Fail over to replica").click()
+    with page.expect_request(lambda request: "Async.VM.start" in (request.post_data or "")):
+        page.get_by_role("dialog").get_by_role("button", name="Fail over").click()
+
+    page.get_by_text("Fail over no memory: ").wait_for()
+    destroy_replicated(pool, xenapi, vm)
+
+
+def test_the_copy_of_an_image_is_destroyed_if_it_cannot_be_attached(page: Any, xenapi: Any) -> None:
+    image = new_disk(xenapi, name="cloud image")
+    respond_to(page, {"Async.VBD.create": NO_HOSTS})
+    page.get_by_role("button", name="New VM").click()
+    page.get_by_label("Name", exact=True).fill("not attached")
+    page.get_by_label("Install from").select_option(image)
+    page.get_by_role("button", name="Create", exact=True).click()
+
+    page.get_by_text(re.compile("no host", re.IGNORECASE)).first.wait_for()
+    until(
+        lambda: xenapi.VDI.get_by_name_label("cloud image") == [image], what="the copy is destroyed"
+    )
+    xenapi.VDI.destroy(image)
+
+
+def test_the_shutdown_dialog_names_the_tiebreakers_that_stay_on(page: Any, xenapi: Any) -> None:
+    host = xenapi.host.get_uuid(xenapi.host.get_all()[0])
+    machines = {host: {"name": "big", "needed": ""}, str(uuid4()): {"name": "pi", "needed": ""}}
+    respond_to(page, {"pool.get_machines": {"result": machines}})
+    page.get_by_role("link", name="Pool", exact=True).click()
+    page.get_by_role("button", name="Shut down all machines").click()
+    page.get_by_role("dialog").get_by_text("run sudo poweroff on pi.").wait_for()
 
 
 def test_the_effect_on_vms_is_shown_before_all_machines_are_shut_down(

@@ -2,13 +2,13 @@
 
 import { useSignal } from "@preact/signals";
 import { pastRecords } from "../api/live";
-import type { Vm } from "../api/records";
+import type { Pool, Vm } from "../api/records";
 import { reportFailure, runTask, guardUnload } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
 import { AffectedVms } from "./affected-vms";
-import { pluralize, guests, hosts } from "./view";
+import { pluralize, guests, hosts, pool } from "./view";
 
 const runningVms = (): Vm[] => guests.value.filter((vm) => ["Running", "Paused"].includes(vm.power_state));
 
@@ -25,8 +25,14 @@ export function Shutdown() {
   );
 }
 
+/** Return the names of the machines that are not hosts. They have no agent, so the pool cannot shut them down. */
+async function fetchTiebreakers(): Promise<string[]> {
+  const machines = await call<Pool["machines"]>("pool.get_machines", pool.value!.ref);
+  return Object.entries(machines).filter(([uuid]) => !hosts.value.some((host) => host.uuid === uuid)).map(([, { name }]) => name);
+}
+
 async function confirmShutdown(onProgress: (progress: string) => void): Promise<void> {
-  const detail = <ShutdownPreview vms={runningVms()} />;
+  const detail = <ShutdownPreview vms={runningVms()} tiebreakers={await fetchTiebreakers()} />;
   if (await showDialog({ title: "Shut down all machines", detail, confirmLabel: "Shut down", isDestructive: true })) await guardUnload(shutDownAll(onProgress));
 }
 
@@ -47,8 +53,8 @@ async function shutDownAll(onProgress: (progress: string) => void): Promise<void
   for (const host of live) await call("Async.host.shutdown", host.ref);
 }
 
-/** Describes the effect of the shutdown on the VMs. */
-function ShutdownPreview({ vms }: { vms: Vm[] }) {
+/** Describes the effect of the shutdown on the VMs, and names the machines that stay on. */
+function ShutdownPreview({ vms, tiebreakers }: { vms: Vm[]; tiebreakers: string[] }) {
   return (
     <>
       <p>
@@ -57,6 +63,11 @@ function ShutdownPreview({ vms }: { vms: Vm[] }) {
           : `${pluralize(vms.length, "VM")} will be shut down first. If any VM fails to shut down, all machines stay on. After the machines are powered on again, these VMs must be started manually:`}
       </p>
       <AffectedVms vms={vms} />
+      {tiebreakers.length > 0 && (
+        <p class="attention">
+          The pool cannot shut down tiebreakers. After the hosts are off, run <code>sudo poweroff</code> on {tiebreakers.join(" and ")}.
+        </p>
+      )}
       <p>The machines cannot be powered on from the web UI.</p>
     </>
   );

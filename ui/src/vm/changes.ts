@@ -72,12 +72,13 @@ export async function createVm(desired: NewVm): Promise<Ref> {
 
 /**
  * Attach a copy of a disk image to a VM as its boot disk, name it after the VM, and grow it to the
- * requested size. Within one SR, the copy is a clone.
+ * requested size. Within one SR, the copy is a clone. If attaching fails, the copy is destroyed.
  */
 async function attachImageCopy(vm: Ref, { name, image, diskGib, sr }: NewVm): Promise<void> {
   const isSameSr = records.vdi.peek().get(image)?.SR === sr;
   const vdi = await (isSameSr ? runTask("VDI.clone", image, {}) : runTask("VDI.copy", image, sr, NULL_REF, NULL_REF));
-  await runTask("VBD.create", { ...device, VM: vm, VDI: vdi, type: "Disk", mode: "RW", bootable: true });
+  const vbd = { ...device, VM: vm, VDI: vdi, type: "Disk", mode: "RW", bootable: true };
+  await completeOrUndo(() => runTask("VDI.destroy", vdi), () => runTask("VBD.create", vbd));
   await call("VDI.set_name_label", vdi, `${name} disk`);
   const size = Math.round(diskGib * GIB);
   if (size > Number(await call("VDI.get_virtual_size", vdi))) await runTask("VDI.resize", vdi, size);

@@ -85,11 +85,13 @@ async function failOver(vm: Vm): Promise<void> {
     if (ref !== replicas[0]!.ref && !(await showDialog({ title: "Use older replica", detail, confirmLabel: "Fail over", isDestructive: true }))) return;
     try {
       await runTask("VM.fail_over", ref);
-      return await start(vm);
     } catch (error) {
       if (!(error instanceof ApiError && error.code === "NO_HOSTS_AVAILABLE")) throw error;
       lastError = error;
+      continue;
     }
+    // A start can also fail with NO_HOSTS_AVAILABLE, for example for lack of memory. An older replica would not help.
+    return start(vm);
   }
   throw lastError;
 }
