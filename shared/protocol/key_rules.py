@@ -10,6 +10,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from shared.protocol.ranges import HOST_CPU_RANGE, VCPUS_RANGE, Range
+from shared.xenapi.virtual_hardware import (
+    CURRENT_HARDWARE_VERSION,
+    FIRST_HARDWARE_VERSION,
+    HARDWARE_VERSION,
+)
 
 _INTEGER: Final = re.compile(r"-?[0-9]{1,30}")
 _CPU_LIST: Final = re.compile(r"[0-9]{1,4}(-[0-9]{1,4})?(,[0-9]{1,4}(-[0-9]{1,4})?){0,1023}")
@@ -59,6 +64,16 @@ def _check_cpu_list(text: str) -> tuple[str, str]:
 
 CPU_LIST: Final = KeyRule(f"CPU numbers from {HOST_CPU_RANGE}, such as 0-3,8", _check_cpu_list)
 
+
+def _check_hardware_version(text: str) -> tuple[str, str]:
+    if text in {FIRST_HARDWARE_VERSION, CURRENT_HARDWARE_VERSION}:
+        return text, ""
+    is_later = _INTEGER.fullmatch(text) and int(text) >= int(CURRENT_HARDWARE_VERSION)
+    return CURRENT_HARDWARE_VERSION if is_later else "", f"it takes {_HARDWARE_VERSIONS}"
+
+
+_HARDWARE_VERSIONS: Final = f"{FIRST_HARDWARE_VERSION} or {CURRENT_HARDWARE_VERSION}"
+
 VCPU_PARAMETERS: Final[KeyRules] = {
     "weight": integer_in(Range(0, 65_535)),
     "cap": integer_in(Range(0, 100 * VCPUS_RANGE.maximum, "percent of one CPU")),
@@ -66,6 +81,7 @@ VCPU_PARAMETERS: Final[KeyRules] = {
 }
 PLATFORM_NUMBERS: Final[KeyRules] = {
     "cores-per-socket": integer_in(Range(1, VCPUS_RANGE.maximum, "cores")),
+    HARDWARE_VERSION: KeyRule(_HARDWARE_VERSIONS, _check_hardware_version),
     "timeoffset": integer_in(Range(-999_999_999, 999_999_999, "seconds")),
     "videoram": integer_in(Range(1, 256, "MiB")),
 }

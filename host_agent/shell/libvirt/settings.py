@@ -33,6 +33,7 @@ from shared.protocol.migration_checks import MIGRATION_CHECKS
 from shared.protocol.storage import COALESCING, DiskConfig
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
 from shared.xenapi.errors import BootloaderFailed, VdiMissing, VmMigrateFailed
+from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_CAPABILITY
 
 # The directory for the guests' sockets under an embedded driver. libvirt's own directory is nested
 # too deeply, because a socket path is limited to 107 characters.
@@ -308,6 +309,7 @@ def build_host_description(
         capabilities=(
             "pause",
             COALESCING,
+            CURRENT_HARDWARE_CAPABILITY,
             *(("live-migration", "cross-pool-migration", MIGRATION_CHECKS) if migrate_uri else ()),
             *((*QEMU_CAPABILITIES, *hardware) if emulation.driver == "qemu" else ()),
             *(("internal-networks",) if can_create_bridges() else ()),

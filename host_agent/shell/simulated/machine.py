@@ -6,6 +6,7 @@ from typing import Final
 from host_agent.shell.networks.interfaces import MachineNetworks
 from shared.protocol.devices import HostNetwork
 from shared.protocol.usb import UsbDevice
+from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_CAPABILITY
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +58,7 @@ class SimulatedMachine:
         "uefi",
         "secure-boot",
         "internal-networks",
+        CURRENT_HARDWARE_CAPABILITY,
     )
     guests_have_agents: bool = False
     real_networks: MachineNetworks | None = None

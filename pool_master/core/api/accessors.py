@@ -14,6 +14,7 @@ from pool_master.core.api.field_roles import with_roles
 from pool_master.core.api.state_keys import with_state_key_guard, with_state_keys
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.hardware_version import with_preserved_keys
 from pool_master.core.rules.needs import validate_needs
 from pool_master.core.schema.datamodel import (
     STRING,
@@ -324,7 +325,10 @@ def _setters(model: ClassModel, field: Field) -> list[ApiMethod]:
         must_exist = field.type.kind is Kind.REF and field.name not in UNCHECKED_REF_FIELDS
         if must_exist and not is_null(request.value):
             _assert_exists(pool, field.type.name, request.value)
-        value = to_wire(_with_time_zones(pool, model, field, current, request.value), field.type)
+        value = _with_time_zones(pool, model, field, current, request.value)
+        if (model.name, field.name) == ("VM", "platform"):
+            value = with_preserved_keys(current, value)
+        value = to_wire(value, field.type)
         assert_storable(value, field.name)
         return [_field_set(request.self, value)]
 

@@ -17,6 +17,7 @@ from pool_master.core.log.schedule_events import VmssCreated
 from pool_master.core.log.subject_events import SubjectCreated
 from pool_master.core.log.usb_events import VusbCreated
 from pool_master.core.log.vm_group_events import VmGroupCreated
+from pool_master.core.rules.hardware_version import assert_hardware_version_unchanged
 from pool_master.core.rules.video_memory import assert_video_memory_unchanged
 from pool_master.core.schema.marshal import assert_size
 from pool_master.core.schema.sizes import (
@@ -31,7 +32,9 @@ from pool_master.core.state.task import Task
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import encode
 from shared.protocol.quotas import owner_of
+from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import ValueNotSupported
+from shared.xenapi.refs import VmRef
 
 # A field value up to this size, such as a name or a flag, is not checked. It replaces the previous
 # value, and so adds almost nothing.
@@ -58,15 +61,16 @@ def assert_within_limits(pool: Pool, events: Iterable[Any], user: str) -> None:
 
     Raises:
         ValueNotSupported: an object would be too large, or there would be too many objects.
-        OperationNotAllowed: the video memory of a VM that is not halted would change.
+        OperationNotAllowed: the video memory or the hardware version of a VM that is not halted
+            would change.
     """
     for event in events:
         match event:
             case ev.FieldSet() | ev.MapKeySet():
                 _check_growth(pool, event)
-                assert_video_memory_unchanged(pool, event)
+                _check_platform(pool, event)
             case ev.MapKeyRemoved():
-                assert_video_memory_unchanged(pool, event)
+                _check_platform(pool, event)
             case ev.TaskUpdated(parameters=None):
                 _check_size("task", (event.result, event.error_info))
             case ev.TaskCreated(method=method):
@@ -77,6 +81,20 @@ def assert_within_limits(pool: Pool, events: Iterable[Any], user: str) -> None:
                 _check_operation(pool, event)
             case _:
                 _check_creation(pool, event)
+
+
+def _check_platform(pool: Pool, event: ev.FieldSet | ev.MapKeySet | ev.MapKeyRemoved) -> None:
+    """Refuse the changes of `VM.platform` that need a halted VM without running operations."""
+    vm = pool.vms.get(VmRef(event.ref)) if event.field == "platform" else None
+    if vm is None or (vm.power_state is PowerState.HALTED and not vm.current_operations):
+        return
+    if isinstance(event, ev.FieldSet):
+        platform = event.value
+    else:
+        value = event.value if isinstance(event, ev.MapKeySet) else ""
+        platform = {**vm.config.platform, event.key: value}
+    assert_video_memory_unchanged(vm, platform)
+    assert_hardware_version_unchanged(vm, platform)
 
 
 def _check_creation(pool: Pool, event: Any) -> None:

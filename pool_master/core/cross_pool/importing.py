@@ -72,7 +72,6 @@ _Networks = dict[str, dict[str, str]]
 class ImportedVm(NewVm, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The record of the original VM, as passed to VM.import_record."""
 
-    uuid: str = ""
     groups: tuple[VmGroupRef, ...] = ()
     snapshot_schedule: VmssRef = NULL_VMSS
 

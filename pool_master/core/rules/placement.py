@@ -25,6 +25,7 @@ from pool_master.core.rules.disks import (
     persistent_disk_error,
     srs_of_vm,
 )
+from pool_master.core.rules.hardware_version import hardware_version_error
 from pool_master.core.rules.reservations import members_with_reservations, reserved_host
 from pool_master.core.rules.responsiveness import unresponsive_hosts
 from pool_master.core.rules.scheduler import (
@@ -272,6 +273,7 @@ def host_error(
         needs.config_error
         or _host_error(pool, vm, host)
         or (None if needs.is_plain else constraint_error(pool, needs, host))
+        or hardware_version_error(vm, pool.hosts[host])
         or _storage_error(pool, needs, host)
         or _network_error(pool, needs, host)
         or (None if needs.is_plain else vtpm_error(pool, vm, host, needs.srs))

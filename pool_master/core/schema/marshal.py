@@ -326,7 +326,8 @@ def constructor_value(model: ClassModel, record_type: Any, members: Any) -> Any:
 def constructor_values(model: ClassModel, names: tuple[str, ...], members: Any) -> dict[str, Any]:
     """Validate and convert the fields `names` of a record that a client sent.
 
-    Optional fields that are missing from `members` are left out of the result.
+    Optional fields that are missing from `members` are left out of the result. `uuid` is
+    optional, because only a record that was read from an object has one.
 
     Raises:
         FieldTypeError: a field has the wrong type.
@@ -340,7 +341,7 @@ def constructor_values(model: ClassModel, names: tuple[str, ...], members: Any) 
         if name in members:
             values[name] = from_wire(members[name], field.type, name)
             assert_storable(values[name], name)
-        elif field.default is MANDATORY:
+        elif field.default is MANDATORY and name != "uuid":
             raise InvalidValue(name, "(missing)")
     assert_size(model.name, len(encode(values)), model.bytes_max)
     return values

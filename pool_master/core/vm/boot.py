@@ -12,6 +12,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.compatibility import common_cpu, common_version
 from pool_master.core.rules.disks import attach_error, can_access_sr, disks_of, media_error, vdi_in
 from pool_master.core.rules.domains import stale_domain_event
+from pool_master.core.rules.hardware_version import hardware_version_error
 from pool_master.core.rules.placement import boot_error, choose_host
 from pool_master.core.rules.usb import usb_devices_of, usb_error
 from pool_master.core.rules.vifs import network_error, nics_on
@@ -154,6 +155,7 @@ def _accept_reboot(pool: Pool, vm: Vm, kind: VmOperation, context: Context) -> l
         or media_error(pool, vm)
         or network_error(pool, vm, host)
         or usb_error(pool, vm, host)
+        or hardware_version_error(vm, pool.hosts[host])
     ):
         raise error
     for vbd in disks_of(pool, vm):

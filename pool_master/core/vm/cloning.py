@@ -17,6 +17,7 @@ from pool_master.core.rules.adjustments import label_with_device, report_adjustm
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.derivation import Derivation, derive_config
 from pool_master.core.rules.disks import disks_of, hosts_with_access, vbds_of_vm, vdi_in
+from pool_master.core.rules.hardware_version import cloned_platform
 from pool_master.core.rules.inheritance import cloned_settings, inherited_vifs
 from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.protected import drop_privileges, role_of_actor, role_of_task
@@ -200,6 +201,7 @@ def _clone_events(
     config, adjustments = cloned_settings(
         pool, vm, _clone_config(pool, vm, identity, new_name), role
     )
+    config = with_changes(config, platform=cloned_platform(pool, vm, config.platform))
     created, configs = new_vm(identity, config), []
     for vif in inherited_vifs(pool, vm, role):
         permitted, dropped = drop_privileges(role, vif.config)

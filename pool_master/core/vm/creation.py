@@ -10,6 +10,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.usb_events import VusbDestroyed
 from pool_master.core.log.vm_group_events import VmGrouped
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.hardware_version import new_vm_platform
 from pool_master.core.rules.placement import is_memory_too_small
 from pool_master.core.rules.replicas import replica_cleanup_events
 from pool_master.core.rules.vm_operations import assert_vm_operation_allowed, operation_error
@@ -33,9 +34,24 @@ _NO_MEMORY_PURPOSE: Final = "without memory"
 
 
 class NewVm(VmConfig, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """The record that VM.create takes: the VM's settings and a power state."""
+    """The record that VM.create takes: the VM's settings, a power state and any old UUID."""
 
     power_state: PowerState = PowerState.HALTED
+    uuid: str = ""
+
+
+def _describes_existing_vm(record: NewVm) -> bool:
+    """Return whether a record for VM.create was read from a VM, and not written for a new one.
+
+    The result of get_record has a UUID and a MAC seed. Xen Orchestra may omit both, but it blocks
+    the start of a VM that it restores or replicates, and names a base template in an import.
+    """
+    return bool(
+        record.uuid
+        or record.other_config.keys() & {"mac_seed", "base_template_name"}
+        or VmOperation.START in record.blocked_operations
+        or record.power_state is PowerState.SUSPENDED
+    )
 
 
 def created_vm(context: Context) -> VmRef:
@@ -61,6 +77,10 @@ def create(pool: Pool, context: Context, args: Annotated[NewVm, record_of("VM")]
     The new VM is always Halted. If power_state is Suspended, an alert reports the loss of the
     memory, because a VM can resume only from an image that this pool saved for the same VM.
 
+    The VM gets the current platform:hardware-version, unless the record has that key or describes
+    an existing VM: it has a uuid, other_config:mac_seed or other_config:base_template_name, its
+    start is blocked, or it is Suspended.
+
     A setting whose setter requires a higher role than the caller's is refused. If the record was
     read with get_record, the setting is removed instead, and an alert reports that.
 
@@ -82,6 +102,8 @@ def create(pool: Pool, context: Context, args: Annotated[NewVm, record_of("VM")]
         ha_always_run=False,
         generation_id=new_generation_id(config.generation_id, context.command_id),
     )
+    if not _describes_existing_vm(args):
+        config = with_changes(config, platform=new_vm_platform(pool, config.platform))
     created = new_vm(context.command_id, config)
     was_suspended = args.power_state is PowerState.SUSPENDED
     return [created, *([memory_lost_alert(created)] if was_suspended else [])]

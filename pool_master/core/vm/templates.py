@@ -3,6 +3,9 @@
 The templates are created once, by the first leader whose version includes them. Older pools
 therefore get them too, and a removed template is not recreated. Their UUIDs are derived from the
 pool's UUID.
+
+When a later version gives the templates new `platform` keys, its first leader adds them to the
+existing templates. An administrator's values are never overwritten.
 """
 
 from collections.abc import Mapping
@@ -11,6 +14,7 @@ from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.disks import disks_of
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import PLAIN_CONFIG, Vm, VmConfig
@@ -19,10 +23,11 @@ from pool_master.core.vm.creation import new_vm
 from shared.protocol.settings import TEMPLATE_SET
 from shared.xenapi.enums import OnCrashBehaviour, Role
 from shared.xenapi.refs import PoolRef, VmRef
+from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_VERSION, HARDWARE_VERSION
 
 MIB: Final = 2**20
 GIB: Final = 2**30
-TEMPLATE_SET_VERSION: Final = "1"
+TEMPLATE_SET_VERSION: Final = "2"
 DEFAULT_TEMPLATE_KEY: Final = "default_template"
 
 
@@ -30,7 +35,8 @@ DEFAULT_TEMPLATE_KEY: Final = "default_template"
 class TemplateSpec:
     """The name, description and distinguishing settings of a default template.
 
-    `memory` and `disk_size` are in bytes. A `disk_size` of 0 means no disk.
+    `memory` and `disk_size` are in bytes. A `disk_size` of 0 means no disk. `added_platform` holds
+    the `platform` keys that are new in set 2, which existing templates receive too.
     """
 
     name: str
@@ -39,6 +45,7 @@ class TemplateSpec:
     vcpus: int = 1
     firmware: str = ""
     platform: Mapping[str, str] = field(default_factory=dict)
+    added_platform: Mapping[str, str] = field(default_factory=dict)
     boot_policy: str = "BIOS order"
     kernel: str = ""
     ramdisk: str = ""
@@ -71,6 +78,7 @@ TEMPLATES: Final = (
             "disk_type": "sata",
             "nic_type": "e1000",
         },
+        added_platform={"viridian": "true"},
         disk_size=64 * GIB,
     ),
     TemplateSpec(
@@ -93,18 +101,21 @@ TEMPLATES: Final = (
 
 
 def create_default_templates(pool: Pool, ref: PoolRef, uuid: str) -> list[ev.Event]:
-    """Return the events that create the default templates, unless that was done before.
+    """Return the events that create or update the default templates, unless that was done before.
 
     `ref` and `uuid` identify the pool, whose record may not exist yet.
     """
     record = pool.pools.get(ref)
-    if record is not None and TEMPLATE_SET.key in record.other_config:
+    received = None if record is None else record.other_config.get(TEMPLATE_SET.key)
+    if received not in {None, "1"}:
         return []
     events: list[ev.Event] = []
     for spec in TEMPLATES:
-        identity = f"{uuid}/template/{spec.name}"
-        created = new_vm(identity, _config(spec))
-        events += [created, _set_default_flag(created.vm, is_default=True)]
+        created = new_vm(f"{uuid}/template/{spec.name}", _config(spec))
+        if received is None:
+            events += [created, _set_default_flag(created.vm, is_default=True)]
+        elif created.vm in pool.vms:
+            events += _update_events(pool, pool.vms[created.vm], spec)
     mark = ev.MapKeySet(
         object_class="pool",
         ref=ref,
@@ -113,6 +124,26 @@ def create_default_templates(pool: Pool, ref: PoolRef, uuid: str) -> list[ev.Eve
         value=TEMPLATE_SET_VERSION,
     )
     return [*events, mark]
+
+
+def _update_events(pool: Pool, template: Vm, spec: TemplateSpec) -> list[ev.Event]:
+    """Return the events that add the missing keys of set 2 to a template of set 1.
+
+    A template is left alone if it has become a VM or an ordinary template, or if it has a disk,
+    which may hold a system that was installed on the old hardware.
+    """
+    is_default = template.is_default_template and template.config.is_a_template
+    if not is_default or disks_of(pool, template):
+        return []
+    return [
+        ev.MapKeySet(object_class="VM", ref=template.ref, field="platform", key=key, value=value)
+        for key, value in _added_platform(spec).items()
+        if key not in template.config.platform
+    ]
+
+
+def _added_platform(spec: TemplateSpec) -> dict[str, str]:
+    return {HARDWARE_VERSION: CURRENT_HARDWARE_VERSION, **spec.added_platform}
 
 
 def _config(spec: TemplateSpec) -> VmConfig:
@@ -133,7 +164,7 @@ def _config(spec: TemplateSpec) -> VmConfig:
         PV_args=spec.kernel_args,
         HVM_boot_policy=spec.boot_policy,
         HVM_boot_params=_boot_params(spec),
-        platform=dict(spec.platform),
+        platform={**spec.platform, **_added_platform(spec)},
         other_config={DEFAULT_TEMPLATE_KEY: "true"} | _disks(spec),
     )
 
