@@ -86,6 +86,7 @@ SUBCOMMANDS: Final = {
         "failover": "vm.replicas:failover",
         "protect": "commands.ha:protect",
         "set": "vm.settings:set_vm",
+        "upgrade-hardware": "vm.hardware:upgrade_hardware",
         "import": "vm.vm_import:import_vm",
         "export": "vm.vm_export:export_vm",
     },

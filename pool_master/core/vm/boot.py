@@ -30,7 +30,7 @@ from pool_master.core.vm.saga import Saga, fail_on_host_loss
 from pool_master.core.vm.shutdown import SHUTDOWN_TIMEOUT_S
 from shared.protocol.messages import DomainConfig, RestartDomain, StartDomain
 from shared.xenapi.enums import OnNormalExit, Role, VmOperation
-from shared.xenapi.errors import VmRequiresSr
+from shared.xenapi.errors import VmIncompatibleWithThisHost, VmRequiresSr
 from shared.xenapi.refs import HostRef
 from shared.xenapi.virtual_hardware import GENERIC_BIOS_STRINGS
 
@@ -122,7 +122,7 @@ def accept_restart(vm: Vm, host: HostRef, context: Context) -> ev.OperationAccep
     operation,
     operation=VmOperation.CLEAN_REBOOT,
     role=Role.VM_OPERATOR,
-    errors=("VM_SHUTDOWN_TIMEOUT",),
+    errors=("VM_SHUTDOWN_TIMEOUT", VmIncompatibleWithThisHost.code),
 )
 def clean_reboot(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     """Attempt to cleanly reboot the specified VM. The VM must be Running.
@@ -132,7 +132,12 @@ def clean_reboot(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     return _accept_reboot(pool, vm, VmOperation.CLEAN_REBOOT, context)
 
 
-@call(operation, operation=VmOperation.HARD_REBOOT, role=Role.VM_OPERATOR)
+@call(
+    operation,
+    operation=VmOperation.HARD_REBOOT,
+    role=Role.VM_OPERATOR,
+    errors=(VmIncompatibleWithThisHost.code,),
+)
 def hard_reboot(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     """Stop the specified VM without a clean shutdown, and restart it immediately.
 

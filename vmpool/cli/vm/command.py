@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import typer
 from rich.text import Text
 
+from shared.xenapi.virtual_hardware import HARDWARE_VERSION
 from vmpool.backup.site.markers import describe_replica_source
 from vmpool.cli.vm.actions import (
     disks_outside,
@@ -161,6 +162,7 @@ def show(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> No
             [
                 *_detail_rows(row, plain, plain_record(metrics), consoles),
                 ("restart", restarts.get(ref, "")),
+                ("hardware", f"version {record['platform'].get(HARDWARE_VERSION) or 1}"),
                 *devices,
                 *(("replica", f"{x['name_label']}, as of {replica_time(x)}") for x in replicas),
                 ("replication", describe_replication(record.get("replication", {}))),

@@ -1,0 +1,90 @@
+"""`vmpool vm upgrade-hardware`: gives a halted VM the current hardware version."""
+
+from typing import Annotated, Any, Final
+
+import typer
+
+from shared.protocol.found_domains import HARDWARE
+from shared.xenapi.virtual_hardware import (
+    CURRENT_HARDWARE_CAPABILITY,
+    CURRENT_HARDWARE_VERSION,
+    HARDWARE_CHANGES,
+    HARDWARE_VERSION,
+    has_current_hardware,
+)
+from vmpool.client.confirmation import confirm
+from vmpool.client.errors import OperationError
+from vmpool.client.lookup import find
+from vmpool.client.options import JsonFlag, VmName, pool_session
+from vmpool.client.output.render import Terminal
+from vmpool.client.pool_client import PoolClient
+
+_ADOPTED_NOTE: Final = f"The devices and settings in platform:{HARDWARE} take precedence."
+_WINDOWS_NOTE: Final = "If the guest is Windows, also set platform:viridian to true."
+
+
+def upgrade_hardware(
+    context: typer.Context,
+    vm: VmName,
+    *,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Give a halted VM the default devices of the current hardware version.
+
+    The command lists the changes and asks for confirmation. Take a snapshot first: reverting to it
+    also restores the old hardware.
+    """
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        ref = find(client, "VM", vm)
+        record = client.call("VM.get_record", ref)
+        name, is_needed = record["name_label"], not has_current_hardware(record["platform"])
+        if is_needed:
+            _assert_upgradable(client, record)
+            confirm(_describe_upgrade(record), is_confirmed=yes)
+            if HARDWARE_VERSION in record["platform"]:
+                client.call("VM.remove_from_platform", ref, HARDWARE_VERSION)
+            client.call("VM.add_to_platform", ref, HARDWARE_VERSION, CURRENT_HARDWARE_VERSION)
+    changes = list(HARDWARE_CHANGES) if is_needed else []
+    terminal.print_json(
+        {"uuid": record["uuid"], "hardware_version": CURRENT_HARDWARE_VERSION, "changes": changes}
+    )
+    verb = "now has" if is_needed else "already has"
+    terminal.print_text(f"{name} {verb} hardware version {CURRENT_HARDWARE_VERSION}.", "green")
+
+
+def _assert_upgradable(client: PoolClient, record: dict[str, Any]) -> None:
+    """Raise OperationError if the VM is a snapshot or is not halted, or if a host is too old."""
+    failure = f"the hardware of {record['name_label']} cannot be upgraded"
+    if record["is_a_snapshot"]:
+        raise OperationError(f"{failure}, because it is a snapshot. Upgrade its VM instead.")
+    if record["power_state"] != "Halted":
+        state = record["power_state"].lower()
+        raise OperationError(f"{failure} while it is {state}. Shut the VM down first.")
+    outdated = [
+        host["name_label"]
+        for host in client.call("host.get_all_records").values()
+        if host["capabilities"] and CURRENT_HARDWARE_CAPABILITY not in host["capabilities"]
+    ]
+    if outdated:
+        raise OperationError(
+            f"{failure}, because these hosts could no longer run it: {', '.join(sorted(outdated))}."
+            " Update them first with `vmpool pool update`."
+        )
+
+
+def _describe_upgrade(record: dict[str, Any]) -> str:
+    """Return the text that lists what the upgrade changes, and how to undo it."""
+    platform = record["platform"]
+    return "\n".join(
+        (
+            f"{record['name_label']} gets hardware version {CURRENT_HARDWARE_VERSION} at its next "
+            "start:",
+            *(f"  - {change}" for change in HARDWARE_CHANGES),
+            *([_ADOPTED_NOTE] if HARDWARE in platform else []),
+            *([] if "viridian" in platform else [_WINDOWS_NOTE]),
+            "BitLocker may ask for its recovery key. To undo the upgrade, revert to an earlier "
+            "snapshot.",
+        )
+    )
