@@ -4,6 +4,7 @@ A file that is evidently not a disk image is rejected. Otherwise it would be imp
 raw disk that no guest can read.
 """
 
+import re
 from pathlib import PurePath
 from typing import Final
 
@@ -35,6 +36,10 @@ _SECTOR: Final = 512
 _RAW_VMDK: Final = "-flat.vmdk"
 # The suffixes of other hypervisors' VM configuration files.
 _VM_CONFIG_SUFFIXES: Final = ("conf", "ovf", "vbox", "vmcx", "vmx", "xml")
+# The identifier of ISO 9660's first two volume descriptors. Hybrid ISOs have it too.
+_ISO_MAGIC: Final = b"CD001"
+_ISO_MAGIC_OFFSETS: Final = (0x8001, 0x8801)
+_ISO_NAME: Final = re.compile(r".*\.iso(\.(gz|xz|zst|bz2|zip|7z))?", re.IGNORECASE)
 
 
 def identify_image_file(name: str, read: ReadAt, size: int) -> ImageHeader:
@@ -66,6 +71,20 @@ def identify_image_file(name: str, read: ReadAt, size: int) -> ImageHeader:
     if size % _SECTOR or _is_text(head):
         raise ImageError(f"{name} is not a disk image, or is incomplete")
     return header
+
+
+def assert_not_iso(name: str, head: bytes = b"") -> None:
+    """Raise `ImageError` for an ISO image, which is of no use as the disk of a new VM.
+
+    The image is recognized by its file name, or by `head`, the start of its decompressed content.
+    """
+    has_magic = any(head.startswith(_ISO_MAGIC, offset) for offset in _ISO_MAGIC_OFFSETS)
+    if has_magic or _ISO_NAME.fullmatch(name):
+        raise ImageError(
+            f"{name} is an ISO image, not the disk of an installed system. Upload the uncompressed "
+            "file with `vmpool vdi import FILE --name NAME.iso`, then install from it with "
+            "`vmpool vm install VM --iso NAME.iso`."
+        )
 
 
 def _is_text(head: bytes) -> bool:

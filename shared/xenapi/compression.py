@@ -3,6 +3,7 @@
 import gzip
 import io
 import zlib
+from contextlib import suppress
 from typing import BinaryIO, Final, Protocol, cast
 
 from shared.xenapi.errors import ImportFailed, InvalidValue
@@ -15,6 +16,7 @@ _MAGIC: Final = {b"\x1f\x8b": GZIP, b"\x28\xb5\x2f\xfd": ZSTD}
 # The fastest level. Higher levels make exports several times slower than most networks.
 _LEVEL: Final = 1
 _GZIP_FORMAT: Final = 16 + zlib.MAX_WBITS
+_HEAD_READ_BYTES: Final = 512
 _READ_BYTES: Final = 1024 * 1024
 
 
@@ -63,6 +65,21 @@ def open_decompressed(file: BinaryIO, compression: str) -> BinaryIO:
     if not compression:
         return file
     return cast("BinaryIO", io.BufferedReader(_DecompressingReader(file, compression), _READ_BYTES))
+
+
+def decompress_head(head: bytes, bytes_max: int) -> bytes:
+    """Return up to `bytes_max` bytes of content from `head`, the first bytes of a file.
+
+    The file may be uncompressed. The result ends early where `head` ends or is damaged.
+    """
+    if not (compression := detect_compression(head)):
+        return head[:bytes_max]
+    reader, content = _DecompressingReader(io.BytesIO(head), compression), b""
+    with suppress(ImportFailed):
+        # A read that reaches the end of `head` fails as a whole, so each read is small.
+        while len(content) < bytes_max and (block := reader.read(_HEAD_READ_BYTES)):
+            content += block
+    return content[:bytes_max]
 
 
 class _DecompressingReader(io.RawIOBase):

@@ -4,13 +4,17 @@ The tests share one fresh `vmpool up`. Every test has its own VMs, and leaves th
 enabled.
 """
 
+import gzip
+import lzma
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, Final
 
 import pytest
 
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.fabric_store import DirectoryStore
+from pool_master.core.schema.default_records import disk_record
 from shared.protocol.messages import DomainState
 from tests.support import cli
 from tests.support.cli import create_vm, json_output, vmpool, xe_on
@@ -67,6 +71,45 @@ def test_a_vm_is_installed_from_a_file_that_was_put_into_the_library(
         assert xenapi.VBD.get_VDI(drive) == iso
         if xenapi.VM.get_power_state(vm) == "Running":
             xenapi.VM.hard_shutdown(vm)
+
+
+def test_a_driver_cd_follows_the_installer_and_suspend_images_are_no_installers(
+    pool: RunningPool, xenapi: Any
+) -> None:
+    for name in ("windows.iso", "virtio-win.iso"):
+        (pool.data / "iso" / name).write_bytes(installer_iso())
+    words = ("vm", "install", "desk", "--disk", "1GiB", "--iso", "windows.iso", "--drivers")
+    sr = xenapi.pool.get_default_SR(xenapi.pool.get_all()[0])
+    xenapi.VDI.create(disk_record("memory.iso", sr, 1 << 20) | {"type": "suspend"})
+    assert "no ISO library has memory.iso" in cli.refusal(pool, *words, "memory.iso")
+    assert xenapi.VM.get_by_name_label("desk") == []
+
+    vmpool(pool, *words, "virtio-win.iso")
+
+    (vm,) = xenapi.VM.get_by_name_label("desk")
+    drives = sorted(
+        map(xenapi.VBD.get_record, xenapi.VM.get_VBDs(vm)), key=lambda x: x["userdevice"]
+    )
+    assert [
+        (xenapi.VDI.get_name_label(x["VDI"]), x["type"], x["bootable"]) for x in drives[1:]
+    ] == [
+        ("windows.iso", "CD", True),
+        ("virtio-win.iso", "CD", False),
+    ]
+    xenapi.VM.hard_shutdown(vm)
+
+
+@pytest.mark.parametrize("compress", [bytes, gzip.compress, lzma.compress])
+def test_an_installer_is_not_imported_as_a_vm(
+    pool: RunningPool, tmp_path: Path, compress: Callable[[bytes], bytes]
+) -> None:
+    hybrid = bytes(510) + b"\x55\xaa" + installer_iso()[512:]
+    (tmp_path / "download.img").write_bytes(compress(hybrid))
+    assert "vm install" in cli.refusal(pool, "vm", "import", str(tmp_path / "download.img"))
+
+
+def test_an_installer_is_not_downloaded_for_a_new_vm(pool: RunningPool) -> None:
+    assert "vm install" in cli.refusal(pool, "vm", "import", "https://example.com/a.ISO.xz?b=c")
 
 
 def test_a_vm_is_used_reverted_copied_and_moved(pool: RunningPool, xenapi: Any, xe: Xe) -> None:

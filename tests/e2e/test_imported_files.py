@@ -1,9 +1,12 @@
 """The pool detects the format of uploaded files, as the web UI sends them unexamined."""
 
+import gzip
 import hashlib
+import random
 import re
 import shutil
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +15,7 @@ import pytest
 from shared.xenapi.xva import END, tar_file
 from tests.e2e.sdk.test_disk_transfers import CONTENT, SIZE, ask, attach, get, new_disk, put
 from tests.support.disks import assert_same_disks
+from tests.support.installer import installer_iso
 from tests.support.ovf import ovf
 from tests.support.pool import RunningPool
 
@@ -42,6 +46,14 @@ def refused(pool: RunningPool, xenapi: Any, name: str, content: bytes, **query: 
 
 def disks_of(xenapi: Any, vm: str) -> list[str]:
     return [xenapi.VBD.get_VDI(vbd) for vbd in xenapi.VM.get_VBDs(vm)]
+
+
+@pytest.mark.parametrize("compress", [bytes, gzip.compress])
+def test_an_iso_is_refused_on_request(
+    pool: RunningPool, xenapi: Any, compress: Callable[[bytes], bytes]
+) -> None:
+    content = compress(installer_iso() + random.Random(1).randbytes(1 << 20))
+    assert "vm install" in refused(pool, xenapi, "download", content, iso="refuse")
 
 
 def test_images_become_disks(pool: RunningPool, xenapi: Any, tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ import pytest
 import XenAPI
 
 from deploy.package.signing import SigningKey
+from pool_master.core.schema.default_records import disk_record
 from pool_master.shell.server.oidc_login import session_handoff_page
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.test_disk_transfers import attach, new_disk
@@ -304,6 +305,28 @@ def test_a_vm_can_be_installed_from_an_iso_dropped_on_the_web_ui(
     until(lambda: xenapi.VM.get_power_state(vm) == "Running", what="the VM runs")
     xenapi.VM.hard_shutdown(vm)
     xenapi.VM.destroy(vm)
+
+
+def test_a_new_vm_gets_a_second_cd_and_no_suspend_image(page: Any, xenapi: Any) -> None:
+    sr = xenapi.pool.get_default_SR(xenapi.pool.get_all()[0])
+    types = {"memory of web": "suspend", "setup.iso": "user", "drivers.iso": "user"}
+    vdis = [xenapi.VDI.create(disk_record(x, sr, 1 << 20) | {"type": types[x]}) for x in types]
+
+    page.get_by_role("button", name="New VM").click()
+    page.get_by_label("Name", exact=True).fill("two drives")
+    page.get_by_label("Install from").select_option("setup.iso")
+    page.get_by_label("Second CD").select_option("drivers.iso")
+    assert "memory of web" not in page.get_by_label("Install from").inner_text()
+    page.get_by_label("Start after creation").uncheck()
+    page.get_by_role("button", name="Create", exact=True).click()
+    page.get_by_role("complementary", name="two drives").wait_for()
+
+    (vm,) = xenapi.VM.get_by_name_label("two drives")
+    vbds = sorted(map(xenapi.VBD.get_record, xenapi.VM.get_VBDs(vm)), key=lambda x: x["userdevice"])
+    assert [vbd["VDI"] for vbd in vbds if vbd["type"] == "CD"] == vdis[1:]
+    xenapi.VM.destroy(vm)
+    for vdi in vdis:
+        xenapi.VDI.destroy(vdi)
 
 
 def test_a_new_vms_disk_goes_to_the_storage_that_is_chosen(

@@ -6,10 +6,10 @@ references are the result of the request's task.
 
 The parameter `name` is the file name. With `url` and an empty body, the leader downloads the file
 from that URL. The leader streams the data to a host and stores nothing. If the leader changes, the
-import fails and its objects are removed.
+import fails and its objects are removed. With `iso=refuse`, an ISO image is refused before anything
+is created.
 """
 
-import io
 import tarfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -33,7 +33,9 @@ from pool_master.shell.transfers.redirects import prepare_upload
 from pool_master.shell.transfers.relay import stream_body
 from pool_master.shell.transfers.streamed_file import StreamedFile
 from pool_master.shell.transfers.vms import relay_vm, sr_from_query
-from shared.xenapi.compression import detect_compression, open_decompressed
+from shared.protocol.disk_images import ImageError
+from shared.protocol.image_files import assert_not_iso
+from shared.xenapi.compression import decompress_head, detect_compression
 from shared.xenapi.errors import ImportFailed
 from shared.xenapi.paths import FILE_PATH
 from shared.xenapi.refs import SrRef
@@ -91,7 +93,13 @@ async def _import_file(
     The new references become the result of the request's task.
     """
     head = await file.peek(_HEAD_BYTES)
-    first_member = _first_tar_member(head)
+    content = decompress_head(head, _HEAD_BYTES)
+    if request.query_params.get("iso") == "refuse":
+        try:
+            assert_not_iso(file.name, content)
+        except ImageError as error:
+            raise ImportFailed(str(error)) from error
+    first_member = _first_tar_member(content)
     if first_member == INDEX:
         upload = await prepare_upload(caller, SrRef(sr), is_xva=True)
         await relay_vm(caller, request, upload, file.read_chunks(file.length), file.length)
@@ -106,15 +114,9 @@ async def _import_file(
         task.result = value_text(vdi)
 
 
-def _first_tar_member(head: bytes) -> str:
-    """Return the name of the first member of a tar archive that starts with `head`.
-
-    The archive may be compressed. The result is "" if `head` is not the start of a tar archive.
-    """
+def _first_tar_member(content: bytes) -> str:
+    """Return the name of the first member of a tar archive, or "" if `content` starts none."""
     try:
-        block = open_decompressed(io.BytesIO(head), detect_compression(head)).read(
-            tarfile.BLOCKSIZE
-        )
-        return tarfile.TarInfo.frombuf(block, "utf-8", "replace").name
-    except (tarfile.HeaderError, ImportFailed):
+        return tarfile.TarInfo.frombuf(content[: tarfile.BLOCKSIZE], "utf-8", "replace").name
+    except tarfile.HeaderError:
         return ""

@@ -120,3 +120,12 @@ def test_isos_are_used_by_all_and_changed_by_none(
     for pbd in xenapi.SR.get_PBDs(sr):
         xenapi.PBD.unplug(pbd)
     xenapi.SR.forget(sr)
+
+
+def test_a_scope_with_a_tag_that_no_vm_has_causes_a_warning(pool: RunningPool, xenapi: Any) -> None:
+    xenapi.VM.add_tags(xenapi.VM.get_all()[0], "shop")
+    scope = ("--role", "vm-operator", "--scope", "tag:shop", "--scope", "tag:Shop")
+    for words in (("user", "add", "bo", "--external"), ("user", "set", "bo"), ("token", "create")):
+        warnings = vmpool(pool, *words, *scope).stderr
+        assert "no VM has the tag 'Shop'" in warnings
+        assert "'shop'" not in warnings

@@ -12,6 +12,9 @@ type Kind = keyof typeof KINDS;
 
 const groups = () => [...records.vm_group.value.values()];
 
+/** Return the tags that VMs have, sorted. */
+const usedTags = () => [...new Set([...records.vm.value.values()].flatMap((vm) => (vm.is_a_snapshot ? [] : (vm.tags ?? []))))].sort();
+
 function describeSelector(selector: string): string {
   const kind = selector.slice(0, selector.indexOf(":")) as Kind;
   const name = selector.slice(kind.length + 1);
@@ -30,7 +33,10 @@ export function readScope(values: FormData): string[] {
 /** Form fields for a scope: a checkbox for each existing selector, and fields to add one. */
 export function ScopeFields({ scope }: { scope: string[] }) {
   const kind = useSignal<Kind | "">("");
-  const tags = [...new Set([...records.vm.value.values()].flatMap((vm) => vm.tags ?? []))].sort();
+  const name = useSignal("");
+  const tags = usedTags();
+  const keptTags = scope.filter((selector) => selector.startsWith("tag:")).map((selector) => selector.slice("tag:".length));
+  const unusedTags = [...new Set([...keptTags, kind.value === "tag" ? name.value.trim() : ""])].filter((tag) => tag && !tags.includes(tag));
   return (
     <>
       {scope.map((selector) => (
@@ -41,16 +47,19 @@ export function ScopeFields({ scope }: { scope: string[] }) {
         name="scope-kind"
         value={kind}
         options={[["", scope.length > 0 ? "nothing" : "entire pool"], ...Object.entries(KINDS).map(([value, text]): Option => [value, `VMs ${text}…`])]}
-        onPick={(value) => (kind.value = value as Kind)}
+        onPick={(value) => ((kind.value = value as Kind), (name.value = ""))}
       />
       {kind.value === "group" && <Select label="VM group" name="scope-name" required options={groups().map(({ uuid, name_label }) => [uuid, name_label])} />}
       {(kind.value === "tag" || kind.value === "folder") && (
         <label>
           {kind.value === "tag" ? "Tag" : "Folder"}
-          <input name="scope-name" required autocomplete="off" list={kind.value === "tag" ? "scope-tags" : undefined} />
+          <input name="scope-name" value={name} onInput={(event) => (name.value = event.currentTarget.value)} required autocomplete="off" list={kind.value === "tag" ? "scope-tags" : undefined} />
           <datalist id="scope-tags">{tags.map((tag) => <option key={tag} value={tag} />)}</datalist>
         </label>
       )}
+      {unusedTags.map((tag) => (
+        <p key={tag} role="status" class="detail wide"><span class="badge warning">Warning</span> No VM has the tag “{tag}”. Check the spelling, or add the tag to a VM.</p>
+      ))}
     </>
   );
 }

@@ -27,6 +27,8 @@ export interface NewVm extends Settings {
   sr: Ref;
   /** The ISO to insert in the CD drive, or "". */
   iso: Ref;
+  /** The ISO for a second CD drive, or "". */
+  drivers: Ref;
   /** The disk to copy instead of creating an empty one, or "". */
   image: Ref;
   /** The public SSH key that cloud-init installs in a cloud image, or "". */
@@ -44,7 +46,7 @@ export const templateDiskSize = (template: Vm | undefined) => Number(/size="(\d+
 /**
  * Create a halted VM from a template, and return its reference. Sets its description, memory and
  * CPUs, provisions its disks or attaches a copy of `image`, and adds the SSH key (through
- * cloud-init), ISO and network that are given. If a step fails, the VM and its attached disks are
+ * cloud-init), ISOs and network that are given. If a step fails, the VM and its attached disks are
  * deleted, and the error is rethrown.
  */
 export async function createVm(desired: NewVm): Promise<Ref> {
@@ -65,6 +67,8 @@ export async function createVm(desired: NewVm): Promise<Ref> {
     if (desired.image) await attachImageCopy(vm, desired);
     if (desired.sshKey) await upload(`Upload cloud-init data for ${desired.name}`, "import_cloud_init", { vm }, JSON.stringify({ ssh_keys: [desired.sshKey] }));
     if (desired.iso) await runTask("VBD.create", cdDriveRecord(vm, desired.iso));
+    // The firmware tries the drives in the order of their creation.
+    if (desired.drivers) await runTask("VBD.create", { ...cdDriveRecord(vm, desired.drivers), bootable: false });
     if (desired.network) await addNetwork(vm, desired.network);
   });
   return vm;

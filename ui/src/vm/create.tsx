@@ -38,6 +38,7 @@ export function CreateVm() {
       diskGib: Number(form.text("disk")),
       sr: form.text("sr"),
       iso: isImage ? "" : source.value,
+      drivers: form.text("drivers"),
       image: isImage ? source.value : "",
       sshKey: form.text("ssh-key"),
       network: form.text("network"),
@@ -77,11 +78,13 @@ export function CreateVm() {
 
 /**
  * The selector for the installation source: an ISO in the CD drive, or a copy of a disk such as a
- * cloud image. It includes a button that rescans the ISO libraries and, if a disk is selected, a
- * field for an SSH key.
+ * cloud image. It includes a button that rescans the ISO libraries, a selector for a second CD
+ * and, if a disk is selected, a field for an SSH key.
  */
 function Source({ selected }: { selected: Signal<string> }) {
   const libraries = [...records.sr.value.values()].filter((sr) => sr.content_type === "iso");
+  const sourceSr = records.vdi.value.get(selected.value)?.SR ?? "";
+  const otherIsos = isos().filter((vdi) => vdi.ref !== selected.value && shareHost(vdi.SR, sourceSr));
   return (
     <>
       <label>
@@ -107,6 +110,9 @@ function Source({ selected }: { selected: Signal<string> }) {
           No installation media are available. <a href={linkTo({ view: "storage" })}>Import an ISO file or disk image</a>
         </p>
       )}
+      {selected.value && otherIsos.length > 0 && (
+        <Select label="Second CD (for example, virtio drivers)" name="drivers" options={[["", "None"], ...optionsOf(otherIsos)]} />
+      )}
       {images().some((vdi) => vdi.ref === selected.value) && (
         <Field label="Public SSH key (for cloud images)" name="ssh-key" placeholder="ssh-ed25519 …" />
       )}
@@ -126,19 +132,17 @@ function StorageSelect({ source }: { source: Ref }) {
   return <Select label="Storage" name="sr" key={candidates.map((sr) => sr.ref).join()} options={srOptions(candidates)} />;
 }
 
+/** Return the VDIs that users provide. Snapshots, base images, missing disks and the pool's own data, such as suspend images, are excluded. */
+const media = () =>
+  [...records.vdi.value.values()].filter((vdi) => ["user", "system"].includes(vdi.type) && vdi.managed && !vdi.missing && !vdi.is_a_snapshot);
+
 const isIso = (vdi: Vdi) => records.sr.value.get(vdi.SR)?.content_type === "iso" || /\.iso$/i.test(vdi.name_label);
 
 /**
  * Return the ISO files in ISO libraries and those imported into other storage. The latter are
- * recognized by the suffix ".iso". Missing files are excluded.
+ * recognized by the suffix ".iso".
  */
-export const isos = () => [...records.vdi.value.values()].filter((vdi) => !vdi.missing && isIso(vdi));
+export const isos = () => media().filter(isIso);
 
-/**
- * Return the unattached disks, excluding ISOs, snapshots, base images and missing disks. They can
- * be attached, or copied to create a VM.
- */
-export const images = () =>
-  [...records.vdi.value.values()].filter(
-    (vdi) => vdi.managed && !vdi.missing && !vdi.is_a_snapshot && vdi.VBDs.length === 0 && !isIso(vdi),
-  );
+/** Return the unattached disks, excluding ISOs. They can be attached, or copied to create a VM. */
+export const images = () => media().filter((vdi) => vdi.VBDs.length === 0 && !isIso(vdi));

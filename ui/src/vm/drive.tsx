@@ -21,7 +21,7 @@ export function Drive({ vbd }: { vbd: Vbd }) {
       </span>
       <select
         {...openOnKey}
-        aria-label="CD drive medium"
+        aria-label={`CD drive medium ${vbd.device}`.trim()}
         disabled={!!pastRecords.value || permissionError("VBD.insert") !== ""}
         value={vbd.empty ? "" : vbd.VDI}
         onChange={(event) => reportFailure("Change medium", insert(event.currentTarget.value))}

@@ -17,6 +17,7 @@ from vmpool.cli.commands.user import (
     find_subject,
     resolve_scope,
     show_subjects,
+    warn_of_unused_tags,
 )
 from vmpool.client.errors import UsageError
 from vmpool.client.options import JsonFlag, pool_session
@@ -74,6 +75,7 @@ def create(
     with pool_session(context) as client:
         wire_end = end.strftime("%Y%m%dT%H:%M:%SZ")
         selectors = resolve_scope(client, scope or [])
+        warn_of_unused_tags(client, terminal, scope)
         token = client.call("subject.create_token", name, role_ref(role), wire_end, selectors)
         if retention:
             hours = str(math.ceil(retention / timedelta(hours=1)))

@@ -10,11 +10,12 @@ import typer
 from shared.protocol.time_zones import format_time
 from shared.xenapi.enums import SCOPED_ROLES, Role
 from shared.xenapi.refs import role_ref
-from shared.xenapi.vm_keys import IN_GROUP
+from shared.xenapi.vm_keys import IN_GROUP, WITH_TAG
 from vmpool.client.errors import ApiError, NotFound, UsageError, undo_on_error
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal, is_interactive, table
 from vmpool.client.pool_client import PoolClient
+from vmpool.client.tables import read_tables
 
 app = typer.Typer(no_args_is_help=True, help="Manage users, LDAP groups and their roles.")
 
@@ -72,6 +73,7 @@ def add(
     password = None if external else _read_new_password(name)
     with pool_session(context) as client:
         ref = _create_subject(client, name, role, scope or [], password=password)
+        warn_of_unused_tags(client, terminal, scope)
         _print_subject(client, terminal, ref, f"{name} may log in as {role}{_scope_suffix(scope)}.")
 
 
@@ -88,6 +90,7 @@ def add_group(
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref = _create_subject(client, name, role, scope or [], is_group=True)
+        warn_of_unused_tags(client, terminal, scope)
         _print_subject(
             client, terminal, ref, f"Members of {name} may log in as {role}{_scope_suffix(scope)}."
         )
@@ -132,6 +135,7 @@ def set_role(
         for current in roles if wanted else ():
             if current != wanted:
                 client.call("subject.remove_from_roles", ref, current)
+        warn_of_unused_tags(client, terminal, scope)
         row = _subject_row(client, client.call("subject.get_record", ref))
         _print_subject(
             client, terminal, ref, f"{name} is {row['role']}{_scope_suffix(row['scope'])} now."
@@ -232,6 +236,21 @@ def resolve_scope(client: PoolClient, scope: list[str]) -> list[str]:
             raise NotFound(f"{len(found)} VM groups are named {given.removeprefix(IN_GROUP)!r}")
         selectors.append(found[0] if found else given)
     return selectors
+
+
+def warn_of_unused_tags(client: PoolClient, terminal: Terminal, scope: list[str] | None) -> None:
+    """Print a warning for each tag in a scope that no VM has, because it may be misspelled."""
+    tags = [each.removeprefix(WITH_TAG) for each in scope or () if each.startswith(WITH_TAG)]
+    if not tags:
+        return
+    vms = read_tables(client, {"vm": ("tags", "is_a_snapshot")})["vm"].values()
+    used = {tag for vm in vms if not vm["is_a_snapshot"] for tag in vm["tags"]}
+    for tag in (tag for tag in tags if tag not in used):
+        terminal.print_note(
+            f"Warning: no VM has the tag {tag!r}, so it gives access to no VM yet. Check the "
+            "spelling, including upper and lower case, or add the tag to a VM.",
+            "yellow",
+        )
 
 
 def _group_selectors(client: PoolClient, scope: list[str]) -> dict[str, str]:

@@ -29,7 +29,7 @@ def import_url(client: PoolClient, terminal: Terminal, url: str, sr: str = "") -
     """Make the pool import the file at a URL, and return the new VDI's or VMs' references.
 
     The function creates a task for the import, waits for it, and shows its progress. `sr` is the
-    reference of the destination SR, or "" for the pool's default SR.
+    reference of the destination SR, or "" for the pool's default SR. An ISO image is refused.
 
     Raises:
         ApiError: The import failed.
@@ -38,7 +38,7 @@ def import_url(client: PoolClient, terminal: Terminal, url: str, sr: str = "") -
     name = url_file_name(url)
     task = str(client.call("task.create", f"Import {name}", ""))
     connection, session = client.connection()
-    query = {"url": url, "name": name, "session_id": session, "task_id": task}
+    query = {"url": url, "name": name, "session_id": session, "task_id": task, "iso": "refuse"}
     with closing(connection), client.translate_errors():
         connection.request("PUT", f"{FILE_PATH}?{urlencode(query | ({'sr_id': sr} if sr else {}))}")
         try:

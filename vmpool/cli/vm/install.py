@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from shared.protocol.sr_locations import ISO_SUFFIX
+from shared.xenapi.enums import VdiType
 from vmpool.cli.disks.contents import add_tpm, attach, create_vm, destroy_vm_on_error
 from vmpool.cli.disks.vdi import SrOption
 from vmpool.cli.vm.actions import run_vm_task
@@ -37,6 +38,14 @@ IsoOption = Annotated[
         metavar="FILE", help="Installation ISO: a file in an ISO library, or an imported image."
     ),
 ]
+DriversOption = Annotated[
+    str,
+    typer.Option(
+        metavar="FILE", help="ISO for a second CD drive, such as virtio-win.iso for Windows."
+    ),
+]
+# The other VDI types, such as suspend images and crash dumps, are the pool's own data.
+_MEDIA_TYPES: Final = (VdiType.USER, VdiType.SYSTEM)
 
 
 def install(
@@ -45,6 +54,7 @@ def install(
     *,
     name_option: NameOption = "",
     iso: IsoOption,
+    drivers: DriversOption = "",
     disk: Annotated[str, typer.Option(metavar="SIZE", help="Size of the disk.")] = "10GiB",
     sr: SrOption = "",
     network: NetworksOption = None,
@@ -70,6 +80,7 @@ def install(
     with pool_session(context) as client:
         sr_ref = find(client, "SR", sr) if sr else default_sr(client)
         installer = _find_iso(client, iso, sr_ref)
+        driver_cd = _find_iso(client, drivers, sr_ref) if drivers else ""
         networks = networks_for(client, network)
         vm = create_vm(client, record, disk, sr=sr_ref)
         start = ("VM.start", vm, False, False)
@@ -77,6 +88,8 @@ def install(
             create_vifs(client, vm, networks)
             add_tpm(client, vm, is_wanted=tpm)
             attach(client, vm, installer, is_cd=True)
+            if driver_cd:  # The firmware tries the drives in the order of their creation.
+                attach(client, vm, driver_cd, is_cd=True, is_read_only=True)
             run_vm_task(
                 client, start, f"Starting {record['name_label']}", is_waiting=True, as_json=as_json
             )
@@ -143,13 +156,15 @@ def _describe_library(client: PoolClient, sr: str, directory: str) -> str:
 def _isos(client: PoolClient, libraries: Collection[str]) -> dict[str, str]:
     """Return the references of the ISO images in these SRs, by name and by location.
 
-    Only names and locations that end with `ISO_SUFFIX` are keys. Missing VDIs are skipped.
+    Only names and locations that end with `ISO_SUFFIX` are keys. Missing VDIs, snapshots and the
+    pool's own VDIs are skipped.
     """
     vdis: dict[str, Any] = client.call("VDI.get_all_records")
     return {
         name: ref
         for ref, vdi in vdis.items()
-        if vdi["SR"] in libraries and not vdi["missing"]
+        if vdi["SR"] in libraries and vdi["type"] in _MEDIA_TYPES and vdi["managed"]
+        if not vdi["missing"] and not vdi["is_a_snapshot"]
         for name in (vdi["name_label"], vdi["location"])
         if name.lower().endswith(ISO_SUFFIX)
     }

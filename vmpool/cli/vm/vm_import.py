@@ -11,6 +11,8 @@ import typer
 
 from pool_master.core.schema.default_records import IMPORTED_RECORD
 from pool_master.shell.transfers.ovf import EMULATED_HARDWARE, OvfVm
+from shared.protocol.disk_images import ImageError
+from shared.protocol.image_files import assert_not_iso
 from shared.xenapi.xva import INDEX
 from vmpool.cli.disks.cloud_init import (
     CloudInitOption,
@@ -172,11 +174,10 @@ def import_vm(
     with ExitStack() as stack:
         source = None if is_url(file) else stack.enter_context(open_input(file))
         kind = detect_export_format(source) if source else ""
+        _refuse_iso(source or file)
         _check_url_options(file, given_options(context))
-        hardware_options = memory or vcpus or firmware or secure_boot
-        _check_options(
-            kind, disk_options=size or network, hardware_options=hardware_options, only=only
-        )
+        hardware = memory or vcpus or firmware or secure_boot
+        _check_options(kind, disk_options=size or network, hardware_options=hardware, only=only)
         with pool_session(context) as client:
             options = _ImportOptions(
                 name=name,
@@ -203,6 +204,17 @@ def _show_vms(client: PoolClient, terminal: Terminal, vms: list[str], *, is_expo
         _print_driver_hints(client, terminal, vms)
     for vm in vms:
         show_new_vm(client, terminal, vm)
+
+
+def _refuse_iso(file: InputFile | str) -> None:
+    """Raise an `OperationError` for an ISO image. The pool checks the content of a URL."""
+    try:
+        if isinstance(file, str):
+            assert_not_iso(url_file_name(file))
+        else:
+            assert_not_iso(file.name, decompressed_head(file))
+    except ImageError as error:
+        raise OperationError(str(error)) from error
 
 
 def _check_url_options(file: str, given: list[str]) -> None:
