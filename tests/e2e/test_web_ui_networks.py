@@ -42,12 +42,14 @@ def test_a_call_whose_response_is_lost_runs_once_and_its_result_is_shown(
     form = page.get_by_role("form", name="Add network")
     form.get_by_label("New network").fill("between guests")
     form.get_by_label("Type").select_option("host")
+    form.get_by_label("MTU").fill("9000")
     form.get_by_role("button", name="Add").click()
 
     # The form is cleared once the web UI knows that the network was created.
     until(lambda: not form.get_by_label("New network").input_value(), what="the form is cleared")
     assert lost
     (network,) = xenapi.network.get_by_name_label("between guests")
+    assert xenapi.network.get_MTU(network) == "9000"
     xenapi.network.destroy(network)
 
 

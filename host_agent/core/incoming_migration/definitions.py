@@ -88,10 +88,11 @@ def vm_of(call: Call) -> str:
     Raises:
         NotAllowed: the call has no valid definition.
     """
-    return _parse_strictly(_definition(call)).findtext("uuid", "")
+    return _parse_strictly(definition_of(call)).findtext("uuid", "")
 
 
-def _definition(call: Call) -> str:
+def definition_of(call: Call) -> str:
+    """Return the domain XML of a PREPARE call, or raise NotAllowed if it has none."""
     for name, text in call.texts:
         if name == _DEFINITION:
             return text

@@ -32,6 +32,7 @@ from host_agent.core.incoming_migration.calls import (
 )
 from host_agent.core.incoming_migration.definitions import (
     assert_expected,
+    definition_of,
     vm_of,
     with_local_backing_chains,
     with_local_consoles,
@@ -39,6 +40,7 @@ from host_agent.core.incoming_migration.definitions import (
 from host_agent.shell.images.chains import resolve_chain
 from host_agent.shell.incoming_migration.firewall import MigrationPorts
 from host_agent.shell.incoming_migration.foreign import QueryArrivals
+from host_agent.shell.networks.mtu import protect_bridges
 from shared.process.certificates import is_signed_by
 from shared.process.listener import ClientConnection, ConnectionLimits, LimitedListener
 from shared.process.tls import TlsSettings, peer_names
@@ -186,8 +188,8 @@ class _ProxySession:
         """Validate a call, and return the message to forward, adapted to this host.
 
         PREPARE and FINISH calls must match the leader's permit, and get this host's console log
-        path. PREPARE also gets the local backing chains of the disks. Other permitted calls are
-        returned unchanged.
+        path. PREPARE also gets the local backing chains of the disks, and pins the MTU of bridges
+        that the guest would lower. Other permitted calls are returned unchanged.
 
         The first valid PREPARE call stores the permit, and opens the migration ports to the client
         until the connection ends.
@@ -213,6 +215,7 @@ class _ProxySession:
             await self._stack.enter_async_context(self._proxy.ports.open_to(source))
         if call.procedure is Procedure.FINISH:
             return data
+        await asyncio.to_thread(protect_bridges, definition_of(call), permit.networks)
         try:
             return await asyncio.to_thread(with_local_backing_chains, data, call, resolve_chain)
         except (OSError, XenApiError) as error:

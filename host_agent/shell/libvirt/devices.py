@@ -10,9 +10,11 @@ from xml.etree.ElementTree import Element
 import defusedxml.ElementTree
 import libvirt
 import libvirt_qemu
+from msgspec.structs import replace
 
 from host_agent.core.domains.errors import IMAGE_MISSING
 from host_agent.core.domains.nic_locks import nic_update_xml, read_taps
+from host_agent.core.domains.nic_mtu import interface_mtu
 from host_agent.core.domains.usb_xml import has_device, usb_alias
 from host_agent.core.domains.xml import (
     DomainEmulation,
@@ -27,6 +29,7 @@ from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.settings import add_backing_chains, assert_disk_exists
 from host_agent.shell.networks.bridges import create_internal_bridges
 from host_agent.shell.networks.enforcement import prepare_tap_move
+from host_agent.shell.networks.mtu import pin_bridges, usable_mtus
 from host_agent.shell.ports.hypervisor import UseMirror, UseOverlays
 from shared.protocol.messages import (
     AttachDisk,
@@ -90,13 +93,16 @@ def _attach_nic(domain: Any, xml: str, nic: NicConfig, emulation: DomainEmulatio
     """Attach a NIC, or update it if the domain already has its MAC address.
 
     The NIC's bridge is created first if its network is internal. An update also prepares the move
-    of the NIC's tap device to that bridge.
+    of the NIC's tap device to that bridge. Neither change lowers the bridge's MTU.
     """
     if nic.mac not in read_nics(xml):
         create_internal_bridges((nic,))
+        nic = replace(nic, mtu=min(nic.mtu, usable_mtus().get(nic.bridge, nic.mtu)))
+        pin_bridges({nic.bridge: nic.mtu})
         domain.attachDeviceFlags(nic_xml(nic), _LIVE)
     elif update_xml := nic_update_xml(xml, nic):
         create_internal_bridges((nic,))
+        pin_bridges({nic.bridge: interface_mtu(update_xml)})
         prepare_tap_move(read_taps(xml).get(nic.mac, ""), nic.bridge)
         domain.updateDeviceFlags(update_xml, _LIVE)
 

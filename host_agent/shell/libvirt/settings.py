@@ -26,6 +26,7 @@ from host_agent.shell.networks.bridges import (
     create_internal_bridges,
     free_interfaces,
 )
+from host_agent.shell.networks.mtu import protect_bridges
 from host_agent.shell.ports.hypervisor import HostDescription
 from host_agent.shell.qemu.firmware import firmware_capabilities, write_nvram
 from shared.protocol.messages import DomainConfig, HostNetwork, MigrateDomain, NicConfig
@@ -199,7 +200,7 @@ def prepare_host(uri: str, xml: str) -> str:
     """Prepare the host for a domain's start, and return its XML with the backing chains.
 
     This creates the domain's internal bridges and NVRAM, and undoes merges of its images that the
-    pool has not recorded.
+    pool has not recorded. It also keeps the domain from lowering the MTU of a bridge.
 
     Raises:
         UnsafeImage: an image refers to a file outside its SR.
@@ -216,6 +217,7 @@ def prepare_host(uri: str, xml: str) -> str:
         if config.uefi:
             write_nvram(uri, domain_name(config.vm_uuid), config.vm_uuid, config.uefi)
         create_internal_bridges(config.nics)
+    protect_bridges(xml)
     return add_backing_chains(xml)
 
 

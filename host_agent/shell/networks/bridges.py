@@ -37,8 +37,8 @@ def host_bridges(interfaces: Path = INTERFACES) -> tuple[HostNetwork, ...]:
     """Return the host's non-internal bridges, sorted by name.
 
     Each has its MAC address and MTU, and the device, VLAN tag and link state of its first uplink.
-    `device` is "" for a bridge without an uplink. IP addresses are not filled in (see
-    `with_addresses`).
+    The MTU is at most that of the uplink. `device` is "" for a bridge without an uplink. IP
+    addresses are not filled in (see `with_addresses`).
     """
     if not interfaces.is_dir():
         return ()
@@ -153,15 +153,16 @@ def _read_bridge(path: Path) -> HostNetwork:
     except OSError:  # The bridge was removed after it was listed.
         ports = []
     uplinks = (port for port in ports if _is_uplink(path.parent / port))
-    mtu = _read(path / "mtu")
     uplink = next(uplinks, "")
+    # A bridge whose MTU was set explicitly does not follow its uplink.
+    mtus = [_read(path.parent / name / "mtu") for name in (path.name, uplink) if name]
     device, vlan = _vlan_parent(path.parent, uplink)
     found = HostNetwork(
         bridge=path.name,
         device=device,
         vlan=vlan,
         mac=_read(path / "address"),
-        mtu=int(mtu) if mtu.isdigit() else 1500,
+        mtu=min((int(mtu) for mtu in mtus if mtu.isdigit()), default=1500),
     )
     return _with_link_state(found, path.parent / uplink) if uplink else found
 

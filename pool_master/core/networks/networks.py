@@ -6,6 +6,7 @@ from typing import Annotated
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
+from pool_master.core.networks.mtu import decide_mtu
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.counterparts import counterpart
 from pool_master.core.rules.pifs import pif_ids, pifs_of
@@ -137,7 +138,7 @@ def decide_bridges(
 
     Bridges with the same name on different hosts are one network, as in XenServer. The PIF of a
     bridge that has disappeared is marked as unplugged. A bridge that matches no network gets a new,
-    unmanaged network.
+    unmanaged network. A changed MTU may change the network's MTU, and raise an alert.
     """
     events: list[ev.Event] = []
     by_bridge = {network.config.bridge: network.ref for network in pool.networks.values()}
@@ -153,7 +154,7 @@ def decide_bridges(
         if (pif := known.pop(reported.bridge, None)) is None or not _is_unchanged(
             pool, pif, introduced
         ):
-            events.append(introduced)
+            events += [introduced, *decide_mtu(pool, introduced, context)]
     return [
         *events,
         *(nev.PifUnplugged(pif=pif.ref) for pif in known.values() if pif.currently_attached),

@@ -22,3 +22,9 @@ def pif_ids(pool: Pool, host: HostRef, bridge: str) -> tuple[PifRef, str]:
     """
     uuid, purpose = pool.hosts[host].uuid, f"PIF/{bridge}"
     return PifRef(derive_ref(uuid, purpose)), derive(uuid, purpose)
+
+
+def bridge_mtus(pool: Pool, network: NetworkRef) -> dict[HostRef, int]:
+    """Return the MTU of the network's bridge on each host that is attached to the network."""
+    pifs = (pool.pifs[PifRef(ref)] for ref in pool.linked_refs("network.PIFs", network))
+    return {pif.host: pif.MTU for pif in pifs if pif.currently_attached}

@@ -4,6 +4,7 @@ from typing import Final
 
 from pool_master.core.log import network_events as nev
 from pool_master.core.rules.mac import generated_mac
+from pool_master.core.rules.pifs import bridge_mtus
 from pool_master.core.rules.reservations import reserved_host
 from pool_master.core.rules.virtual_hardware import nic_model
 from pool_master.core.state.network import MTU_DEFAULT, Network, NetworkConfig, Pif, Vif, VifConfig
@@ -153,15 +154,19 @@ def nics_on(pool: Pool, vm: Vm, host: HostRef) -> tuple[NicConfig, ...]:
 
 
 def nic_on(pool: Pool, vif: Vif, host: HostRef) -> NicConfig:
-    """Return the NIC configuration for a VIF on this host."""
+    """Return the NIC configuration for a VIF on this host.
+
+    The MTU is limited to the smallest bridge of the network, because the guest may migrate there.
+    """
     pif = _attached_pif_for(pool, host, vif)
     network = pool.networks[vif.config.network].config
     is_cut, addresses, vlans = traffic_filter(network, vif.config)
+    mtu = min([network.MTU or MTU_DEFAULT, *bridge_mtus(pool, vif.config.network).values()])
     return NicConfig(
         device=vif.config.device,
         mac=vif.config.MAC.lower(),
         bridge=network.bridge,
-        mtu=MTU_RANGE.clamp(network.MTU) or MTU_DEFAULT,
+        mtu=MTU_RANGE.clamp(mtu) or MTU_DEFAULT,
         network="" if pif is None else pif.libvirt_network,
         is_internal=is_internal(pool, pool.networks[vif.config.network]),
         model=nic_model(pool.vms[vif.config.VM].config),

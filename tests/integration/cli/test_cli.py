@@ -198,12 +198,13 @@ def test_a_vms_disk_is_in_the_storage_that_was_chosen(pool: RunningPool) -> None
 
 
 def test_a_network_is_created_on_a_vlan_of_all_hosts_and_destroyed(pool: RunningPool) -> None:
-    made = json_output(pool, "network", "create", "office", "--vlan", "5")
+    made = json_output(pool, "network", "create", "office", "--vlan", "5", "--mtu", "1400")
     (shown,) = (x for x in json_output(pool, "network", "list") if x["uuid"] == made["uuid"])
     assert (shown["hosts"], shown["hosts_without"]) == (["host1", "host2"], [])
     with pool.session() as api:
         vlans = api.VLAN.get_all_records().values()
         assert [vlan["tag"] for vlan in vlans] == ["5", "5"]
+        assert [api.PIF.get_MTU(vlan["untagged_PIF"]) for vlan in vlans] == ["1400", "1400"]
         # As other clients do it, and wait for the result.
         other = api.network.create({"name_label": "other"})
         trunk = next(iter(vlans))["tagged_PIF"]
@@ -214,6 +215,7 @@ def test_a_network_is_created_on_a_vlan_of_all_hosts_and_destroyed(pool: Running
         api.pool.create_VLAN_from_PIF(trunk, wide, "7")
     assert "does not support an MTU of 60000" in refusal(pool, "network", "plug", "wide")
     assert "No additional host" in vmpool(pool, "network", "plug", "office").stdout
+    assert "MTU" in refusal(pool, "network", "create", "wrong", "--mtu", "20")
     assert "4095" in refusal(pool, "network", "create", "wrong", "--vlan", "4095")
     bonded = json_output(pool, "network", "create", "storage", "--bond", "eth8", "--bond", "eth9")
     assert bonded["hosts_without"] == []

@@ -49,6 +49,8 @@ export function NetworkGrid() {
   );
 }
 
+const DEFAULT_MTU = 1500;
+
 function NetworkCard({ network }: { network: Network }) {
   const pifs = pifsOf(network);
   const tag = pifs.find((pif) => pif.VLAN >= 0)?.VLAN;
@@ -61,6 +63,7 @@ function NetworkCard({ network }: { network: Network }) {
         {network.name_label}
         {tag !== undefined && <span class="badge">VLAN {tag}</span>}
         {pifs.some((pif) => pif.bond_master_of.length > 0) && <span class="badge">bond</span>}
+        {network.MTU !== DEFAULT_MTU && <span class="badge">MTU {network.MTU}</span>}
       </h2>
       {pifs.length > 0 ? (
         <Connectivity connectedHosts={new Set(pifs.filter((pif) => pif.currently_attached).map((pif) => pif.host))} isPoolWide of={network} />
@@ -142,6 +145,7 @@ async function forgetMembers(members: Ref[]): Promise<void> {
 
 interface NetworkSpec {
   name: string;
+  mtu: number;
   /** For a VLAN: its ID and the parent network. */
   tag: string;
   carrier: Ref;
@@ -154,8 +158,8 @@ interface NetworkSpec {
  * Create a network. Without a VLAN ID or bond, the network is host-internal. If the VLAN or bond
  * cannot be created, the network is deleted again.
  */
-async function createNetwork({ name, tag, carrier, bond, lacp }: NetworkSpec): Promise<void> {
-  const network = await runTask("network.create", { name_label: name, name_description: "", MTU: 1500, other_config: {} });
+async function createNetwork({ name, mtu, tag, carrier, bond, lacp }: NetworkSpec): Promise<void> {
+  const network = await runTask("network.create", { name_label: name, name_description: "", MTU: mtu, other_config: {} });
   await completeOrUndo(() => runTask("network.destroy", network), async () => {
     if (tag) await runTask("pool.create_VLAN_from_PIF", pifsOf(records.network.value.get(carrier)!)[0]!.ref, network, Number(tag));
     else if (bond) await runTask("Bond.create", network, await introducePifs(bond.split(/[\s,]+/).filter(Boolean)), "", lacp ? "lacp" : "active-backup", {});
@@ -192,7 +196,7 @@ function NewNetwork() {
 
   function submit(values: FormValues, form: HTMLFormElement) {
     const name = values.text("name");
-    const spec = { name, tag: values.text("tag"), carrier: values.text("carrier"), bond: values.text("bond"), lacp: values.has("lacp") };
+    const spec = { name, mtu: Number(values.text("mtu") || DEFAULT_MTU), tag: values.text("tag"), carrier: values.text("carrier"), bond: values.text("bond"), lacp: values.has("lacp") };
     createNetwork(spec).then(() => (form.reset(), (selected.value = "")), (error) => reportError(`Add ${name}`, error));
   }
 
@@ -216,6 +220,7 @@ function NewNetwork() {
           <Checkbox name="lacp">Use LACP (requires switch configuration)</Checkbox>
         </>
       )}
+      <Field label="MTU" type="number" name="mtu" min="68" max="65535" placeholder={String(DEFAULT_MTU)} />
       <button>Add</button>
     </Form>
   );

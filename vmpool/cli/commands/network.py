@@ -46,6 +46,14 @@ BondOption = Annotated[
         "have them. Repeat the option for each interface.",
     ),
 ]
+MtuOption = Annotated[
+    int,
+    typer.Option(
+        metavar="BYTES",
+        help="MTU of the network, such as 9000 for jumbo frames. The MTU of a VLAN cannot "
+        "exceed that of the network that carries it.",
+    ),
+]
 LacpFlag = Annotated[
     bool,
     typer.Option(
@@ -74,8 +82,8 @@ def list_networks(context: typer.Context, *, as_json: JsonFlag = False) -> None:
         terminal.print_json(rows)
         return
     listing = table(
-        *("NAME", "BRIDGE", "VLAN", "VM INTERFACES", "HOSTS", "MISSING ON", "UUID"),
-        right=("VLAN", "VM INTERFACES"),
+        *("NAME", "BRIDGE", "VLAN", "MTU", "VM INTERFACES", "HOSTS", "MISSING ON", "UUID"),
+        right=("VLAN", "MTU", "VM INTERFACES"),
     )
     for row in sorted(rows, key=lambda row: str(row["name_label"])):
         if row["PIFs"] and all(pifs[pif]["bond_slave_of"] != NULL for pif in row["PIFs"]):
@@ -85,6 +93,7 @@ def list_networks(context: typer.Context, *, as_json: JsonFlag = False) -> None:
             Text(row["name_label"]),
             Text(row["bridge"]),
             ", ".join(map(str, tags)),
+            str(row["MTU"]),
             str(len(vifs.intersection(row["VIFs"]))),
             Text(", ".join(row["hosts"]) or "none"),
             Text(", ".join(row["hosts_without"]), style="yellow"),
@@ -102,6 +111,7 @@ def create(
     on: OnOption = "",
     bond: BondOption = None,
     lacp: LacpFlag = False,
+    mtu: MtuOption = 1500,
     as_json: JsonFlag = False,
 ) -> None:
     """Create a network.
@@ -116,13 +126,13 @@ def create(
         )
     with pool_session(context) as client:
         carrier = _carrier_pif(client, on) if vlan != NO_TAG else ""
-        members = _introduce_pifs(client, bond) if bond else []
-        record = {"name_label": name, "name_description": "", "MTU": 1500, "other_config": {}}
+        record = {"name_label": name, "name_description": "", "MTU": mtu, "other_config": {}}
         network = client.call("network.create", record)
         with undo_on_error(_destroy_network, client, network):
             if carrier:
                 client.call("pool.create_VLAN_from_PIF", carrier, network, vlan)
-            elif members:
+            elif bond:
+                members = _introduce_pifs(client, bond)
                 mode = "lacp" if lacp else "active-backup"
                 client.call("Bond.create", network, members, "", mode, {})
         lacking = _wait_until_connected(client, network)
