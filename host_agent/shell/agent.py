@@ -34,6 +34,7 @@ from host_agent.shell.lease.loop import LeaseKeeper
 from host_agent.shell.lease.peers import Peers
 from host_agent.shell.lease.self_fencing import SelfFencing
 from host_agent.shell.lease.storage_heartbeat import HeartbeatStore
+from host_agent.shell.networks.mtu import watch_mtus
 from host_agent.shell.ports.hypervisor import Hypervisor, HypervisorUnavailable
 from host_agent.shell.ports.images import Images, ReceivedFiles
 from host_agent.shell.ports.journal import Journal
@@ -46,6 +47,7 @@ from host_agent.shell.reports.configured_storage import StorageLister
 from host_agent.shell.reports.guest_watch import GuestWatch
 from host_agent.shell.reports.inventory import ReportedVms, take_inventory
 from host_agent.shell.reports.reporter import Reporter
+from host_agent.shell.reports.rtc_watch import RtcWatch
 from host_agent.shell.reports.storage_watch import GuestFiles, StorageWatch
 from host_agent.shell.reports.usage_watch import watch_usage
 from host_agent.shell.storage.incoming_disks import IncomingDisks
@@ -108,6 +110,7 @@ class Agent:
     """
 
     has_old_journal = False
+    _leader_report_version = 0
 
     def __init__(
         self,
@@ -149,6 +152,7 @@ class Agent:
         )
         self._unreported_errors, self._error_queued = list[CommandFailed](), Notifier()
         self._reporter = self._create_reporter(wall_clock)
+        self._rtc_watch = self._create_rtc_watch()
         self._storage_watch = StorageWatch(
             guest_files.mounts if guest_files else dict, self._reporter.report
         )
@@ -187,7 +191,9 @@ class Agent:
                     self._report_progress,
                     self._report_internal_errors,
                     guests.run,
-                    *self._storage_watches(),
+                    self._rtc_watch.run,
+                    self._hypervisor.clocks.correct_after_pauses,
+                    *self._machine_watches(),
                     partial(self._receive_commands, vm_queues, tasks),
                     *extra_loops,
                 )
@@ -235,8 +241,8 @@ class Agent:
             await self._power.stop(request)
         self._may_stop.set()
 
-    def _storage_watches(self) -> list[Callable[[], Awaitable[None]]]:
-        """Return the loops that monitor storage outages, disk usage and incoming disks.
+    def _machine_watches(self) -> list[Callable[[], Awaitable[None]]]:
+        """Return the loops that monitor storage outages, disk usage, incoming disks and MTUs.
 
         The list is empty if the guests have no real files.
         """
@@ -244,7 +250,8 @@ class Agent:
         if files is None:
             return []
         incoming = partial(self._incoming_disks.run, self._storage, report)
-        return [self._storage_watch.run, partial(watch_usage, files.images, report), incoming]
+        mtus = partial(watch_mtus, self._request_inventory)
+        return [self._storage_watch.run, partial(watch_usage, files.images, report), incoming, mtus]
 
     async def _prepare_to_exit(self) -> None:
         """Request an evacuation if the machine is stopping, or else a restart grace period.
@@ -278,6 +285,10 @@ class Agent:
             wall_clock=wall_clock,
             batch_reports_max=self._config.batch_reports_max,
         )
+
+    def _create_rtc_watch(self) -> RtcWatch:
+        clocks, report = self._hypervisor.clocks, self._reporter.report
+        return RtcWatch(clocks, report, is_accepted=lambda: self._leader_report_version >= 1)
 
     def _create_disk_transfers(
         self, storage: Storage, images: Images, files: ReceivedFiles | None
@@ -345,7 +356,7 @@ class Agent:
             scripts=PostInstallScripts(
                 config.postinstall_folder, timeout_s=config.postinstall_s_max
             ),
-            report_efi_variables=self._report_efi_variables,
+            report_firmware_state=self._report_firmware_state,
             transfers=self.transfers,
             libraries=self._libraries,
             shares=self.shares,
@@ -446,7 +457,7 @@ class Agent:
         """Report domain changes. After a hypervisor outage, reconnect and request an inventory.
 
         The loop runs until it is cancelled. Each change also wakes the commands that wait for a
-        domain. The UEFI variables of a stopped domain are reported first. Changes that exceed a
+        domain. The firmware state of a stopped domain is reported first. Changes that exceed a
         guest's rate limit are deferred.
         """
         while True:
@@ -456,9 +467,9 @@ class Agent:
                     seen = changed.observation
                     if seen.domid < 0:
                         with self.internal_errors.isolate(
-                            f"the UEFI variables of VM {seen.vm_uuid}"
+                            f"the firmware state of VM {seen.vm_uuid}"
                         ):
-                            await self._report_efi_variables(seen.vm_uuid, seen.incarnation)
+                            await self._report_firmware_state(seen.vm_uuid, seen.incarnation)
                     if not guests.defer_if_rate_limited(changed):
                         await self._reporter.report(changed)
             except HypervisorUnavailable as error:
@@ -467,12 +478,13 @@ class Agent:
             await self._open_hypervisor()
             self._request_inventory()
 
-    async def _report_efi_variables(self, vm_uuid: str, incarnation: int) -> None:
-        """Report the VM's UEFI variables, if it has any.
+    async def _report_firmware_state(self, vm_uuid: str, incarnation: int) -> None:
+        """Report the VM's UEFI variables and RTC offset, if it has any.
 
         Call this before reporting that the domain has stopped. The VM may then start on another
-        host, with the variables that are in the event log.
+        host, with the values that are in the event log.
         """
+        await self._rtc_watch.report_now(vm_uuid, incarnation)
         if variables := await self._hypervisor.efi_variables(vm_uuid):
             await self._reporter.report(
                 EfiVariablesSeen(vm_uuid=vm_uuid, incarnation=incarnation, variables=variables)
@@ -529,6 +541,8 @@ class Agent:
         if isinstance(reply, LeaseRefused) and reply.reason in {OTHER_MACHINE, OLD_JOURNAL}:
             self.has_old_journal = reply.reason == OLD_JOURNAL
             self.stop()
+        if isinstance(reply, LeaseGranted):
+            self._leader_report_version = reply.report_version
         now = loop_time()
         was_unreachable = now - self._last_reply_at > self.lease.guard.lease_s
         is_requested = isinstance(reply, LeaseGranted) and reply.wants_inventory
@@ -567,9 +581,9 @@ class Agent:
                 for seen in await self._hypervisor.inventory():
                     if seen.domid < 0:
                         with self.internal_errors.isolate(
-                            f"the UEFI variables of VM {seen.vm_uuid}"
+                            f"the firmware state of VM {seen.vm_uuid}"
                         ):
-                            await self._report_efi_variables(seen.vm_uuid, seen.incarnation)
+                            await self._report_firmware_state(seen.vm_uuid, seen.incarnation)
             inventory = await take_inventory(
                 self._hypervisor,
                 self._reported_vms,

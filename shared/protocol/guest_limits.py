@@ -1,7 +1,7 @@
 """Limits on what one guest can make the pool record.
 
-A guest controls its agent's responses, its CPU load, its UEFI variables, and when it resets or
-crashes. Each of these causes events, and the log keeps events permanently. Every cause therefore
+A guest controls its agent's responses, its CPU load, its UEFI variables, its RTC, and when it resets
+or crashes. Each of these causes events, and the log keeps events permanently. Every cause therefore
 has a rate limit per VM. A limit only postpones: the latest value is reported when the limit permits
 it. Changes of the power state are never limited.
 """
@@ -55,6 +55,7 @@ class RateLimit:
 AGENT_REPORTS: Final = RateLimit(burst=10, interval_s=600.0)
 LOAD_REPORTS: Final = RateLimit(burst=30, interval_s=300.0)
 VARIABLE_REPORTS: Final = RateLimit(burst=16, interval_s=3_600.0)
+RTC_REPORTS: Final = RateLimit(burst=10, interval_s=3_600.0)
 # Resets within the domain, which leave the VM running.
 REBOOT_REPORTS: Final = RateLimit(burst=10, interval_s=600.0)
 # Automatic restarts after the guest has crashed or has ended its domain.

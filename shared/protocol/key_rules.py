@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from shared.protocol.ranges import HOST_CPU_RANGE, VCPUS_RANGE, Range
+from shared.protocol.rtc import TIME_OFFSET, TIME_OFFSET_RANGE
 from shared.xenapi.virtual_hardware import (
     CURRENT_HARDWARE_VERSION,
     FIRST_HARDWARE_VERSION,
@@ -82,7 +83,7 @@ VCPU_PARAMETERS: Final[KeyRules] = {
 PLATFORM_NUMBERS: Final[KeyRules] = {
     "cores-per-socket": integer_in(Range(1, VCPUS_RANGE.maximum, "cores")),
     HARDWARE_VERSION: KeyRule(_HARDWARE_VERSIONS, _check_hardware_version),
-    "timeoffset": integer_in(Range(-999_999_999, 999_999_999, "seconds")),
+    TIME_OFFSET: integer_in(TIME_OFFSET_RANGE),
     "videoram": integer_in(Range(1, 256, "MiB")),
 }
 VIF_QOS_PARAMETERS: Final[KeyRules] = {

@@ -48,6 +48,7 @@ from shared.protocol.migration import MoveDisk as MoveDisk
 from shared.protocol.power import MachineStops as MachineStops
 from shared.protocol.power import StopMachine as StopMachine
 from shared.protocol.quotas import POOL
+from shared.protocol.rtc import RtcOffsetSeen as RtcOffsetSeen
 from shared.protocol.storage import (
     ConfiguredStorage,
     DiskConfig,
@@ -455,12 +456,16 @@ ReportBody = (
     | GuestLoaded
     | GuestsThawed
     | EfiVariablesSeen
+    | RtcOffsetSeen
     | FreeMemoryChanged
     | StorageStalled
     | DirectoryUsage
     | SpaceExhausted
     | MachineStops
 )
+# A leader discards a whole batch if it cannot decode one report. An agent therefore sends a new type
+# of report only if the leader's version includes it. Version 1 adds RtcOffsetSeen.
+REPORT_VERSION: Final = 1
 
 
 class HostReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -572,6 +577,7 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
         dead_hosts: The host epochs of the hosts that are declared dead, by UUID.
         may_thaw: False if the host's frozen guests may have been restarted elsewhere, even though
             `host_epoch` is unchanged.
+        report_version: The leader's REPORT_VERSION.
     """
 
     term: int
@@ -586,6 +592,7 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     unbound: UnboundGuests | None = None
     dead_hosts: dict[str, int] = field(default_factory=dict)
     may_thaw: bool = False
+    report_version: int = 0
 
 
 # The refusal reasons on which the agent or the machine service acts.

@@ -129,7 +129,7 @@ def _host(folder: Path) -> Host:
         start_slots=StartSlots(1),
         storage=storage,
         scripts=PostInstallScripts(str(folder), timeout_s=1.0),
-        report_efi_variables=_nothing,
+        report_firmware_state=_nothing,
         transfers=DiskTransfers(storage, folder),
         libraries=IsoLibraries(),
         shares=NfsMounts(),

@@ -27,6 +27,7 @@ from shared.messaging.topics import Topics
 from shared.protocol.codec import decode, encode
 from shared.protocol.ha_timeout import PLANNED_RESTART_S
 from shared.protocol.messages import (
+    REPORT_VERSION,
     CommandBatch,
     CommandFailed,
     CommandSucceeded,
@@ -123,6 +124,7 @@ class FakeLeader:
         self.peers: dict[str, str] = {}
         self.refused: set[str] = set()
         self.refusal = "no_authority"
+        self.report_version = REPORT_VERSION
         self.requests: list[LeaseRequest] = []
         self.batches: list[tuple[HostReport, ...]] = []
         # The latest time at which a host may consider the last granted lease valid, including its
@@ -154,6 +156,7 @@ class FakeLeader:
             # An agent that announces its restart gets the grace period for a planned restart.
             extra_s=self.extra_s or (PLANNED_RESTART_S if request.returns else 0.0),
             unbound=self.unbound,
+            report_version=self.report_version,
             arrivals=self.arrivals if request.arriving else (),
         )
         self.granted_until = anyio.current_time() + granted.lease_s + granted.extra_s

@@ -34,7 +34,7 @@ def runner_on(
         start_slots=StartSlots(1),
         storage=storage,
         scripts=scripts,
-        report_efi_variables=_nothing_to_report,
+        report_firmware_state=_nothing_to_report,
         transfers=DiskTransfers(storage, Path()),
         libraries=IsoLibraries(),
         shares=NfsMounts(),

@@ -11,7 +11,7 @@ from xml.etree.ElementTree import Element, SubElement
 
 from shared.protocol.messages import GuestCpu
 from shared.xenapi.errors import InvalidValue
-from shared.xenapi.virtual_hardware import BIOS_STRINGS
+from shared.xenapi.virtual_hardware import BIOS_STRINGS, has_current_hardware
 from shared.xenapi.vm_keys import CLOUD_INIT
 
 _TRUE: Final = ("true", "1")
@@ -92,7 +92,8 @@ def _add_clock(domain: Element, platform: dict[str, str], *, has_viridian: bool)
     offset = platform.get("timeoffset", "") or "0"
     if not _SECONDS.fullmatch(offset):
         raise InvalidValue("platform:timeoffset", offset)
-    if int(offset):
+    # libvirt records a guest's changes of a variable clock even while no agent is running.
+    if int(offset) or has_current_hardware(platform):
         clock = SubElement(domain, "clock", offset="variable", adjustment=offset, basis="utc")
     else:
         clock = SubElement(domain, "clock", offset="utc")

@@ -42,7 +42,7 @@ class Host:
         lease_losses: returns how many times the lease has been lost.
         on_progress: receives a command and its progress, from 0 to 1.
         start_slots: limits the number of concurrent guest starts.
-        report_efi_variables: reports the UEFI variables of a VM and incarnation. It is called
+        report_firmware_state: reports an incarnation's UEFI variables and RTC offset. It is called
             before a domain is removed, and before a snapshot is reported as created.
         lease_left_s: returns for how many more seconds this host may write to images that no guest
             uses.
@@ -59,7 +59,7 @@ class Host:
     start_slots: StartSlots
     storage: Storage
     scripts: PostInstallScripts
-    report_efi_variables: Callable[[str, int], Awaitable[None]]
+    report_firmware_state: Callable[[str, int], Awaitable[None]]
     transfers: DiskTransfers
     libraries: IsoLibraries
     shares: NfsMounts

@@ -30,6 +30,7 @@ from shared.protocol.messages import (
     UnpauseDomain,
     image_name,
 )
+from shared.protocol.rtc import TIME_OFFSET
 from shared.xenapi.errors import (
     DiskLocked,
     DomainExists,
@@ -72,7 +73,7 @@ async def _(host: Host, pending: PendingCommand, shutdown: ShutdownDomain) -> Re
 
 @command_handler
 async def _(host: Host, pending: PendingCommand, _destroy: DestroyDomain) -> Result:
-    await host.report_efi_variables(*pending.domain)
+    await host.report_firmware_state(*pending.domain)
     await host.hypervisor.destroy(*pending.domain)
     return None
 
@@ -113,6 +114,8 @@ async def _(host: Host, pending: PendingCommand, restart: RestartDomain) -> Resu
         if config.uefi and variables:
             # The guest may have changed its UEFI variables since the command was sent.
             config = replace(config, uefi=replace(config.uefi, variables=variables))
+        if rtc := await host.hypervisor.clocks.rtc_offset(vm_uuid):
+            config = replace(config, platform={**config.platform, TIME_OFFSET: str(rtc.offset_s)})
         await remove_domain(host, vm_uuid, seen.incarnation)
     if pending.must_stop:
         raise TaskCancelled(pending.command.task)
@@ -211,11 +214,11 @@ async def _finish_start(
 
 
 async def remove_domain(host: Host, vm_uuid: str, incarnation: int) -> None:
-    """Report the UEFI variables of an incarnation, then destroy and undefine its domain.
+    """Report the firmware state of an incarnation, then destroy and undefine its domain.
 
     A domain of another incarnation is left unchanged.
     """
-    await host.report_efi_variables(vm_uuid, incarnation)
+    await host.report_firmware_state(vm_uuid, incarnation)
     try:
         await host.hypervisor.destroy(vm_uuid, incarnation)
     except DomainExists:

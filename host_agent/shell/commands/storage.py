@@ -131,7 +131,7 @@ async def _(host: Host, pending: PendingCommand, snapshot: SnapshotLiveDisks) ->
     with _track_disk_creation(host, pending) as control:
         seen = await snapshot_live(host.storage, host.hypervisor, snapshot, control)
         await _copy_vtpm(host, snapshot.vtpm)
-    await host.report_efi_variables(snapshot.vm_uuid, snapshot.incarnation)
+    await host.report_firmware_state(snapshot.vm_uuid, snapshot.incarnation)
     return seen
 
 

@@ -68,13 +68,22 @@ class LibvirtConnection:
     """An open connection to libvirt.
 
     libvirt's event thread calls `on_event(vm_uuid, hint)` when a domain may have changed, and
-    `on_lost()` when the connection is lost.
+    `on_lost()` when the connection is lost. It also passes on the raw events that concern clocks,
+    as `on_lifecycle(vm_uuid, event, detail)` and `on_rtc_change(vm_uuid, offset_s)`.
 
     The constructor connects to `uri` and defines vmpool's network filters. It raises
     HypervisorUnavailable if it cannot connect.
     """
 
-    def __init__(self, uri: str, *, on_event: OnEvent, on_lost: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        uri: str,
+        *,
+        on_event: OnEvent,
+        on_lost: Callable[[], None],
+        on_lifecycle: Callable[[str, int, int], None],
+        on_rtc_change: Callable[[str, int], None],
+    ) -> None:
         try:
             self._connections = ThreadConnections(uri)
         except libvirt.libvirtError as error:
@@ -83,6 +92,7 @@ class LibvirtConnection:
         self._adopted = AdoptedGuests(uri)
         self._on_event = on_event
         self._on_lost = on_lost
+        self._notify_lifecycle, self._notify_rtc_change = on_lifecycle, on_rtc_change
         self._callbacks: list[int] = []
         self._resets = GuestResets(self._connections.first)
         with self._translate_errors("", Operation.CHANGE):
@@ -127,12 +137,17 @@ class LibvirtConnection:
         for event_id, callback in (
             (libvirt.VIR_DOMAIN_EVENT_ID_LIFECYCLE, self._on_lifecycle),
             (libvirt.VIR_DOMAIN_EVENT_ID_REBOOT, self._on_reboot),
+            (libvirt.VIR_DOMAIN_EVENT_ID_RTC_CHANGE, self._on_rtc_change),
         ):
             with contextlib.suppress(libvirt.libvirtError):
                 self._callbacks.append(first.domainEventRegisterAny(None, event_id, callback, None))
 
     def _on_lifecycle(self, _: Any, domain: Any, event: int, detail: int, __: Any) -> None:
+        self._notify_lifecycle(domain.UUIDString(), event, detail)
         self._on_event(domain.UUIDString(), change_hint(event, detail))
+
+    def _on_rtc_change(self, _: Any, domain: Any, offset_s: int, __: Any) -> None:
+        self._notify_rtc_change(domain.UUIDString(), offset_s)
 
     def _on_reboot(self, _: Any, domain: Any, __: Any) -> None:
         self._on_event(domain.UUIDString(), DomainChange.REBOOTED)

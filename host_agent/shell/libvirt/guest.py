@@ -23,7 +23,7 @@ GUEST_AGENT_TIMEOUT_S: Final = 5
 _INFO_TYPES: Final = (2, 8, 64)
 # libvirt's Python binding raises one of these for a string that is not UTF-8, also in an error
 # message.
-_UNDECODABLE: Final = (UnicodeError, SystemError)
+UNDECODABLE: Final = (UnicodeError, SystemError)
 
 
 def query_guest_info(domain: Any) -> GuestInfo | None:
@@ -41,7 +41,7 @@ def _guest_info(domain: Any) -> dict[str, object]:
     """Return the guest agent's responses, without those that contain a string that is not UTF-8."""
     info: dict[str, object] = {}
     for kind in _INFO_TYPES:
-        with suppress(*_UNDECODABLE):
+        with suppress(*UNDECODABLE):
             info |= domain.guestInfo(kind, 0)
     return info
 
@@ -52,7 +52,7 @@ def _agent_version(domain: Any) -> str:
         response = libvirt_qemu.qemuAgentCommand(
             domain, json.dumps({"execute": "guest-info"}), GUEST_AGENT_TIMEOUT_S, 0
         )
-    except (libvirt.libvirtError, *_UNDECODABLE):
+    except (libvirt.libvirtError, *UNDECODABLE):
         return ""
     return parse_agent_version(response)
 

@@ -29,6 +29,7 @@ from host_agent.shell.images.space_claims import SpaceRequest
 from host_agent.shell.images.space_guard import abort_when_cancelled, guard_space
 from host_agent.shell.libvirt.actions import send_signal, tune
 from host_agent.shell.libvirt.adoption import adopt_domain, find_domains
+from host_agent.shell.libvirt.clocks import LibvirtClocks
 from host_agent.shell.libvirt.connection import LibvirtConnection
 from host_agent.shell.libvirt.devices import change_device
 from host_agent.shell.libvirt.disk_errors import DiskErrorRecovery
@@ -51,6 +52,7 @@ from host_agent.shell.libvirt.settings import (
 from host_agent.shell.libvirt.usb import with_usb
 from host_agent.shell.networks.bridges import can_create_bridges, merge_libvirt_networks
 from host_agent.shell.networks.interfaces import MachineNetworks
+from host_agent.shell.networks.mtu import limit_to_bridges
 from host_agent.shell.ports.hypervisor import (
     AS_SAVED,
     WHILE_PAUSED,
@@ -129,6 +131,7 @@ class LibvirtHypervisor:
         self._signal_thread = ThreadPoolExecutor(1, "guest-signals")
         # A query of a frozen QEMU would block the domain in libvirt until the guest is thawed.
         self.has_frozen_guests = False
+        self.clocks = LibvirtClocks(self.on_libvirt, lambda: self.has_frozen_guests)
 
     # The host.
 
@@ -260,7 +263,7 @@ class LibvirtHypervisor:
             if config.uefi is None:
                 first_disk = await asyncio.to_thread(bootable_disk_index, config.disks)
         xml = domain_xml(config, self._emulation, first_disk=first_disk)
-        xml = with_usb(xml, config.usb_devices)
+        xml = await asyncio.to_thread(limit_to_bridges, with_usb(xml, config.usb_devices))
         async with self._lock(vm_uuid):
             if config.adopts:
                 return self._mark_reported(await adopt_domain(self._call, config))
@@ -649,6 +652,7 @@ class LibvirtHypervisor:
         """
         thawed = await self._on_processes(signal_frozen_guests, SIGCONT)
         self._tracker.clear_fenced(thawed)
+        self.clocks.queue_correction(thawed)
         self.has_frozen_guests = False
         return thawed
 
@@ -828,9 +832,12 @@ class LibvirtHypervisor:
                     self._settings.uri,
                     on_event=partial(in_loop, self._tracker.enqueue),
                     on_lost=partial(in_loop, self._tracker.wake),
+                    on_lifecycle=partial(in_loop, self.clocks.on_lifecycle),
+                    on_rtc_change=partial(in_loop, self.clocks.on_rtc_change),
                 )
                 self._connection = await self._in_thread(connect)
                 self._tracker.needs_full_scan = True
+                self.clocks.on_connected()
             return self._connection
 
     def _drop_connection(self, connection: LibvirtConnection) -> None:

@@ -15,6 +15,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final, Protocol
 
+from host_agent.shell.ports.clocks import GuestClocks
 from host_agent.shell.ports.storage import CommandControl
 from shared.protocol.found_domains import DomainsFound, FindDomains
 from shared.protocol.messages import (
@@ -161,6 +162,11 @@ class Hypervisor(Protocol):
     Every method may raise HypervisorUnavailable, except `close` and the methods for self-fencing:
     `destroy_all_fast`, `freeze_guests`, `frozen_guests`, `thaw_guests` and `destroy_frozen`.
     """
+
+    @property
+    def clocks(self) -> GuestClocks:
+        """The RTCs and system clocks of the guests."""
+        ...
 
     async def open(self) -> None:
         """Connect to the hypervisor. May be called again after `close`."""

@@ -42,6 +42,7 @@ from host_agent.shell.simulated.actions import (
     start_domain,
     with_change,
 )
+from host_agent.shell.simulated.clocks import SimulatedClocks
 from host_agent.shell.simulated.domain_changes import FabricChangeTracker
 from host_agent.shell.simulated.fabric import (
     SimulatedFabric,
@@ -109,6 +110,8 @@ class SimulatedHypervisor:
     - "migrate.hand_over.arrived" and "migrate.hand_over.lost", which interrupt the hand-over;
     - "migrate.tidy", after the hand-over.
     """
+
+    clocks = SimulatedClocks()
 
     def __init__(
         self,

@@ -79,7 +79,10 @@ EFFECTS: Final[dict[str, Effect]] = {
         "order: the devices that the firmware tries",
     ),
     "platform": Effect(
-        "acpi, apic: enabled unless false; timeoffset: offset from UTC at boot, in seconds; "
+        "acpi, apic: enabled unless false; timeoffset: the RTC's offset from UTC in "
+        "seconds, updated when the guest sets its RTC; localtime: without timeoffset, the RTC "
+        "starts in the pool's time zone; sync-time: unless false, the guest's clock is set after "
+        "a pause; "
         "secureboot (with UEFI): true, false, or auto, which enables it if the host supports it; "
         "device-model: pc or q35 (always q35 with UEFI); nic_type: virtio, e1000 or rtl8139; "
         "disk_type: virtio or sata; vga: std or cirrus; videoram (with std): MiB; "

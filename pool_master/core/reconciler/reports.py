@@ -32,6 +32,7 @@ from pool_master.core.rules.internal_errors import (
     fail_with_internal_error,
     operation_label,
 )
+from pool_master.core.rules.rtc import decide_rtc_offset
 from pool_master.core.state.pool import HostOperationRecord, Pool, StaleDomain, stale_key
 from pool_master.core.state.task import Operation
 from pool_master.core.vm.migration_steps import decide_space_exhausted
@@ -97,6 +98,8 @@ def _decide_body(  # noqa: PLR0911 - one return per case
             return [*changed, *decide_restart_after_stop(pool, body, changed)]
         case msg.GuestChanged() | msg.GuestLoaded() | msg.EfiVariablesSeen() | msg.StorageStalled():
             return decide_guest_report(pool, host, body, context)
+        case msg.RtcOffsetSeen():
+            return decide_rtc_offset(pool, host, body)
         case msg.GuestsThawed():
             return decide_thaw_alert(pool, host, body, context)
         case msg.DirectoryUsage():

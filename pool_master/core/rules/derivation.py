@@ -74,6 +74,8 @@ TABLE: Final[Mapping[str, str]] = {
     "generation_id":                 "new   kept  new   new   new   new   kept  kept",
     ADDRESS:                         "none  kept  kept  none  kept  none  kept  kept",
     "VTPM":                          "none  kept  kept  kept  kept  kept  kept  kept",
+    # The RTC offset matches the time zone state on the guest's disks, so it stays with them.
+    "platform:timeoffset":           "kept  kept  kept  kept  kept  kept  kept  kept",
     # Placement: references to hosts and SRs of this pool.
     "affinity":                      "kept  kept  kept  here  here  here  here  none",
     "suspend_SR":                    "none  kept  kept  here  here  here  here  none",

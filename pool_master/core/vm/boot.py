@@ -14,6 +14,7 @@ from pool_master.core.rules.disks import attach_error, can_access_sr, disks_of, 
 from pool_master.core.rules.domains import stale_domain_event
 from pool_master.core.rules.hardware_version import hardware_version_error
 from pool_master.core.rules.placement import boot_error, choose_host
+from pool_master.core.rules.rtc import platform_at_boot
 from pool_master.core.rules.usb import usb_devices_of, usb_error
 from pool_master.core.rules.vifs import network_error, nics_on
 from pool_master.core.rules.virtual_hardware import uefi_config
@@ -233,7 +234,7 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         # domain has stopped.
         actions_after_reboot=OnNormalExit.DESTROY if images else config.actions_after_reboot,
         actions_after_crash=config.actions_after_crash,
-        platform=config.platform,
+        platform=platform_at_boot(pool, config, pool.tasks[operation.task].created),
         # Send only customized strings. The hypervisor supplies its own defaults.
         bios_strings={
             key: text

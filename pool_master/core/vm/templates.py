@@ -20,6 +20,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import PLAIN_CONFIG, Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.creation import new_vm
+from shared.protocol.rtc import LOCAL_TIME
 from shared.protocol.settings import TEMPLATE_SET
 from shared.xenapi.enums import OnCrashBehaviour, Role
 from shared.xenapi.refs import PoolRef, VmRef
@@ -78,7 +79,7 @@ TEMPLATES: Final = (
             "disk_type": "sata",
             "nic_type": "e1000",
         },
-        added_platform={"viridian": "true"},
+        added_platform={"viridian": "true", LOCAL_TIME: "true"},
         disk_size=64 * GIB,
     ),
     TemplateSpec(

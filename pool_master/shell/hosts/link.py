@@ -58,6 +58,7 @@ from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import (
     OLD_JOURNAL,
     OTHER_MACHINE,
+    REPORT_VERSION,
     REPORTS_PER_MESSAGE_MAX,
     CommandFailed,
     CommandSucceeded,
@@ -429,6 +430,7 @@ class HostLink:
             extra_s=grace_s,
             arrivals=arriving,
             unbound=unbound,
+            report_version=REPORT_VERSION,
             # A leader that may have a successor cannot know that a dead host has not returned.
             dead_hosts=self._dead_hosts() if self._writer.is_current() else {},
             # A restored log may lack the record that the host was declared dead.

@@ -86,8 +86,11 @@ async def watching(guests: HostileGuests) -> AsyncIterator[None]:
 
 
 def test_every_kind_of_report_is_limited_or_independent_of_guests() -> None:
-    """DomainChanged has its own tests: reboots below, and restarts in test_guest_loops.py."""
-    known = {*BYTES_PER_DAY_MAX, msg.DomainChanged, *NOT_CAUSED_BY_GUESTS}
+    """DomainChanged has its own tests: reboots below, and restarts in test_guest_loops.py.
+
+    RtcOffsetSeen is tested in test_agent_clocks.py.
+    """
+    known = {*BYTES_PER_DAY_MAX, msg.DomainChanged, msg.RtcOffsetSeen, *NOT_CAUSED_BY_GUESTS}
     assert set(get_args(msg.ReportBody)) == known
 
 

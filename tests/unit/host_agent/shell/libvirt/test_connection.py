@@ -24,7 +24,11 @@ def test_a_guest_that_stops_during_a_query_has_a_consistent_status(
 ) -> None:
     """Given a guest that powers off right after libvirt was asked for its state: never half of both."""
     connection = LibvirtConnection(
-        "test:///default", on_event=lambda *_: None, on_lost=lambda: None
+        "test:///default",
+        on_event=lambda *_: None,
+        on_lost=lambda: None,
+        on_lifecycle=lambda *_: None,
+        on_rtc_change=lambda *_: None,
     )
     connection.start(VM, 1, domain_xml(CONFIG, DomainEmulation(driver="test")), paused=False)
     state_of = libvirt.virDomain.state

@@ -40,6 +40,7 @@ NETWORK: Final = NetworkRef("OpaqueRef:network")
 # What a VM can have, and what of it is set, key by key.
 VALUES: Final[dict[str, Any]] = {
     "platform:cloud-init": "i=old;h=vm",
+    "platform:timeoffset": "3600",
     "generation_id": "1:2",
     "affinity": HOST,
     "suspend_SR": SR,

@@ -1,0 +1,87 @@
+"""A guest's clock is corrected after a pause, with limited attempts and without losing its offset."""
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import anyio
+import libvirt
+import pytest
+
+from host_agent.core.domains.guest_agent import CHANNEL
+from host_agent.core.domains.xml import DomainEmulation, domain_xml
+from host_agent.shell.libvirt.clocks import ATTEMPT_DELAYS_S, LibvirtClocks, correct_clock
+from tests.contract.hypervisors import config
+from vmpool.simulator.world.virtual_time import virtual
+
+VM = "00000000-0000-4000-8000-000000000001"
+FROM_HOST, FROM_RTC = [0], [libvirt.VIR_DOMAIN_TIME_SYNC]
+
+
+@dataclass
+class Guest:
+    """A libvirt connection and its only domain, whose guest agent records how its clock is set."""
+
+    platform: dict[str, str] = field(default_factory=dict)
+    ahead_s: int = -60
+    os: str = "debian"
+    is_hung: bool = False
+    requests: list[int] = field(default_factory=list)
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        methods: dict[str, Callable[..., Any]] = {
+            "lookupByUUIDString": lambda _uuid: self,
+            "XMLDesc": self._xml,
+            "agentSetResponseTimeout": lambda *_: None,
+            "guestInfo": lambda *_: {"os.id": self.os},
+            "getTime": lambda: {"seconds": int(time.time()) + self.ahead_s, "nseconds": 0},
+            "setTime": self._set_time,
+        }
+        return methods[name]
+
+    def _xml(self, _flags: int) -> str:
+        xml = domain_xml(config(vm_uuid=VM, platform=self.platform), DomainEmulation(driver="qemu"))
+        return xml.replace(f'"{CHANNEL}"', f'"{CHANNEL}" state="connected"')
+
+    def _set_time(self, _time: object, flags: int) -> None:
+        self.requests.append(flags)
+        if self.is_hung:
+            raise libvirt.libvirtError("timed out")
+
+
+@pytest.mark.parametrize(
+    ("guest", "expected"),
+    [
+        (Guest(), FROM_HOST),
+        (Guest(ahead_s=0), []),
+        (Guest({"sync-time": "false"}), []),
+        (Guest({"timeoffset": "-60"}, ahead_s=-200), FROM_HOST),
+        (Guest({"timeoffset": "7200"}), FROM_RTC),
+        (Guest({"timeoffset": "7200"}, ahead_s=7_200), []),
+        (Guest({"timeoffset": "7200"}, os="mswindows"), FROM_HOST),
+    ],
+    ids=["late", "right", "opted out", "drifted RTC", "own time", "right own time", "Windows"],
+)
+def test_only_a_wrong_clock_is_set_and_an_intentional_offset_survives(
+    guest: Guest, expected: list[int]
+) -> None:
+    assert correct_clock(guest, vm_uuid=VM, event_offset_s=None) == ""
+    assert guest.requests == expected
+
+
+@virtual
+async def test_a_boot_causes_no_attempt_and_a_pause_causes_a_limited_number() -> None:
+    guest = Guest(is_hung=True)
+
+    async def on_libvirt(action: Callable[[Any], Any]) -> Any:
+        return action(guest)
+
+    clocks = LibvirtClocks(on_libvirt, lambda: False)
+    started, resumed = libvirt.VIR_DOMAIN_EVENT_STARTED, libvirt.VIR_DOMAIN_EVENT_RESUMED
+    clocks.on_lifecycle(VM, started, libvirt.VIR_DOMAIN_EVENT_STARTED_BOOTED)
+    for expected in (0, len(ATTEMPT_DELAYS_S)):
+        clocks.on_lifecycle(VM, resumed, 0)
+        with anyio.move_on_after(86_400.0):
+            await clocks.correct_after_pauses()
+        assert len(guest.requests) == expected
