@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-EPBL6DSP.js";import"./chunk-AILZ2L64.js";import"./chunk-6GKUZSBY.js";import"./chunk-S7MO4HIR.js";import"./chunk-5UBGWLW7.js";import"./chunk-2ET6CTL5.js";import"./chunk-XYSDOP2D.js";import"./chunk-C6OSAHTZ.js";import"./chunk-MWEVAUAV.js";export{a as CreateVm,c as images,b as isos};
