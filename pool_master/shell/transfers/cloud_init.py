@@ -32,6 +32,7 @@ from pool_master.shell.transfers.vms import sr_from_query
 from shared.xenapi.errors import ImportFailed
 from shared.xenapi.paths import CLOUD_INIT_PATH
 from shared.xenapi.refs import VmRef
+from shared.xenapi.virtual_hardware import has_current_hardware
 from shared.xenapi.vm_keys import CLOUD_INIT
 
 VOLUME_LABEL: Final = "cidata"
@@ -90,7 +91,10 @@ async def _attach_seed_disk(
     name, call, context = vm.config.name_label, caller.call, caller.new_context()
     await task.begin(created_vdi(context))
     host = host_name(name, vm.uuid)
-    image = await asyncio.to_thread(lambda: build_seed_image(seed_files(settings, vm.uuid, host)))
+    # A VM from an earlier version keeps its DHCP identity, and thus its address.
+    is_new = has_current_hardware(vm.config.platform)
+    files = seed_files(settings, vm.uuid, host, identifies_by_mac=is_new)
+    image = await asyncio.to_thread(build_seed_image, files)
     file = StreamedFile("cidata.iso", len(image), _as_stream(image))
     label = f"{name} cloud-init"
     vdi = await import_new_disk(caller, file, name=label, sr=sr, context=context, task=task)

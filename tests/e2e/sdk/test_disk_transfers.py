@@ -3,6 +3,7 @@
 import gzip
 import http.client
 import io
+import json
 import os
 import re
 import shutil
@@ -459,6 +460,20 @@ def test_a_cloud_image_becomes_a_vm_with_its_settings(
     vmpool(pool, "vm", "destroy", uuid, "--disks")
     assert uuid not in {xenapi.VM.get_uuid(ref) for ref in xenapi.VM.get_all()}
     assert_same_disks(xenapi, disks)
+
+
+@pytest.mark.parametrize(("version", "is_by_mac"), [("1", False), ("2", True)])
+def test_only_a_new_vm_identifies_to_dhcp_by_mac_address(
+    pool: RunningPool, xenapi: Any, tmp_path: Path, version: str, *, is_by_mac: bool
+) -> None:
+    record = json.dumps({"platform": {"hardware-version": version}})
+    (tmp_path / "user.yml").write_text("#cloud-config\n")
+    options = ("--from-json", "-", "--cloud-init", str(tmp_path / "user.yml"))
+    uuid = vmpool(pool, "vm", "create", "seeded", *options, stdin=record).stdout.strip()
+    (vbd,) = xenapi.VM.get_VBDs(xenapi.VM.get_by_uuid(uuid))
+    _, seed = get(pool, vdi=xenapi.VBD.get_VDI(vbd))
+    assert (b"DUIDType=link-layer" in seed) == is_by_mac
+    vmpool(pool, "vm", "destroy", uuid, "--disks")
 
 
 def test_ctrl_c_ends_an_import_and_leaves_no_disk(

@@ -1,13 +1,15 @@
-"""The cloud-init identity: a valid Linux host name, and a new instance for each new VM."""
+"""The cloud-init identity: a valid host name, a new instance for each VM, and the DHCP identity."""
 
 import re
+import subprocess
+from pathlib import Path
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pool_master.core.rules.cloud_init import host_name
+from pool_master.core.rules.cloud_init import CloudInit, host_name, seed_files
 from tests.support.facts import VM, a_pool, vm_created
 from tests.support.spec import given as given_events
 from tests.support.storage import record
@@ -51,3 +53,40 @@ def test_a_clone_gets_a_new_cloud_init_identity_and_a_snapshot_does_not() -> Non
     kept = clone.when_called("VM.snapshot", VM, "before", []).then_apply()
     (ref,) = (ref for ref in kept.pool.vms if kept.pool.vms[ref].is_a_snapshot)
     assert record(kept, "VM", ref)["platform"]["cloud-init"] == MINE
+
+
+NETPLAN_FILE = "run/systemd/network/10-netplan-ens3.network"
+DUID_FILE = "etc/systemd/networkd.conf.d/50-vmpool.conf"
+
+
+def run_boothook(root: Path, settings: CloudInit, *existing: str) -> dict[str, str]:
+    """Run the vendor data in a fake guest with the `existing` files, and return the new files."""
+    for name in existing:
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).touch()
+    header, script = seed_files(settings, UUID, "web")["vendor-data"].decode().split("\n", 1)
+    assert header == "#cloud-boothook"
+    script = re.sub(r"/(etc|run|lib)/systemd", rf"{root}/\1/systemd", script)
+    script = script.replace("timeout 60 systemctl", f"echo >{root}/systemctl")
+    subprocess.run(["sh", "-c", script], check=True, capture_output=True)
+    files = {str(x.relative_to(root)): x.read_text() for x in root.rglob("*") if x.is_file()}
+    return {name: text for name, text in files.items() if text}
+
+
+def test_a_guest_with_networkd_identifies_by_mac_address_on_every_nic(tmp_path: Path) -> None:
+    files = run_boothook(tmp_path, CloudInit(), NETPLAN_FILE)
+    assert files[DUID_FILE].count("DUIDType=link-layer") == 2
+    for name in ("10-netplan-ens3.network.d/50-vmpool.conf", "99-vmpool.network"):
+        assert "ClientIdentifier=mac" in files[f"etc/systemd/network/{name}"]
+
+
+def test_a_users_network_configuration_gets_only_a_new_default_duid(tmp_path: Path) -> None:
+    settings = CloudInit(network_config=b"version: 2\n")
+    assert set(run_boothook(tmp_path, settings, NETPLAN_FILE)) == {DUID_FILE, "systemctl"}
+
+
+@pytest.mark.parametrize("existing", [("etc/network/interfaces",), (NETPLAN_FILE, DUID_FILE)])
+def test_nothing_changes_in_a_guest_without_networkd_or_at_a_later_boot(
+    tmp_path: Path, existing: tuple[str, ...]
+) -> None:
+    assert run_boothook(tmp_path, CloudInit(), *existing) == {}
