@@ -18,7 +18,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.derivation import Derivation, derive_config
 from pool_master.core.rules.disks import disks_of, hosts_with_access, vbds_of_vm, vdi_in
 from pool_master.core.rules.hardware_version import cloned_platform
-from pool_master.core.rules.inheritance import cloned_settings, inherited_vifs
+from pool_master.core.rules.inheritance import cloned_settings, current_vm, inherited_vifs
 from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.protected import drop_privileges, role_of_actor, role_of_task
 from pool_master.core.rules.scopes import create_in_scope
@@ -74,6 +74,7 @@ from shared.xenapi.refs import (
     derive_ref,
     is_null,
 )
+from shared.xenapi.vm_keys import renamed_disk
 
 # Keys of a template's other_config.
 DISKS_KEY: Final = "disks"
@@ -92,7 +93,8 @@ POST_INSTALL_CAPABILITY: Final = "post-install"
 def clone(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.Event]:
     """Clone the specified VM, making a new VM.
 
-    The new disks share their content with the original's disks, so cloning is fast.
+    The new disks share their content with the original's disks, so cloning is fast. A disk
+    whose name starts with the original's name gets the new name instead, also in VM.copy.
     XenAPI reference 1.2.
     """
     assert_vm_operation_allowed(vm, VmOperation.CLONE)
@@ -170,10 +172,18 @@ def _accept_clone(
             host=host,
             sr=new_disks[0].config.SR,
             vm=vm.ref,
-            new_disks=new_disks,
+            new_disks=tuple(_named_after_clone(pool, vm, disk, new_name) for disk in new_disks),
             arguments=args.Clone(vm_operation=kind, new_vm=new, new_name=new_name),
         )
     ]
+
+
+def _named_after_clone(pool: Pool, source: Vm, disk: NewDisk, new_name: str) -> NewDisk:
+    """Return the planned disk with the clone's name, if the disk is named after the source VM."""
+    name = renamed_disk(
+        disk.config.name_label, current_vm(pool, source).config.name_label, new_name
+    )
+    return with_changes(disk, config=with_changes(disk.config, name_label=name))
 
 
 def complete_clone(

@@ -2,6 +2,8 @@
 
 from typing import Any, Final
 
+import pytest
+
 from pool_master.core.log import events as ev
 from pool_master.core.state.storage import StorageOperationRecord
 from shared.protocol.storage import DeleteDisk, MakeDisks, PostInstall
@@ -58,6 +60,21 @@ def test_a_clone_is_a_new_vm_with_disks_of_its_own_on_a_common_base() -> None:
     assert (base["managed"], base["VBDs"], base["allowed_operations"]) == (False, [], [])
     assert example.pool.tasks[task(1)].result == f"<value>{twin}</value>"
     assert record(example, "VM", VM)["current_operations"] == {}
+
+
+@pytest.mark.parametrize("method", ["VM.clone", "VM.copy"])
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [("web disk", "twin disk"), ("web", "twin"), ("website", "website"), ("data", "data")],
+)
+def test_only_a_disk_that_is_named_after_its_vm_gets_the_name_of_the_clone(
+    method: str, name: str, expected: str
+) -> None:
+    example = a_disk(hosts=1).when_called("VM.set_name_label", VM, "web").then_apply()
+    example = example.when_called("VDI.set_name_label", VDI, name).then_apply()
+    (operation,) = example.when_called(method, VM, "twin").then_apply().pool.operations.values()
+    assert isinstance(operation, StorageOperationRecord)
+    assert [disk.config.name_label for disk in operation.new_disks] == [expected]
 
 
 def test_a_vm_cannot_start_while_it_is_cloned() -> None:
