@@ -71,6 +71,7 @@ class BackupTargetJob(QueuedJob, frozen=True, kw_only=True, tag="backups"):
         made: Selects a restore point by its timestamp.
         new_name: The name of a restored VM.
         path: The path in the guest from which files are listed or restored.
+        is_disconnected: Whether the VIFs of a restored VM are disconnected.
         is_scheduled: Whether the schedule, rather than a user, started the job.
     """
 
@@ -86,6 +87,7 @@ class BackupTargetJob(QueuedJob, frozen=True, kw_only=True, tag="backups"):
     network: str = NULL_NETWORK
     path: str = ""
     force: bool = False
+    is_disconnected: bool = False
     is_scheduled: bool = False
     time_zone: str = "UTC"
 

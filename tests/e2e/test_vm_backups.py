@@ -133,6 +133,24 @@ def test_each_backup_is_restored_as_the_disk_was_then_with_vmpool_or_without(
         vmpool(pool, "vm", "destroy", ref, "--yes")
 
 
+def test_a_restored_vm_stays_disconnected_until_its_nics_are_connected(
+    pool: RunningPool, xenapi: Any, vm: str, tmp_path: Path
+) -> None:
+    xenapi.pool.set_backup_schedule(xenapi.pool.get_all()[0], {"target": str(tmp_path)})
+    xenapi.VDI.set_name_label(disk_of(xenapi, vm), "kept disk")
+    xenapi.VM_backup.run([vm])
+    for source in (("--from", str(tmp_path)), ()):
+        copy = json_output(pool, "backup", "restore", "kept", "--disconnected", *source)["ref"]
+        (vif,) = xenapi.VM.get_VIFs(copy)
+        assert xenapi.VDI.get_name_label(disk_of(xenapi, copy)) == "kept restored disk"
+        xenapi.VM.start(copy, False, False)
+        assert xenapi.VIF.get_disconnected(vif)
+        vmpool(pool, "vm", "connect-nic", copy)
+        assert not xenapi.VIF.get_disconnected(vif)
+        xenapi.VM.hard_shutdown(copy)
+        vmpool(pool, "vm", "destroy", copy, "--disks", "--yes")
+
+
 def test_a_damaged_backup_is_restored_only_by_force_and_the_next_backup_is_full(
     pool: RunningPool, xenapi: Any, vm: str, tmp_path: Path
 ) -> None:

@@ -60,6 +60,12 @@ def create_vifs(client: PoolClient, vm: str, networks: Iterable[str]) -> None:
         client.call("VIF.create", {"VM": vm, "network": network, "device": str(number)})
 
 
+def disconnect_vifs(client: PoolClient, vm: str) -> None:
+    """Disconnect all VIFs of a halted VM. A master that is too old for this refuses the call."""
+    for vif in client.call("VM.get_VIFs", vm):
+        client.call("VIF.set_disconnected", vif, True)
+
+
 def matching_network(destination: PoolClient, network: dict[str, Any], pool: str) -> str:
     """Return the reference of the network in `destination` that matches another pool's network.
 

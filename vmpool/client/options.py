@@ -79,6 +79,12 @@ TimeZoneOption = Annotated[
         "pool's time zone by default.",
     ),
 ]
+DisconnectedFlag = Annotated[
+    bool,
+    typer.Option(
+        "--disconnected", help="Keep the NICs disconnected until `vmpool vm connect-nic` is run."
+    ),
+]
 YesFlag = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 NoWaitFlag = Annotated[
     bool,

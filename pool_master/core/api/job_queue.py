@@ -272,6 +272,7 @@ def _backup_jobs(pool: Pool) -> QueueEntries:
             made=request.made,
             new_name=request.new_name,
             force=request.force,
+            is_disconnected=request.is_disconnected,
             sr=request.sr,
             network=request.network,
             path=request.path,

@@ -117,6 +117,7 @@ def _(pool: Pool, event: bev.BackupWorkAccepted, recorded: RecordedEvent) -> Tou
         made=event.made,
         new_name=event.new_name,
         force=event.force,
+        is_disconnected=event.is_disconnected,
         sr=event.sr,
         network=event.network,
         path=event.path,

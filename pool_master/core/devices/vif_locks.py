@@ -1,4 +1,4 @@
-"""API methods for VIF traffic filters: locking modes, allowed addresses and VLAN trunks.
+"""API methods for VIF traffic filters: locking modes, addresses, VLAN trunks and the link state.
 
 The host of a running guest applies a change to the interface immediately. If that fails, the new
 setting takes effect at the next start.
@@ -91,6 +91,16 @@ def remove_ipv6_allowed(pool: Pool, context: Context, self: Vif, value: str) -> 
     """Remove an IPv6 address from this VIF."""
     remaining = tuple(address for address in self.config.ipv6_allowed if address != value)
     return _set_allowed_addresses(pool, context, self, "ipv6_allowed", remaining)
+
+
+@call(operation, role=Role.VM_ADMIN)
+def set_disconnected(pool: Pool, context: Context, self: Vif, *, value: bool) -> list[ev.Event]:
+    """Disconnect or connect the VIF's virtual cable. This is a vmpool extension.
+
+    The guest keeps the device, and sees that its link is down. Unlike VIF.unplug, the setting lasts
+    across starts. It is independent of the locking mode, so connecting a VIF never lifts a lock.
+    """
+    return _set(pool, context, self, "disconnected", value)
 
 
 @call(operation, role=Role.VM_ADMIN)

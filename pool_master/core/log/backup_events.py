@@ -38,6 +38,7 @@ class BackupWorkAccepted(Event, frozen=True, kw_only=True):
     due: datetime = EPOCH
     path: str = ""
     force: bool = False
+    is_disconnected: bool = False
 
 
 class VmBackupsSeen(Event, frozen=True, kw_only=True):

@@ -179,12 +179,19 @@ def nic_on(pool: Pool, vif: Vif, host: HostRef) -> NicConfig:
 def traffic_filter(
     network: NetworkConfig, vif: VifConfig
 ) -> tuple[bool, tuple[str, ...], tuple[int, ...]]:
-    """Return the traffic restrictions that follow from a VIF's locking mode.
+    """Return the traffic restrictions that follow from a VIF's locking mode and link state.
 
     The result holds whether all traffic is blocked, the IP addresses that the guest may use, and
     the VLANs that it may use. An empty tuple means no restriction, except that a VIF with a list of
     addresses passes no VLAN-tagged frames at all.
     """
+    is_cut, addresses, vlans = _lock_filter(network, vif)
+    return is_cut or vif.disconnected, addresses, vlans
+
+
+def _lock_filter(
+    network: NetworkConfig, vif: VifConfig
+) -> tuple[bool, tuple[str, ...], tuple[int, ...]]:
     match vif.locking_mode:
         case VifLockingMode.NETWORK_DEFAULT:
             is_cut = network.default_locking_mode is NetworkDefaultLockingMode.DISABLED

@@ -131,6 +131,7 @@ class BackupWork(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
         sr: the SR for the disks of a restored VM.
         path: the path at which files are listed or extracted.
         force: restore the readable data of a damaged backup.
+        is_disconnected: the VIFs of a restored VM are disconnected.
         is_scheduled: the job deletes old backups first, and runs the boot checks at the end.
     """
 
@@ -145,5 +146,6 @@ class BackupWork(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     network: NetworkRef = NULL_NETWORK
     path: str = ""
     force: bool = False
+    is_disconnected: bool = False
     is_scheduled: bool = False
     is_cancelling: bool = False

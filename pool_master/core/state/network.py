@@ -150,6 +150,10 @@ class VifConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
             "the allowed VLANs, with 0 for untagged frames; empty allows all", range=VLAN_RANGE
         ),
     ] = ()
+    disconnected: Annotated[
+        bool,
+        constructor("vmpool extension: the link is down, as if the cable were unplugged"),
+    ] = False
     frame_filter_exempt: Annotated[
         bool,
         rw(

@@ -60,13 +60,15 @@ def restore(
     sr: SrRef = NULL_SR,
     network: NetworkRef = NULL_NETWORK,
     force: bool = False,
+    disconnected: bool = False,
 ) -> list[ev.Event]:
     """Restore a backup as a halted VM, and return the VM.
 
     `made` is the timestamp of the backup, by default the latest. If the original VM no longer
     exists, the restored VM takes over its identity. Otherwise it gets a new identity. By default,
     the VM has the original's name and networks, and its disks are in the pool's default SR.
-    `new_name`, `network` and `sr` override this.
+    `new_name`, `network` and `sr` override this. With `disconnected`, its VIFs stay disconnected
+    until VIF.set_disconnected connects them.
 
     The restore of a damaged backup fails and creates nothing. With `force` it also fails, but the
     VM is created from the readable data, and the error lists the bad byte ranges.
@@ -81,6 +83,7 @@ def restore(
         "sr": target_sr,
         "network": target_network,
         "force": force,
+        "is_disconnected": disconnected,
     }
     return _accept_job(
         pool, context, BackupAction.RESTORE, self.schedule, (self.VM_uuid,), **options

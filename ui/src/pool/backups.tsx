@@ -319,8 +319,9 @@ function BackupRow({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) 
 
   async function restore({ made, record }: RestorePoint) {
     const text = { label: "Name of the new VM", value: vm ? `${name} restored` : name };
-    const input = await showDialog({ title: `Restore ${name}`, detail: `The backup of ${formatBackupTime(made)} is restored as ${vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not started.`, confirmLabel: "Restore", text });
-    if (input) await runAndReport(`Restore ${name}`, "VM_backup.restore", record.ref, made, input.text, NULL_REF);
+    const choice = { label: "Disconnect the network interfaces", value: false };
+    const input = await showDialog({ title: `Restore ${name}`, detail: `The backup of ${formatBackupTime(made)} is restored as ${vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not started.`, confirmLabel: "Restore", text, choice });
+    if (input) await runAndReport(`Restore ${name}`, "VM_backup.restore", record.ref, made, input.text, NULL_REF, NULL_REF, false, input.choice);
   }
 
   return (

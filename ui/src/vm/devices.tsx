@@ -99,6 +99,7 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
   const guest = records.vm_guest_metrics.value.get(vm.guest_metrics);
   const addresses = Object.entries(guest?.networks ?? {}).flatMap(([key, value]) => (key.startsWith(`${vif.device}/`) ? [value] : []));
   const disabledReason = whyNotRemovable(vif);
+  const toggle = vif.disconnected ? "Connect" : "Disconnect";
 
   async function remove() {
     if (vif.currently_attached) await runTask("VIF.unplug", vif.ref);
@@ -108,10 +109,17 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
   return (
     <li>
       <span>
-        {nameOf(vif.network)} <span class="detail">{vif.MAC}</span>
+        {nameOf(vif.network)} <span class="detail">{vif.MAC}</span> {vif.disconnected && <span class="attention">disconnected</span>}
       </span>
       <div class="actions">
         <span>{[...new Set(addresses)].join(", ")}</span>
+        <button
+          disabled={!!pastRecords.value}
+          aria-label={`${toggle} interface ${vif.device}`}
+          onClick={() => reportFailure(`${toggle} interface`, runTask("VIF.set_disconnected", vif.ref, !vif.disconnected))}
+        >
+          {toggle}
+        </button>
         <button
           disabled={!!disabledReason}
           title={disabledReason}

@@ -333,6 +333,7 @@ class BackupWorker:
                 network="" if job.network == NULL else job.network,
                 other_config={RESTORES.key: job.task},
                 force=job.force,
+                is_disconnected=job.is_disconnected,
             )
 
         with wait_for_lock(self.target.read_lock):

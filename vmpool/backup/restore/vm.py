@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from shared.protocol.disk_images import RAW
 from shared.xenapi.chunks import CHUNKED
-from shared.xenapi.vm_keys import is_state_key, network_identity
+from shared.xenapi.vm_keys import is_state_key, network_identity, renamed_disk
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.checksums import DamagedFile, verify_description
 from vmpool.backup.store.damage import (
@@ -25,6 +25,7 @@ from vmpool.backup.store.directory import Store
 from vmpool.backup.transfer.parallel import MonitorFactory, transfer_disks
 from vmpool.client.disks import provisional_disk, restore_tpm
 from vmpool.client.errors import ApiError, ClientError
+from vmpool.client.interfaces import disconnect_vifs
 from vmpool.client.lookup import find_by_uuid, pool_uuid
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.progress import Notice, Progress
@@ -63,6 +64,7 @@ def restore(
     other_config: Mapping[str, str] | None = None,
     is_boot_test: bool = False,
     force: bool = False,
+    is_disconnected: bool = False,
 ) -> str:
     """Restore a backup as a halted VM, and return its reference. Damage raises an alert.
 
@@ -78,6 +80,7 @@ def restore(
         other_config: Keys to add to the VM and its disks.
         is_boot_test: Whether the VM is only a temporary copy for a boot test.
         force: Whether to restore the readable data of a damaged backup.
+        is_disconnected: Whether to disconnect the VIFs.
 
     Raises:
         DamagedBackup: The backup is damaged, and nothing was restored.
@@ -93,8 +96,9 @@ def restore(
 
     def restore_disk(disk: Disk, new_monitor: MonitorFactory) -> None:
         checked = store.checked_disk(backup, disk)
+        label = renamed_disk(disk.name, backup.name, name)
         disks[disk.vdi], size = _import_disk(
-            client, checked, new_monitor, sr=sr, markers=markers, force=force
+            client, checked, new_monitor, name=label, sr=sr, markers=markers, force=force
         )
         rollback.append(("VDI.destroy", disks[disk.vdi]))
         if checked.problem:
@@ -110,16 +114,23 @@ def restore(
         records = _build_import_records(backup, name, markers, network=network, disks=disks)
         vm = _import_record(client, *records, backup.pool or pool_uuid(client), mode)
         rollback.append(("VM.destroy", vm))
-        if backup.vtpm is not None and not restore_tpm(client, vm, backup.vtpm):
-            # The disks are still useful. A guest with encrypted disks asks for its recovery key.
-            progress.notify(
-                "restored without its TPM: no host in this pool supports VTPMs", Notice.WARNING
-            )
+        if is_disconnected:
+            disconnect_vifs(client, vm)
+        _restore_tpm(client, progress, vm, backup)
     if damage:
         with suppress(ClientError):
             report_damage(client, backup.vm, backup.name, dict.fromkeys(damage))
         raise _partial_restore_error(vm, name, damage, salvaged)
     return vm
+
+
+def _restore_tpm(client: PoolClient, progress: Progress, vm: str, backup: Backup) -> None:
+    """Give the restored VM the backup's TPM, if any, or warn if no host supports VTPMs."""
+    if backup.vtpm is not None and not restore_tpm(client, vm, backup.vtpm):
+        # The disks are still useful. A guest with encrypted disks asks for its recovery key.
+        progress.notify(
+            "restored without its TPM: no host in this pool supports VTPMs", Notice.WARNING
+        )
 
 
 @contextmanager
@@ -221,6 +232,7 @@ def _import_disk(
     disk: "CheckedDisk",
     new_monitor: MonitorFactory,
     *,
+    name: str,
     sr: str,
     markers: dict[str, str],
     force: bool,
@@ -232,7 +244,7 @@ def _import_disk(
     """
     with disk.salvage() if force else disk.content() as content:
         size = content.disk_size or disk.disk.size
-        with provisional_disk(client, disk.disk.name, size, sr=sr, other_config=markers) as vdi:
+        with provisional_disk(client, name, size, sr=sr, other_config=markers) as vdi:
             query = {"vdi": vdi, "format": RAW, CHUNKED: "true"}
             upload(client, IMPORT_PATH, content.file, new_monitor(), size=content.size, **query)
     return vdi, size

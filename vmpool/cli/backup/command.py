@@ -59,7 +59,7 @@ from vmpool.cli.disks.vdi import SrOption
 from vmpool.client.alerts import BACKUP_NOT_VERIFIED, BACKUPS_COPIED, AlertingBatch, create_alert
 from vmpool.client.errors import UsageError, interruptible
 from vmpool.client.lookup import find
-from vmpool.client.options import JsonFlag, given_options, pool_session
+from vmpool.client.options import DisconnectedFlag, JsonFlag, given_options, pool_session
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.output.sizes import format_size, parse_deadline
 from vmpool.client.pool_client import PoolClient
@@ -242,6 +242,7 @@ def restore_vm(
     name: Annotated[str, typer.Option(metavar="NAME", help="Name of the restored VM.")] = "",
     sr: SrOption = "",
     network: NetworkOption = "",
+    disconnected: DisconnectedFlag = False,
     force: ForceFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -255,7 +256,9 @@ def restore_vm(
         with pool_session(context) as client:
             options = {"made": restore_point, "name": name, "sr": sr, "network": network}
             options["schedule_name"] = schedule_name
-            restore_in_pool(client, terminal, vm, force=force, **options)
+            restore_in_pool(
+                client, terminal, vm, force=force, is_disconnected=disconnected, **options
+            )
         return
     backup = select_backup(source, vm, restore_point, force=force, progress=terminal)
     with pool_session(context) as client:
@@ -264,16 +267,8 @@ def restore_vm(
 
         def restore_from(store: Store, backup: Backup) -> str:
             _warn_if_suspended(terminal, backup)
-            return restore(
-                client,
-                terminal,
-                store,
-                backup,
-                name=name,
-                sr=sr_ref,
-                network=network_ref,
-                force=force,
-            )
+            start = partial(restore, client, terminal, force=force, is_disconnected=disconnected)
+            return start(store, backup, name=name, sr=sr_ref, network=network_ref)
 
         with (
             source.read_lock(),

@@ -111,6 +111,7 @@ def restore_in_pool(
     network: str,
     schedule_name: str,
     force: bool = False,
+    is_disconnected: bool = False,
 ) -> None:
     """Run a restore task in the pool, wait for it, and print the new VM's UUID.
 
@@ -122,18 +123,20 @@ def restore_in_pool(
         network: The name or UUID of the network for the NICs, or "" for the original networks.
         schedule_name: The schedule whose backups to use, or "" for any.
         force: Whether to restore the readable data of a damaged backup.
+        is_disconnected: Whether to disconnect the NICs.
     """
     ref, chosen = select_in_pool(client, vm, schedule_name, made)
     destination = (
         find(client, "SR", sr) if sr else NULL,
         find(client, "network", network) if network else NULL,
     )
+    # A master of version 0.1.0 accepts neither parameter, so send them only if necessary.
+    flags = [force, True] if is_disconnected else [True] if force else []
     result = run_command_task(
         client,
         terminal,
         "VM_backup.restore",
-        # A master of version 0.1.0 does not accept the `force` parameter.
-        *(ref, chosen, name, *destination, *([True] if force else [])),
+        *(ref, chosen, name, *destination, *flags),
         label=f"Restoring {client.call('VM_backup.get_name_label', ref)}",
     )
     assert result

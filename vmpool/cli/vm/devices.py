@@ -41,4 +41,6 @@ def _describe_nic(client: PoolClient, interface: dict[str, Any], addresses: dict
     found = dict.fromkeys(
         address for key, address in sorted(addresses.items()) if key.startswith(key_prefix)
     )
-    return ", ".join([interface["MAC"], f"in {network['name_label'] or network['bridge']}", *found])
+    place = f"in {network['name_label'] or network['bridge']}"
+    link = ["disconnected"] if interface.get("disconnected") else []
+    return ", ".join([interface["MAC"], place, *link, *found])

@@ -35,9 +35,10 @@ from vmpool.cli.disks.url_import import import_url, is_url, url_file_name
 from vmpool.cli.disks.vdi import SizeOption, SrOption
 from vmpool.client.errors import OperationError, UsageError, undo_on_error
 from vmpool.client.input_file import InputFile, decompressed_head, open_input
-from vmpool.client.interfaces import create_vifs, networks_for
+from vmpool.client.interfaces import create_vifs, disconnect_vifs, networks_for
 from vmpool.client.lookup import find
 from vmpool.client.options import (
+    DisconnectedFlag,
     FirmwareOption,
     JsonFlag,
     NetworksOption,
@@ -137,6 +138,9 @@ MemoryOption = Annotated[
         metavar="SIZE", help="Memory size, such as 512MiB or 2GiB. Default: from the file, or 1GiB."
     ),
 ]
+NameOption = Annotated[
+    str, typer.Option(metavar="NAME", help="Name of the VM. Default: from the file.")
+]
 VcpusOption = Annotated[
     int,
     typer.Option(
@@ -152,15 +156,14 @@ def import_vm(
     context: typer.Context,
     file: FileArgument,
     *,
-    name: Annotated[
-        str, typer.Option(metavar="NAME", help="Name of the VM. Default: from the file.")
-    ] = "",
+    name: NameOption = "",
     only: OnlyOption = None,
     memory: MemoryOption = "",
     vcpus: VcpusOption = 0,
     firmware: FirmwareOption = "",
     secure_boot: SecureBootFlag = False,
     network: NetworksOption = None,
+    disconnected: DisconnectedFlag = False,
     sr: SrOption = "",
     size: SizeOption = "",
     cloud_init: CloudInitOption = "",
@@ -193,6 +196,8 @@ def import_vm(
             vms, kind = _import(client, terminal, source or file, options)
             for vm in vms:
                 create_vifs(client, vm, () if kind else networks)
+                if disconnected:
+                    disconnect_vifs(client, vm)
                 add_seed_disk(client, terminal, vm, settings)
             _show_vms(client, terminal, vms, is_export=bool(kind))
     if source is None and kind:

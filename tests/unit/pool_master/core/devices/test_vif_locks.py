@@ -48,6 +48,16 @@ def test_the_host_disconnects_and_reconnects_a_running_guest() -> None:
     assert changed_live(example, 300, "VIF.set_locking_mode", vif, "unlocked") == OPEN
 
 
+def test_a_disconnected_vif_starts_with_its_link_down_and_connecting_lifts_no_lock() -> None:
+    example, vif = plugged()
+    assert changed_live(example, 200, "VIF.set_disconnected", vif, value=True).is_cut
+    assert nic_of(example).is_cut
+    assert changed_live(example, 300, "VIF.set_disconnected", vif, value=False) == OPEN
+    changed_live(example, 400, "VIF.set_locking_mode", vif, "disabled")
+    example.when_called("VIF.set_disconnected", vif, False).then_apply()
+    assert nic_of(example).is_cut
+
+
 def test_a_locked_guest_has_its_addresses_and_without_any_nothing_passes() -> None:
     example, vif = plugged()
     assert changed_live(example, 200, "VIF.set_locking_mode", vif, "locked").is_cut

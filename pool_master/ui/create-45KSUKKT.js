@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-HMU3FAR6.js";import"./chunk-7W2KVW7H.js";import"./chunk-EJTCLKSJ.js";import"./chunk-PMDE6ON2.js";import"./chunk-5UBGWLW7.js";import"./chunk-KCIML3OC.js";import"./chunk-XYSDOP2D.js";import"./chunk-FMSXGIVO.js";import"./chunk-MWEVAUAV.js";export{a as CreateVm,c as images,b as isos};
