@@ -596,3 +596,45 @@ def test_a_vm_that_cannot_join_a_schedule_is_named_and_the_others_join(pool: Run
     assert errors.strip().endswith("1 of 2 VMs failed (see the errors above): pattern")
     assert [row["VMs"] for row in json_output(pool, "schedule", "list")] == [["member"]]
     vmpool(pool, "schedule", "destroy", "shared")
+
+
+def test_devices_are_added_to_and_removed_from_running_and_halted_vms(pool: RunningPool) -> None:
+    create_vm(pool, "plain", "--disk", "1MiB")
+    vmpool(pool, "vm", "rename", "plain", "shop")
+    with pool.session() as api:
+        (vm,) = api.VM.get_by_name_label("shop")
+        for verb, is_running in (("poweron", True), ("poweroff", False)):
+            vmpool(pool, "vm", verb, "shop")
+            disk = json_output(pool, "vm", "add-disk", "shop", "1MiB")
+            nic = json_output(pool, "vm", "add-nic", "shop")
+            assert api.VBD.get_currently_attached(disk["VBD"]) == is_running
+            assert api.VIF.get_currently_attached(nic["ref"]) == is_running
+            assert "0 (shop disk), 1 (shop disk 1)" in refusal(pool, "vm", "remove-disk", vm, "7")
+            assert "--yes" in refusal(pool, "vm", "remove-disk", "shop", "1", "--destroy")
+            vmpool(pool, "vm", "remove-disk", "shop", "shop disk 1")
+            vmpool(pool, "vm", "add-disk", "shop", "--vdi", disk["uuid"])
+            vmpool(pool, "vm", "remove-disk", "shop", "1", "--destroy", "--yes")
+            vmpool(pool, "vm", "remove-nic", "shop", nic["MAC"])
+            assert disk["ref"] not in api.VDI.get_all()
+            assert (len(api.VM.get_VBDs(vm)), len(api.VM.get_VIFs(vm))) == (1, 1)
+        (network,) = {api.VIF.get_network(vif) for vif in api.VM.get_VIFs(vm)}
+        for device in api.VM.get_allowed_VIF_devices(vm):
+            api.VIF.create({"VM": vm, "network": network, "device": device})
+    assert "16: remove one with `vmpool vm remove-nic`" in refusal(pool, "vm", "add-nic", "shop")
+    vmpool(pool, "vm", "destroy", "shop", "--disks")
+
+
+def test_a_disk_that_cannot_be_plugged_is_not_left_behind(
+    pool: RunningPool, tmp_path: Path
+) -> None:
+    create_vm(pool, "remote")
+    vmpool(pool, "vm", "start", "remote", "--on", "host1")
+    with pool.session() as api:
+        (vm,), (host,) = api.VM.get_by_name_label("remote"), api.host.get_by_name_label("host2")
+        local = api.SR.create(
+            host, {"location": str(tmp_path)}, "0", "own", "", "file", "", False, {}
+        )
+        assert "VM_REQUIRES_SR" in refusal(pool, "vm", "add-disk", vm, "1MiB", "--sr", local)
+        assert api.VM.get_VBDs(vm) == api.VDI.get_by_name_label("remote disk 0") == []
+    vmpool(pool, "vm", "poweroff", "remote")
+    vmpool(pool, "sr", "forget", "own")

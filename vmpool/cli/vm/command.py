@@ -222,6 +222,7 @@ def _detail_rows(
     return [(name, value) for name, value in lines if str(value)]
 
 
+@app.command("poweron", help="Start halted VMs. The same as `start`.")
 @app.command()
 def start(
     context: typer.Context,
@@ -256,6 +257,14 @@ def stop(
         ("Powering off", "hard_shutdown") if force else ("Shutting down", "clean_shutdown")
     )
     _run_operation(context, vms, label, method, no_wait=no_wait, as_json=as_json)
+
+
+@app.command()
+def poweroff(
+    context: typer.Context, vms: VmNames, *, no_wait: NoWaitFlag = False, as_json: JsonFlag = False
+) -> None:
+    """Power VMs off immediately, without a shutdown. The same as `stop --force`."""
+    stop(context, vms, force=True, no_wait=no_wait, as_json=as_json)
 
 
 @app.command()

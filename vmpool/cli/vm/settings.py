@@ -1,4 +1,4 @@
-"""`vmpool vm set`: changes a VM's autostart, placement, dependencies and other settings."""
+"""`vmpool vm set` and `rename`: change a VM's name, autostart, placement, dependencies and other settings."""
 
 from typing import Annotated, Any, Final
 
@@ -6,6 +6,9 @@ import typer
 
 from shared.protocol.settings import ALLOWED_HOSTS, NEEDS, PREFERRED_HOSTS
 from shared.xenapi.refs import NULL
+from shared.xenapi.vm_keys import renamed_disk
+from vmpool.client.disks import owned_disks
+from vmpool.client.errors import UsageError
 from vmpool.client.lookup import find
 from vmpool.client.object_settings import (
     SettingArguments,
@@ -96,6 +99,31 @@ def set_vm(
         terminal.print_text(
             f"Automatic starts are now enabled for the pool (its other_config:{AUTO_POWERON})."
         )
+
+
+def rename(
+    context: typer.Context,
+    vm: VmName,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="New name of the VM.")],
+    *,
+    as_json: JsonFlag = False,
+) -> None:
+    """Rename a VM, and the disks that are named after it. The guest's host name stays."""
+    if not name.strip():
+        raise UsageError("the new name is empty: specify a name")
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        ref = find(client, "VM", vm)
+        record = client.call("VM.get_record", ref)
+        old_name, namesakes = record["name_label"], client.call("VM.get_by_name_label", name)
+        client.call("VM.set_name_label", ref, name)
+        for vdi, disk in owned_disks(client, record).items():
+            if (label := renamed_disk(disk["name_label"], old_name, name)) != disk["name_label"]:
+                client.call("VDI.set_name_label", vdi, label)
+    terminal.print_json({"ref": ref, "uuid": record["uuid"], "name_label": name})
+    terminal.print_text(f"{old_name} was renamed to {name}.")
+    if set(namesakes) - {ref}:
+        terminal.print_note(f"Another VM has the same name. Refer to this one as {record['uuid']}.")
 
 
 def _set_hosts(client: PoolClient, vm: str, key: str, names: str) -> list[str]:

@@ -1,0 +1,328 @@
+"""`vmpool vm add-disk`, `add-nic`, `connect-nic` and their opposites.
+
+Each command changes a running guest immediately, and a halted VM for its next start. If a device
+cannot be added, the command removes the objects that it has created.
+"""
+
+from collections.abc import Collection, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from typing import Annotated, Any, Final
+
+import typer
+
+from pool_master.core.schema.default_records import OWNER, PLAIN_VBD
+from vmpool.client.confirmation import confirm
+from vmpool.client.disks import owned_disks, provisional_disk
+from vmpool.client.errors import ApiError, NotFound, OperationError, UsageError, undo_on_error
+from vmpool.client.interfaces import default_network
+from vmpool.client.lookup import find
+from vmpool.client.options import DisconnectedFlag, JsonFlag, VmName, YesFlag, pool_session
+from vmpool.client.output.render import Terminal
+from vmpool.client.output.sizes import format_size, parse_capacity
+from vmpool.client.output.tasks import run_command_task
+from vmpool.client.pool_client import NULL, PoolClient
+
+Record = dict[str, Any]
+# The device classes, each with its name in messages and the command that removes such a device.
+DEVICE_KINDS: Final = {"VBD": ("disk", "remove-disk"), "VIF": ("NIC", "remove-nic")}
+# The command that makes a VM in each of these power states ready for a change of its devices.
+PREPARATIONS: Final = {"Paused": "unpause", "Suspended": "resume"}
+
+SizeArgument = Annotated[
+    str, typer.Argument(metavar="SIZE", help="Size of the new, empty disk, such as 10GiB.")
+]
+NameOption = Annotated[
+    str,
+    typer.Option(metavar="NAME", help="Name of the new disk. Default: from the VM's name."),
+]
+SrOption = Annotated[
+    str,
+    typer.Option(
+        "--sr",
+        metavar="SR",
+        help="SR for the new disk. Default: the SR of the VM's first disk, or the default SR.",
+    ),
+]
+VdiOption = Annotated[
+    str, typer.Option("--vdi", metavar="VDI", help="Attach this existing disk instead.")
+]
+NicArgument = Annotated[
+    str, typer.Argument(metavar="NIC", help="Device number, MAC address or network of the NIC.")
+]
+NicsArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="NIC", help="Device number, MAC address or network of the NIC. Default: all NICs."
+    ),
+]
+
+
+def add_disk(
+    context: typer.Context,
+    vm: VmName,
+    size: SizeArgument = "",
+    *,
+    name: NameOption = "",
+    sr: SrOption = "",
+    vdi: VdiOption = "",
+    as_json: JsonFlag = False,
+) -> None:
+    """Add a new or an existing disk to a running or halted VM."""
+    if bool(size) == bool(vdi) or (vdi and (name or sr)):
+        raise UsageError("specify either a size, optionally with --name and --sr, or --vdi")
+    terminal, size_bytes = Terminal(is_json=as_json), parse_capacity(size) if size else 0
+    with pool_session(context) as client:
+        record = _changeable_vm(client, vm)
+        device = _free_device(client, record, "VBD")
+        source: AbstractContextManager[str]
+        if vdi:
+            source = nullcontext(find(client, "VDI", vdi))
+        else:
+            label = name or f"{record['name_label']} disk {device}"
+            sr_ref = find(client, "SR", sr) if sr else _sr_of_first_disk(client, record)
+            source = provisional_disk(client, label, size_bytes, sr=sr_ref, other_config=None)
+        settings = PLAIN_VBD | {"userdevice": device, "other_config": {} if vdi else {OWNER: ""}}
+        with source as disk:
+            vbd = _add_device(client, terminal, record, "VBD", settings | {"VDI": disk})
+        added = client.call("VDI.get_record", disk)
+    terminal.print_json({"ref": disk, "uuid": added["uuid"], "VBD": vbd, "device": device})
+    terminal.print_text(
+        f"{added['name_label'] or added['uuid']} ({format_size(int(added['virtual_size']))}) was "
+        f"added to {record['name_label']} as disk {device}."
+    )
+
+
+def remove_disk(
+    context: typer.Context,
+    vm: VmName,
+    disk: Annotated[
+        str, typer.Argument(metavar="DISK", help="Device number, name or UUID of the disk.")
+    ],
+    *,
+    destroy: Annotated[
+        bool, typer.Option("--destroy", help="Also destroy the disk and all its data.")
+    ] = False,
+    yes: YesFlag = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Remove a disk from a running or halted VM. The disk is kept unless --destroy is given.
+
+    Unmount its file systems in a running guest first.
+    """
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        record = _changeable_vm(client, vm)
+        vbd = _select_disk(client, record, disk)
+        vdi = client.call("VDI.get_record", vbd["VDI"])
+        name, owner = vdi["name_label"] or vdi["uuid"], record["name_label"]
+        if destroy and vbd["VDI"] not in owned_disks(client, record):
+            raise OperationError(
+                f"cannot destroy {name}, because it is shared or read-only: omit --destroy"
+            )
+        if destroy:
+            confirm(f"This will destroy {name} and all its data.", is_confirmed=yes)
+        elif vbd["bootable"] and vbd["currently_attached"]:
+            confirm(f"{name} is a boot disk, and {owner} is running.", is_confirmed=yes)
+        _remove_device(client, terminal, record, "VBD", vbd)
+        if destroy:
+            run_command_task(client, terminal, "VDI.destroy", vbd["VDI"], label=f"Deleting {name}")
+    terminal.print_json({"ref": vbd["VDI"], "uuid": vdi["uuid"], "destroyed": destroy})
+    kept = f". Its data is kept: `vmpool vm add-disk VM --vdi {vdi['uuid']}` attaches it again."
+    terminal.print_text(f"{name} was removed from {owner}{' and destroyed.' if destroy else kept}")
+
+
+def add_nic(
+    context: typer.Context,
+    vm: VmName,
+    network: Annotated[
+        str, typer.Argument(metavar="NETWORK", help="Network. Default: the hosts' network.")
+    ] = "",
+    *,
+    mac: Annotated[
+        str, typer.Option("--mac", metavar="MAC", help="MAC address. Default: generated.")
+    ] = "",
+    disconnected: DisconnectedFlag = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Add a NIC to a running or halted VM."""
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        record = _changeable_vm(client, vm)
+        network_ref = find(client, "network", network) if network else default_network(client)
+        if not network_ref:
+            raise OperationError(
+                "no host is connected to a network: name one from `vmpool network list`"
+            )
+        device = _free_device(client, record, "VIF")
+        settings = {"network": network_ref, "device": device, "MAC": mac}
+        vif = _add_device(client, terminal, record, "VIF", settings, is_disconnected=disconnected)
+        nic = client.call("VIF.get_record", vif)
+    terminal.print_json({"ref": vif, "uuid": nic["uuid"], "device": device, "MAC": nic["MAC"]})
+    terminal.print_text(f"NIC {device} ({nic['MAC']}) was added to {record['name_label']}.")
+
+
+def remove_nic(
+    context: typer.Context, vm: VmName, nic: NicArgument, *, as_json: JsonFlag = False
+) -> None:
+    """Remove a NIC from a running or halted VM."""
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        record = _changeable_vm(client, vm)
+        vif = _select_nic(client, record, nic)
+        _remove_device(client, terminal, record, "VIF", vif)
+    terminal.print_json({key: vif[key] for key in ("ref", "uuid", "device", "MAC")})
+    terminal.print_text(
+        f"NIC {vif['device']} ({vif['MAC']}) was removed from {record['name_label']}."
+    )
+
+
+def connect_nic(
+    context: typer.Context, vm: VmName, nic: NicsArgument = "", *, as_json: JsonFlag = False
+) -> None:
+    """Connect the disconnected NICs of a running or halted VM."""
+    _set_link(context, vm, nic, is_disconnected=False, as_json=as_json)
+
+
+def disconnect_nic(
+    context: typer.Context, vm: VmName, nic: NicsArgument = "", *, as_json: JsonFlag = False
+) -> None:
+    """Disconnect NICs, as if their cables were unplugged, until `connect-nic` is run."""
+    _set_link(context, vm, nic, is_disconnected=True, as_json=as_json)
+
+
+def _set_link(
+    context: typer.Context, vm: str, nic: str, *, is_disconnected: bool, as_json: bool
+) -> None:
+    """Disconnect or connect the named NIC of a VM, or all its NICs if `nic` is ""."""
+    terminal, state = Terminal(is_json=as_json), "disconnected" if is_disconnected else "connected"
+    with pool_session(context) as client:
+        record = _changeable_vm(client, vm)
+        vifs = [_select_nic(client, record, nic)] if nic else _devices(client, record, "VIF")
+        if not vifs:
+            raise NotFound(f"{record['name_label']} has no NIC: add one with `vmpool vm add-nic`")
+        for vif in vifs:
+            name = f"NIC {vif['device']} of {record['name_label']}"
+            call = ("VIF.set_disconnected", vif["ref"], is_disconnected)
+            run_command_task(client, terminal, *call, label=f"Changing {name}")
+            terminal.print_text(f"{name} is {state}.")
+    terminal.print_json([{"ref": vif["ref"], "disconnected": is_disconnected} for vif in vifs])
+
+
+def _changeable_vm(client: PoolClient, vm: str) -> Record:
+    """Return the record of the named VM, with its reference as `ref`.
+
+    Raises:
+        OperationError: The VM is a snapshot, or it is paused or suspended.
+    """
+    ref = find(client, "VM", vm)
+    record: Record = {**client.call("VM.get_record", ref), "ref": ref}
+    failure = f"cannot change the devices of {record['name_label']}"
+    if record["is_a_snapshot"]:
+        raise OperationError(f"{failure}, because it is a snapshot: use `vmpool vm clone` first")
+    if verb := PREPARATIONS.get(record["power_state"]):
+        state = record["power_state"].lower()
+        raise OperationError(f"{failure}, because it is {state}: use `vmpool vm {verb}` first")
+    return record
+
+
+def _devices(client: PoolClient, vm: Record, kind: str) -> list[Record]:
+    """Return the records of a VM's VBDs or VIFs in device order, each with its `ref`."""
+    found = [{**client.call(f"{kind}.get_record", ref), "ref": ref} for ref in vm[f"{kind}s"]]
+    return sorted(found, key=lambda device: int(device.get("userdevice") or device["device"]))
+
+
+def _disks(client: PoolClient, vm: Record) -> list[Record]:
+    return [x for x in _devices(client, vm, "VBD") if x["type"] == "Disk" and x["VDI"] != NULL]
+
+
+def _sr_of_first_disk(client: PoolClient, vm: Record) -> str:
+    """Return the SR of the VM's first writable disk, or "". That SR excludes no further host."""
+    writable = [vbd["VDI"] for vbd in _disks(client, vm) if vbd["mode"] == "RW"]
+    return str(client.call("VDI.get_SR", writable[0])) if writable else ""
+
+
+def _free_device(client: PoolClient, vm: Record, kind: str) -> str:
+    """Return the lowest free device number for a VBD or VIF, or raise `OperationError`."""
+    if free := client.call(f"VM.get_allowed_{kind}_devices", vm["ref"]):
+        return str(free[0])
+    noun, removal = DEVICE_KINDS[kind]
+    raise OperationError(
+        f"cannot add a {noun} to {vm['name_label']}, which has the maximum of "
+        f"{len(vm[f'{kind}s'])}: remove one with `vmpool vm {removal}`"
+    )
+
+
+def _add_device(
+    client: PoolClient,
+    terminal: Terminal,
+    vm: Record,
+    kind: str,
+    settings: Record,
+    *,
+    is_disconnected: bool = False,
+) -> str:
+    """Create a VBD or VIF, plug it if the VM is running, and return its reference."""
+    ref = str(client.call(f"{kind}.create", {**settings, "VM": vm["ref"]}))
+    with undo_on_error(client.call, f"{kind}.destroy", ref):
+        if is_disconnected:
+            client.call("VIF.set_disconnected", ref, True)
+        if vm["power_state"] == "Running":
+            label = f"Adding a {DEVICE_KINDS[kind][0]} to {vm['name_label']}"
+            run_command_task(client, terminal, f"{kind}.plug", ref, label=label)
+    return ref
+
+
+def _remove_device(
+    client: PoolClient, terminal: Terminal, vm: Record, kind: str, device: Record
+) -> None:
+    """Unplug a VBD or VIF if the guest has it, and destroy it. A VBD's disk remains."""
+    noun, name = DEVICE_KINDS[kind][0], vm["name_label"]
+    if device["currently_attached"]:
+        label = f"Removing a {noun} from {name}"
+        try:
+            run_command_task(client, terminal, f"{kind}.unplug", device["ref"], label=label)
+        except ApiError as error:
+            if error.code != "DEVICE_DETACH_TIMEOUT":
+                raise
+            raise OperationError(
+                f"{error.code}: the guest of {name} has not released the {noun}. Repeat the command "
+                "when the guest has booted and no longer uses it, or after `vmpool vm stop`."
+            ) from error
+    client.call(f"{kind}.destroy", device["ref"])
+
+
+def _select_disk(client: PoolClient, vm: Record, text: str) -> Record:
+    """Return the VBD of the VM's disk with this device number or name, disk name or UUID."""
+    vbds, labels, names = _disks(client, vm), [], {}
+    for vbd in vbds:
+        vdi = client.call("VDI.get_record", vbd["VDI"])
+        labels.append(f"{vbd['userdevice']} ({vdi['name_label'] or vdi['uuid']})")
+        names[vbd["ref"]] = {vbd["userdevice"], vbd["device"], vdi["name_label"], vdi["uuid"]}
+    ref = _match_device(text, names, f"disk of {vm['name_label']}", labels)
+    return next(vbd for vbd in vbds if vbd["ref"] == ref)
+
+
+def _select_nic(client: PoolClient, vm: Record, text: str) -> Record:
+    """Return the VM's VIF with this device number, MAC address, network name or UUID."""
+    vifs, labels, names = _devices(client, vm, "VIF"), [], {}
+    for vif in vifs:
+        network, mac = client.call("network.get_name_label", vif["network"]), vif["MAC"]
+        labels.append(f"{vif['device']} ({mac} in {network})")
+        names[vif["ref"]] = {vif["device"], mac.lower(), mac.upper(), network, vif["uuid"]}
+    ref = _match_device(text, names, f"NIC of {vm['name_label']}", labels)
+    return next(vif for vif in vifs if vif["ref"] == ref)
+
+
+def _match_device(
+    text: str, names: Mapping[str, Collection[str]], subject: str, labels: list[str]
+) -> str:
+    """Return the reference of the only device that has `text` among its `names`.
+
+    Raises:
+        NotFound: No device matches, or several do. The message lists the `labels` of all devices.
+    """
+    matches = [ref for ref, known in names.items() if text and text in known]
+    if len(matches) == 1:
+        return matches[0]
+    advice = f"Specify one of these numbers: {', '.join(labels)}" if labels else "The VM has none."
+    raise NotFound(f"{'more than one' if matches else 'no'} {subject} matches {text!r}. {advice}")
