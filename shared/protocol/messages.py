@@ -117,6 +117,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
         adopts: An existing domain, running or not, becomes the VM's domain unchanged.
         boot_images: The temporary overlays that are recreated for this domain.
         usb_devices: The host's USB devices to pass through.
+        addresses: The addresses that the devices should have (device_addresses.py).
     """
 
     vm_uuid: str
@@ -148,6 +149,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     adopts: bool = False
     boot_images: tuple[DiskSpec, ...] = ()
     usb_devices: tuple[UsbDevice, ...] = ()
+    addresses: dict[str, str] = field(default_factory=dict)
 
 
 class StartDomain(Action, frozen=True, kw_only=True):
@@ -327,6 +329,7 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
         domid: The hypervisor's domain ID, or -1 if the domain is not running.
         nics: The MAC addresses of its NICs, in lower case.
         disks: Its disks, or None if they were not read.
+        addresses: The addresses of its devices (device_addresses.py). Older agents report none.
         ended: How a stopped domain ended, if the host knows.
         disk_error: The disks that caused the domain to pause, and the reason. With `ended` FENCED,
             it is set if the domain was killed because its disk locks were revoked.
@@ -343,6 +346,7 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
     cpu_flags: dict[str, str] = field(default_factory=dict)
     nics: tuple[str, ...] = ()
     disks: tuple[AttachedDisk, ...] | None = None
+    addresses: dict[str, str] = field(default_factory=dict)
     ended: DomainChange | None = None
     disk_error: str = ""
 

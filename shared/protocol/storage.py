@@ -22,6 +22,7 @@ class DiskConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
         is_shared: The disk is on shared storage.
         is_sharable: Several VMs may attach the disk.
         layers: The names of its backing files, from the top of the chain down.
+        serial: The serial number that the guest sees, or "" for none.
     """
 
     device: str
@@ -33,6 +34,7 @@ class DiskConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_sharable: bool = False
     rbd: RbdAccess | None = None
     layers: tuple[str, ...] = ()
+    serial: str = ""
 
 
 class StorageConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):

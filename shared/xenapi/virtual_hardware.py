@@ -35,6 +35,11 @@ CPU_MISSING_FEATURES: Final = "model_hvm_without"
 # A key that vmpool adds to VM.last_boot_CPU_flags.
 MACHINE: Final = "machine"
 
+# The keys of VM.platform in which the pool records the hardware that the guest knows.
+MACHINE_TYPE: Final = "machine-type"
+DEVICE_ADDRESSES: Final = "device-addresses"
+HARDWARE_IDENTITY_KEYS: Final = (MACHINE_TYPE, DEVICE_ADDRESSES)
+
 # The keys of VM.bios_strings, mapped to the SMBIOS table and entry.
 BIOS_STRINGS: Final = {
     "bios-vendor": ("bios", "vendor"),

@@ -1,10 +1,11 @@
-"""Reads the host's CPU, and the CPU that its guests get, from libvirt's capabilities XML."""
+"""Reads the host's CPU, its guests' CPU and its machine types from libvirt's capabilities XML."""
 
 from typing import Final
 from xml.etree.ElementTree import Element, tostring
 
 import defusedxml.ElementTree
 
+from shared.protocol.machine_types import format_ranges
 from shared.xenapi.virtual_hardware import CPU_FEATURES, CPU_MISSING_FEATURES, CPU_MODEL
 
 _SIGNATURE: Final = ("family", "model", "stepping")
@@ -27,6 +28,14 @@ def read_host_cpu(capabilities: str) -> dict[str, str]:
         **{key: "" if signature is None else signature.get(key, "") for key in _SIGNATURE},
         "features": " ".join(sorted(features)),
     }
+
+
+def read_machine_types(capabilities: str) -> str:
+    """Return the ranges of machine types in libvirt's host capabilities XML; "" if it has none."""
+    machines = defusedxml.ElementTree.fromstring(capabilities).iterfind(
+        "guest/arch[@name='x86_64']/machine"
+    )
+    return format_ranges(machine.text or "" for machine in machines)
 
 
 def host_model(capabilities: str) -> str:

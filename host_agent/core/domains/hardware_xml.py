@@ -8,6 +8,7 @@ by name.
 from typing import Final
 from xml.etree.ElementTree import Element, SubElement
 
+from shared.protocol.device_addresses import SATA_UNITS
 from shared.protocol.messages import DomainConfig, UefiConfig
 from shared.xenapi.errors import InvalidValue
 from shared.xenapi.virtual_hardware import (
@@ -24,7 +25,6 @@ _FREE_PORTS: Final = 8
 # The balloon, the guest agent's channel and the like.
 _OTHER_DEVICES: Final = 3
 SATA: Final = "sata"
-_SATA_UNITS: Final = 6
 _KIB_PER_MIB: Final = 1024
 
 
@@ -83,7 +83,7 @@ def has_sata_disks(config: DomainConfig) -> bool:
 
 def attach_disk_to_sata(disk: Element, target: Element, number: int) -> None:
     """Attach disk `number` (from 0) to SATA, skipping the controller reserved for CD drives."""
-    attach_to_sata(disk, target, _SATA_UNITS + number)
+    attach_to_sata(disk, target, SATA_UNITS + number)
 
 
 def attach_to_sata(drive: Element, target: Element, number: int) -> None:
@@ -93,7 +93,7 @@ def attach_to_sata(drive: Element, target: Element, number: int) -> None:
     Port numbers start at 0, and each controller has six ports.
     """
     target.set("bus", "sata")
-    controller, unit = divmod(number, _SATA_UNITS)
+    controller, unit = divmod(number, SATA_UNITS)
     address = {"controller": str(controller), "bus": "0", "target": "0", "unit": str(unit)}
     SubElement(drive, "address", {"type": "drive", **address})
 

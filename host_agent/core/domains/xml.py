@@ -495,6 +495,8 @@ def _add_disk(
         SubElement(element, "source", {"dev" if is_block else "file": path})
     bus = {"hd": "ide", "sd": "sata", "vd": "virtio"}.get(target[:2], "xen")
     target_element = SubElement(element, "target", dev=target, bus=bus)
+    if disk.serial:
+        _add_text(element, "serial", disk.serial)
     if disk.is_sharable:
         SubElement(element, "shareable")
     if disk.read_only or disk.is_cdrom:

@@ -15,7 +15,13 @@ from typing import Any, Final, TypeVar
 
 import libvirt
 
-from host_agent.core.domains.capabilities import host_model, read_guest_cpu, read_host_cpu
+from host_agent.core.domains.addresses import read_addresses
+from host_agent.core.domains.capabilities import (
+    host_model,
+    read_guest_cpu,
+    read_host_cpu,
+    read_machine_types,
+)
 from host_agent.core.domains.errors import NO_DOMAIN, Operation, translate_error
 from host_agent.core.domains.nic_locks import FILTERS
 from host_agent.core.domains.state import (
@@ -32,6 +38,7 @@ from host_agent.core.domains.xml import (
     read_metadata,
     read_nics,
 )
+from host_agent.shell.libvirt.addresses import define_with_addresses
 from host_agent.shell.libvirt.disk_errors import disk_error
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, OPERATION, SAVING, current_job, is_incoming
 from host_agent.shell.libvirt.migration import migrate
@@ -94,6 +101,7 @@ class LibvirtConnection:
         self._on_lost = on_lost
         self._notify_lifecycle, self._notify_rtc_change = on_lifecycle, on_rtc_change
         self._callbacks: list[int] = []
+        self._machine_types: dict[str, str] = {}
         self._resets = GuestResets(self._connections.first)
         with self._translate_errors("", Operation.CHANGE):
             self.driver: str = self._connection.getType().lower()
@@ -173,6 +181,11 @@ class LibvirtConnection:
         """Return the host's name, memory, CPUs and software versions."""
         with self._translate_errors("", Operation.CHANGE):
             _, memory_mib, cpu_count, *_ = self._connection.getInfo()
+            version = version_text(self._connection.getVersion())
+            if version not in self._machine_types:  # QEMU can be upgraded while the agent runs.
+                self._machine_types = {
+                    version: read_machine_types(self._connection.getCapabilities())
+                }
             return HostFacts(
                 hostname=self._connection.getHostname(),
                 memory_total=memory_mib * KIB * KIB,
@@ -181,7 +194,8 @@ class LibvirtConnection:
                 cpu=self._cpu,
                 guest_cpu=self._guest_cpu,
                 libvirt_version=version_text(self._connection.getLibVersion()),
-                hypervisor_version=version_text(self._connection.getVersion()),
+                hypervisor_version=version,
+                machine_types=self._machine_types[version],
             )
 
     def networks(self) -> list[HostNetwork]:
@@ -263,18 +277,20 @@ class LibvirtConnection:
                 return status
             flags = libvirt.VIR_DOMAIN_START_PAUSED if paused else 0
             return self._define_and_create(
-                vm_uuid, xml, lambda domain, _: domain.createWithFlags(flags)
+                vm_uuid, xml, lambda domain, _: domain.createWithFlags(flags), is_boot=True
             )
 
     def _define_and_create(
-        self, vm_uuid: str, xml: str, create: Callable[[Any, str], None]
+        self, vm_uuid: str, xml: str, create: Callable[[Any, str], None], *, is_boot: bool = False
     ) -> DomainStatus:
         """Prepare the host, define the domain, call `create(domain, xml)`; return the status.
 
+        For a boot, the devices get their recorded addresses. A saved guest keeps those in `xml`.
         The domain is undefined again if `create` fails with a libvirt error.
         """
         xml = prepare_host(self._connections.uri, xml)
-        domain = self._connection.defineXML(xml)
+        connection = self._connection
+        domain = define_with_addresses(connection, xml) if is_boot else connection.defineXML(xml)
         try:
             create(domain, xml)
         except libvirt.libvirtError:
@@ -562,6 +578,7 @@ class LibvirtConnection:
             else {},
             nics=read_nics(xml) if is_active else (),
             disks=read_disks(xml) if is_active else None,
+            addresses=read_addresses(xml) if is_active and self.driver == "qemu" else {},
             ended=None if is_active else self._resets.stop_cause(metadata.vm_uuid, reason),
             disk_error=disk_error(domain, state, reason),
         )

@@ -12,6 +12,7 @@ import libvirt
 import libvirt_qemu
 from msgspec.structs import replace
 
+from host_agent.core.domains.addresses import with_hotplug_address
 from host_agent.core.domains.errors import IMAGE_MISSING
 from host_agent.core.domains.nic_locks import nic_update_xml, read_taps
 from host_agent.core.domains.nic_mtu import interface_mtu
@@ -67,13 +68,13 @@ def change_device(
     """
     xml = domain.XMLDesc(0)
     match change:
-        case AttachNic(nic=nic):
-            _attach_nic(domain, xml, nic, emulation)
+        case AttachNic():
+            _attach_nic(domain, xml, change, emulation)
         case DetachNic(mac=mac):
             if mac in read_nics(xml):
                 _request_detach(domain, nic_xml(NicConfig(device="", mac=mac, bridge="")))
-        case AttachDisk(disk=disk):
-            _attach_disk(domain, xml, disk, emulation)
+        case AttachDisk():
+            _attach_disk(domain, xml, change, emulation)
         case DetachDisk(device=device):
             if device in _sources(xml):
                 abort_merges(domain)
@@ -89,17 +90,18 @@ def change_device(
             use_mirror(domain, disk)
 
 
-def _attach_nic(domain: Any, xml: str, nic: NicConfig, emulation: DomainEmulation) -> None:
+def _attach_nic(domain: Any, xml: str, change: AttachNic, emulation: DomainEmulation) -> None:
     """Attach a NIC, or update it if the domain already has its MAC address.
 
     The NIC's bridge is created first if its network is internal. An update also prepares the move
     of the NIC's tap device to that bridge. Neither change lowers the bridge's MTU.
     """
+    nic = change.nic
     if nic.mac not in read_nics(xml):
         create_internal_bridges((nic,))
         nic = replace(nic, mtu=min(nic.mtu, usable_mtus().get(nic.bridge, nic.mtu)))
         pin_bridges({nic.bridge: nic.mtu})
-        domain.attachDeviceFlags(nic_xml(nic), _LIVE)
+        domain.attachDeviceFlags(with_hotplug_address(nic_xml(nic), change.address, xml), _LIVE)
     elif update_xml := nic_update_xml(xml, nic):
         create_internal_bridges((nic,))
         pin_bridges({nic.bridge: interface_mtu(update_xml)})
@@ -128,13 +130,16 @@ def _disk_definition(
     return add_backing_chains(xml)
 
 
-def _attach_disk(domain: Any, xml: str, disk: DiskConfig, emulation: DomainEmulation) -> None:
-    sources = _sources(xml)
+def _attach_disk(domain: Any, xml: str, change: AttachDisk, emulation: DomainEmulation) -> None:
+    disk, sources = change.disk, _sources(xml)
     # Update the metadata first, because a migration uses it to decide whether all disks are shared.
     record_disk_in_metadata(domain, xml, disk)
     if disk.device not in sources:
         roll_back_unrecorded_merges([disk])
-        definition = _disk_definition(disk, emulation)
+        if f"<serial>{disk.serial}</serial>" in xml:
+            # An attached disk had this device number at boot, and keeps its serial until a stop.
+            disk = replace(disk, serial=f"{disk.serial}-{disk.device}")
+        definition = with_hotplug_address(_disk_definition(disk, emulation), change.address, xml)
         try:
             domain.attachDeviceFlags(definition, _LIVE)
         except libvirt.libvirtError as error:

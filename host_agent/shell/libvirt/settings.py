@@ -29,6 +29,7 @@ from host_agent.shell.networks.bridges import (
 from host_agent.shell.networks.mtu import protect_bridges
 from host_agent.shell.ports.hypervisor import HostDescription
 from host_agent.shell.qemu.firmware import firmware_capabilities, write_nvram
+from shared.protocol.machine_types import MACHINE_TYPES
 from shared.protocol.messages import DomainConfig, HostNetwork, MigrateDomain, NicConfig
 from shared.protocol.migration_checks import MIGRATION_CHECKS
 from shared.protocol.storage import COALESCING, DiskConfig
@@ -116,6 +117,7 @@ class HostFacts:
     guest_cpu: dict[str, str]
     libvirt_version: str
     hypervisor_version: str
+    machine_types: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -307,6 +309,7 @@ def build_host_description(
             "hypervisor": facts.hypervisor_version,
             "libvirt": facts.libvirt_version,
             "accelerator": emulation.accelerator,
+            **({MACHINE_TYPES: facts.machine_types} if facts.machine_types else {}),
         },
         capabilities=(
             "pause",

@@ -19,6 +19,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.vm_group_events import VmGrouped
 from pool_master.core.networks.networks import create as create_network
 from pool_master.core.networks.networks import created_network
+from pool_master.core.reconciler.hardware_identity import record_existing_vm
 from pool_master.core.rules.adjustments import (
     adjust_record,
     adjust_vm,
@@ -39,7 +40,15 @@ from pool_master.core.rules.mac import generated_mac
 from pool_master.core.rules.protected import drop_forbidden, role_of_actor
 from pool_master.core.rules.state_keys import is_trusted, set_state
 from pool_master.core.schema.adjustment import Adjustment
-from pool_master.core.schema.datamodel import STRING, command, map_of, record_of, set_of
+from pool_master.core.schema.datamodel import (
+    NO_ENTRIES,
+    STRING,
+    StringMap,
+    command,
+    map_of,
+    record_of,
+    set_of,
+)
 from pool_master.core.state.backup import BackupWork
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.pool import Pool
@@ -74,6 +83,7 @@ class ImportedVm(NewVm, frozen=True, kw_only=True, omit_defaults=True, gc=False)
 
     groups: tuple[VmGroupRef, ...] = ()
     snapshot_schedule: VmssRef = NULL_VMSS
+    last_boot_CPU_flags: StringMap = NO_ENTRIES
 
 
 @call(command, role=Role.VM_ADMIN, result=created_vm)
@@ -129,6 +139,7 @@ def import_record(
             mac = generated_mac(derive(context.command_id, MAC), int(vif.device))
         device_context = replace(context, command_id=f"{context.command_id}/VIF/{vif.device}")
         notes += _add_vif(draft, device_context, with_changes(vif, MAC=mac), networks, mode)
+    draft.add(*record_existing_vm(draft.pool, draft.pool.vms[created.vm], args.last_boot_CPU_flags))
     if args.power_state is PowerState.SUSPENDED:
         draft.add(memory_lost_alert(created))
     if mode is not ImportMode.CHECK:

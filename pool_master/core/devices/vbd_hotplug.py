@@ -6,6 +6,7 @@ from pool_master.core.devices.vbd import validate_disk
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.addresses import reserve_address
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.disks import can_access_sr
 from pool_master.core.rules.vbd_operations import vbd_operation_error
@@ -21,7 +22,8 @@ def plug(pool: Pool, context: Context, self: Vbd) -> list[ev.Event]:
     """Hotplug the specified VBD, dynamically attaching it to the running VM. XenAPI reference 5.4."""
     vbd = _require_allowed(pool, self, VbdOperation.PLUG)
     device = free_device_name(pool, vbd.config.VM)
-    return [_accept(pool, vbd, VbdOperation.PLUG, context, device=device)]
+    accepted = _accept(pool, vbd, VbdOperation.PLUG, context, device=device)
+    return [*reserve_address(pool.vms[vbd.config.VM], vbd), accepted]
 
 
 @call(

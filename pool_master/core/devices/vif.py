@@ -15,6 +15,7 @@ from pool_master.core.devices.vif_locks import apply_vif_change, check_addresses
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.addresses import hotplug_address, reserve_address
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import network_of, vm_of
 from pool_master.core.rules.mac import generated_mac, is_valid_mac
@@ -144,7 +145,8 @@ def move(pool: Pool, context: Context, self: Vif, network: Network) -> list[ev.E
 @call(operation, operation=VifOperation.PLUG, role=Role.VM_ADMIN)
 def plug(pool: Pool, context: Context, self: Vif) -> list[ev.Event]:
     """Hotplug the specified VIF, dynamically attaching it to the running VM. XenAPI reference 5.5."""
-    return _accept_hotplug(pool, self, VifOperation.PLUG, context)
+    accepted = _accept_hotplug(pool, self, VifOperation.PLUG, context)
+    return [*reserve_address(pool.vms[self.config.VM], self), *accepted]
 
 
 @call(
@@ -185,7 +187,7 @@ def vif_action(pool: Pool, operation: DeviceOperation) -> DeviceChange:
     """
     vif = pool.vifs.get(VifRef(operation.device))
     if vif is not None and operation.operation == VifOperation.PLUG:
-        return AttachNic(nic=nic_on(pool, vif, operation.host))
+        return AttachNic(nic=nic_on(pool, vif, operation.host), address=hotplug_address(pool, vif))
     return DetachNic(mac=operation.name, timeout_s=DETACH_TIMEOUT_S)
 
 

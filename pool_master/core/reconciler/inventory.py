@@ -25,6 +25,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HostSilent, HostWatchdogSeen
 from pool_master.core.networks.networks import decide_bridges
 from pool_master.core.networks.uplinks import decide_uplinks
+from pool_master.core.reconciler.hardware_identity import record_existing_vms, record_observed
 from pool_master.core.reconciler.storage.configured import (
     decide_configured_storage,
     decide_isos,
@@ -208,6 +209,8 @@ def reconcile_inventory(
     its next boot is enabled after that boot.
     """
     events = [
+        # These come first, so that the observed addresses replace the computed ones.
+        *(record_existing_vms(pool) if inventory.is_first else ()),
         *_update_description(pool, host, inventory),
         *_enable_after_boot(pool, pool.hosts[host], inventory),
     ]
@@ -280,6 +283,7 @@ def _reconcile_current_domain(
             *_reconcile_pause_state(vm, observed),
             *_reconcile_size(pool, vm, observed),
             *reconcile_disks(pool, host, vm, observed),
+            *record_observed(pool, vm, observed),
         ]
     ending = DomainChanged(change=_termination_cause(observed), observation=observed)
     events = reconcile_change(pool, host, ending, context)

@@ -18,6 +18,7 @@ from pool_master.core.hosts.maintenance import decide_system_shutdown
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.reconciler.guest_reports import decide_guest_report, decide_thaw_alert
+from pool_master.core.reconciler.hardware_identity import record_after_command
 from pool_master.core.reconciler.inventory import (
     decide_host_report,
     reconcile_change,
@@ -128,7 +129,11 @@ def _decide_result(
     if operation is None:
         return []
     subject = f"{operation_label(pool, operation)}, which its host has executed"
-    end = partial(KINDS[operation.object_class].on_result, pool, operation, result, context)
+
+    def end() -> list[ev.Event]:
+        events = KINDS[operation.object_class].on_result(pool, operation, result, context)
+        return [*events, *record_after_command(pool, host, result.observation, events, context)]
+
     return contain_errors(
         pool, subject, end, partial(_end_after_internal_error, pool, operation, result, subject)
     )

@@ -2,7 +2,7 @@
 
 A new guest gets only the features that all hosts offer, so that it can migrate to any of them, as
 in a XenServer pool. A guest that was booted with more features can run or resume only on hosts that
-have them, until it is shut down.
+have them, until it is shut down. A VM keeps the machine type of its first boot (ADR 46).
 """
 
 import re
@@ -10,25 +10,96 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Final
 
+from pool_master.core.rules.virtual_hardware import chipset_of
 from pool_master.core.state.host import Host
-from pool_master.core.state.vm import Vm
+from pool_master.core.state.vm import Vm, VmConfig
+from pool_master.core.state.with_changes import with_changes
+from shared.protocol.found_domains import HARDWARE
+from shared.protocol.machine_types import (
+    MACHINE_TYPE_NAME,
+    MACHINE_TYPES,
+    MachineType,
+    Version,
+    format_version,
+    parse_machine_type,
+    parse_range,
+    parse_version,
+)
 from shared.protocol.messages import GuestCpu
 from shared.xenapi.errors import VmIncompatibleWithThisHost, XenApiError
-from shared.xenapi.virtual_hardware import CPU_FEATURES, CPU_MISSING_FEATURES, CPU_MODEL, MACHINE
+from shared.xenapi.refs import HostRef
+from shared.xenapi.virtual_hardware import (
+    CPU_FEATURES,
+    CPU_MISSING_FEATURES,
+    CPU_MODEL,
+    MACHINE,
+    MACHINE_TYPE,
+)
 
-_MACHINE_TYPE: Final = re.compile(r"pc-(?:i440fx|q35)-(\d+\.\d+)")
 _QEMU_VERSION: Final = re.compile(r"\d+\.\d+")
 
 
-def common_version(host: Host, others: Iterable[Host]) -> str:
-    """Return the newest QEMU machine type version, such as "7.2", that all these hosts support.
+def pinned_machine_type(config: VmConfig) -> MachineType | None:
+    """Return the machine type that a VM keeps, or None if it has none for its chipset.
 
-    The result is "" if none of the `others` has an older QEMU than `host`, or if the version of
-    `host` is unknown. Other hosts without a known version are ignored.
+    An adopted VM has it in `platform:hardware-xml`, and any other VM in `platform:machine-type`.
     """
-    own = _qemu_version(host)
-    oldest = min((found for each in others if (found := _qemu_version(each))), default=own)
-    return "" if oldest >= own else ".".join(map(str, oldest))
+    if hardware := config.platform.get(HARDWARE):
+        found = MACHINE_TYPE_NAME.search(hardware)
+        return parse_machine_type(found[0]) if found else None
+    pinned = parse_machine_type(config.platform.get(MACHINE_TYPE, ""))
+    return pinned if pinned is not None and pinned.chipset == chipset_of(config) else None
+
+
+def machine_version(config: VmConfig, host: Host, others: Iterable[Host]) -> str:
+    """Return the version of the machine type, such as "7.2", for a VM that starts on `host`.
+
+    This is the host's nearest version to the pinned one. A VM without a pinned type gets the newest
+    version that all of `others` offer too. "" stands for the host's newest version, and is also the
+    result if the host's versions are unknown.
+    """
+    if pinned := pinned_machine_type(config):
+        return (
+            format_version(_nearest(pinned, host).version) if _offered(host, pinned.chipset) else ""
+        )
+    chipset = chipset_of(config)
+    if (own := _offered(host, chipset)) is None:
+        return ""
+    common = min([own[1], *(found[1] for each in others if (found := _offered(each, chipset)))])
+    return "" if common == own[1] else format_version(max(common, own[0]))
+
+
+def with_offered_machine_type(config: VmConfig, host: Host) -> VmConfig:
+    """Return the settings for a boot, with an adopted VM's machine type adapted to the host."""
+    hardware, pinned = config.platform.get(HARDWARE), pinned_machine_type(config)
+    if not hardware or pinned is None:
+        return config
+    adapted = hardware.replace(str(pinned), str(_nearest(pinned, host)))
+    return with_changes(config, platform={**config.platform, HARDWARE: adapted})
+
+
+def hosts_without_machine_type(config: VmConfig, hosts: Iterable[Host]) -> frozenset[HostRef]:
+    """Return the hosts that would start the VM with another machine type than its pinned one."""
+    pinned = pinned_machine_type(config) if config.platform else None
+    if pinned is None:
+        return frozenset()
+    return frozenset(host.ref for host in hosts if _nearest(pinned, host) != pinned)
+
+
+def _nearest(wanted: MachineType, host: Host) -> MachineType:
+    """Return the nearest machine type that the host offers; `wanted` if its types are unknown."""
+    oldest, newest = _offered(host, wanted.chipset) or (wanted.version, wanted.version)
+    return MachineType(wanted.chipset, max(oldest, min(newest, wanted.version)))
+
+
+def _offered(host: Host, chipset: str) -> tuple[Version, Version] | None:
+    """Return the host's oldest and newest version of a chipset, or None if it reports no QEMU.
+
+    An older agent reports only QEMU's version, so the oldest version is then ().
+    """
+    if found := parse_range(host.software_version.get(MACHINE_TYPES, ""), chipset):
+        return found
+    return ((), version) if (version := _qemu_version(host)) else None
 
 
 def common_cpu(host: Host, others: Iterable[Host]) -> GuestCpu | None:
@@ -67,14 +138,18 @@ def compatibility_error(vm: Vm, host: Host) -> XenApiError | None:
         return VmIncompatibleWithThisHost(
             vm.ref, host.ref, f"the CPU lacks {' '.join(sorted(missing))}"
         )
-    machine = _MACHINE_TYPE.fullmatch(booted.get(MACHINE, ""))
-    version = _qemu_version(host)
-    if machine is None or not version or _version(machine[1]) <= version:
+    machine = parse_machine_type(booted.get(MACHINE, ""))
+    if machine is None or (nearest := _nearest(machine, host)) == machine:
         return None
+    problem = (
+        "is newer than the host's QEMU"
+        if nearest < machine
+        else "the host's QEMU no longer emulates"
+    )
     return VmIncompatibleWithThisHost(
         vm.ref,
         host.ref,
-        f"the VM was booted with QEMU {machine[1]}, which is newer than the host's QEMU; shut the "
+        f"the VM was booted with QEMU {format_version(machine.version)}, which {problem}; shut the "
         "VM down to run it on this host",
     )
 
@@ -100,8 +175,4 @@ def _vendor(cpu: Mapping[str, str]) -> str:
 def _qemu_version(host: Host) -> tuple[int, ...]:
     """Return the host's QEMU version as (major, minor), or () if it has no known QEMU version."""
     found = _QEMU_VERSION.match(host.software_version.get("hypervisor", ""))
-    return _version(found[0]) if found and host.hypervisor == "qemu" else ()
-
-
-def _version(text: str) -> tuple[int, ...]:
-    return tuple(map(int, text.split(".")))
+    return parse_version(found[0]) if found and host.hypervisor == "qemu" else ()

@@ -76,6 +76,11 @@ TABLE: Final[Mapping[str, str]] = {
     "VTPM":                          "none  kept  kept  kept  kept  kept  kept  kept",
     # The RTC offset matches the time zone state on the guest's disks, so it stays with them.
     "platform:timeoffset":           "kept  kept  kept  kept  kept  kept  kept  kept",
+    # Hardware: a guest finds its NICs and disks by these. Serial numbers derive from `userdevice`.
+    "platform:machine-type":         "kept  kept  kept  kept  kept  kept  kept  kept",
+    "platform:device-addresses":     "kept  kept  kept  kept  kept  kept  kept  kept",
+    "VIF.device":                    "kept  kept  kept  kept  kept  kept  kept  kept",
+    "VBD.userdevice":                "kept  kept  kept  kept  kept  kept  kept  kept",
     # Placement: references to hosts and SRs of this pool.
     "affinity":                      "kept  kept  kept  here  here  here  here  none",
     "suspend_SR":                    "none  kept  kept  here  here  here  here  none",

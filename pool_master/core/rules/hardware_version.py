@@ -17,13 +17,17 @@ from shared.xenapi.errors import OperationNotAllowed, VmIncompatibleWithThisHost
 from shared.xenapi.virtual_hardware import (
     CURRENT_HARDWARE_CAPABILITY,
     CURRENT_HARDWARE_VERSION,
+    HARDWARE_IDENTITY_KEYS,
     HARDWARE_VERSION,
     has_current_hardware,
 )
 
 # The keys that VM.set_platform preserves if the new map omits them. The pool has added them, so a
 # client that writes its own list of settings does not know them.
-PRESERVED_PLATFORM_KEYS: Final = (HARDWARE_VERSION,)
+PRESERVED_PLATFORM_KEYS: Final = (
+    HARDWARE_VERSION,
+    *HARDWARE_IDENTITY_KEYS,
+)
 
 
 def new_vm_platform(pool: Pool, platform: Mapping[str, str]) -> dict[str, str]:

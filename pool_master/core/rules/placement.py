@@ -19,6 +19,7 @@ from pool_master.core.rules.affinity import (
     group_rules_of,
     preferred_hosts,
 )
+from pool_master.core.rules.compatibility import hosts_without_machine_type
 from pool_master.core.rules.disks import (
     attach_error,
     can_access_sr,
@@ -466,7 +467,8 @@ def capacity_of(
 def guest_to_place(pool: Pool, vm: Vm, need: int, hosts: Iterable[HostRef]) -> Guest:
     """Return the scheduler's view of a VM that needs `need` bytes of memory on one of `hosts`."""
     affinity = preferred_hosts(pool, vm), group_rules_of(pool, vm)
-    return Guest(vm.ref, need, frozenset(hosts), cpu_used(pool, vm), *affinity)
+    avoided = hosts_without_machine_type(vm.config, pool.hosts.values())
+    return Guest(vm.ref, need, frozenset(hosts), cpu_used(pool, vm), *affinity, avoided)
 
 
 def choose_among(pool: Pool, vm: Vm, hosts: Sequence[HostRef], chance: float = 0.0) -> HostRef:

@@ -3,7 +3,7 @@
 It works on plain values, not on the pool's records. The rules, in order of priority:
 
 1. The host must be allowed for the VM, have enough memory, and violate no strict group.
-2. The host should be responsive.
+2. The host should be responsive, and offer the VM's machine type.
 3. The host should be the VM's most preferred host.
 4. The host should violate the VM's affinity and anti-affinity groups as little as possible.
 5. The host should have the lowest CPU load, in whole multiples of its capacity. Among equals, it
@@ -41,6 +41,7 @@ class Guest:
 
     `need` is its memory in bytes, and `cpu` its CPU usage in percent of one CPU. `may_boot_on` are
     the eligible hosts, `preferred` its preferred hosts (best first), and `ties` its group rules.
+    `avoided` are the hosts that lack its machine type.
     """
 
     vm: VmRef
@@ -49,6 +50,7 @@ class Guest:
     cpu: int = 0
     preferred: tuple[HostRef, ...] = ()
     ties: tuple[GroupRule, ...] = ()
+    avoided: frozenset[HostRef] = frozenset()
 
 
 HostAssignments = dict[VmRef, HostRef]
@@ -144,8 +146,9 @@ class HostCapacity:
     def best_for(self, guest: Guest) -> list[HostRef]:
         """Return the hosts that are equally best for the guest; empty if none fits.
 
-        Among the hosts that fit, responsive hosts win, then the guest's most preferred host, then
-        the hosts with the fewest group violations. CPU load and spare memory are not compared.
+        Among the hosts that fit, responsive hosts win, then those with the guest's machine type,
+        then its most preferred host, then the hosts with the fewest group violations.
+        CPU load and spare memory are not compared.
         """
         need, eligible, ties = guest.need, guest.may_boot_on, guest.ties
         fitting = [host for host, free in self.memory.items() if free >= need and host in eligible]
@@ -155,6 +158,8 @@ class HostCapacity:
             ]
         if self.avoided:
             fitting = [host for host in fitting if host not in self.avoided] or fitting
+        if guest.avoided:
+            fitting = [host for host in fitting if host not in guest.avoided] or fitting
         for host in guest.preferred:
             if host in fitting:
                 return [host]
@@ -189,6 +194,8 @@ class HostCapacity:
             return "no other host can take it"
         if [other for other in fitting if other not in self.avoided] == [host]:
             return "no other responsive host can take it"
+        if [other for other in fitting if other not in guest.avoided] == [host]:
+            return "no other host that can take it offers its machine type"
         violations = {other: count_violations(guest.ties, self.members, other) for other in fitting}
         missed = "none of its preferred hosts can take it, and " if guest.preferred else ""
         if violations and violations.get(host, 0) < max(violations.values()):

@@ -9,6 +9,7 @@ from typing import Final
 
 from pool_master.core.state.host import Host
 from pool_master.core.state.vm import Vm, VmConfig, platform_has
+from shared.protocol.device_addresses import I440FX
 from shared.protocol.messages import UefiConfig
 from shared.xenapi.errors import (
     InvalidValue,
@@ -23,6 +24,7 @@ from shared.xenapi.virtual_hardware import (
     FIRMWARES,
     NIC_TYPES,
     PC,
+    Q35,
     SECURE_BOOT,
     VGA_TYPES,
     VIDEORAM_MIB,
@@ -104,6 +106,16 @@ def uefi_config(vm: Vm, host: Host) -> UefiConfig | None:
 def nic_model(config: VmConfig) -> str:
     """Return the NIC model in platform:nic_type, or "virtio" if it is unset or unknown."""
     return NIC_TYPES.get(_platform(config, "nic_type"), NIC_TYPES[""])
+
+
+def has_sata_disks(config: VmConfig) -> bool:
+    """Return whether the disks with which the VM boots are on SATA instead of virtio."""
+    return _platform(config, "disk_type") == "sata"
+
+
+def chipset_of(config: VmConfig) -> str:
+    """Return the chipset that the firmware and `platform:device-model` select: q35 or i440fx."""
+    return Q35 if has_uefi(config) or _platform(config, "device-model") == Q35 else I440FX
 
 
 def has_uefi(config: VmConfig) -> bool:

@@ -21,6 +21,7 @@ from shared.protocol.sr_locations import rbd_access, sr_location
 from shared.protocol.storage import DiskConfig, DiskSpec, StorageConfig
 from shared.xenapi.enums import VbdMode, VbdType
 from shared.xenapi.refs import HostRef, SrRef, VmRef
+from shared.xenapi.virtual_hardware import has_current_hardware
 
 
 def storage_config(pool: Pool, ref: SrRef, host: HostRef) -> StorageConfig | None:
@@ -140,4 +141,17 @@ def disk_config(pool: Pool, vbd: Vbd, vdi: Vdi | None, host: HostRef, device: st
         is_sharable=vdi is not None and vdi.config.sharable,
         rbd=rbd_access(sr_type, device_config) if pbd else None,
         layers=layers,
+        serial=_serial(pool, vbd),
     )
+
+
+def _serial(pool: Pool, vbd: Vbd) -> str:
+    """Return a disk's serial number; "" for a CD drive and for hardware version 1.
+
+    It derives from the device number, which every copy of the VM preserves, unlike any UUID.
+    """
+    vm = pool.vms.get(vbd.config.VM)
+    if vm is None or vbd.config.type is VbdType.CD or not has_current_hardware(vm.config.platform):
+        return ""
+    # Stored format: do not reword. Guests mount their disks by this name.
+    return f"vmpool-disk-{vbd.config.userdevice}"

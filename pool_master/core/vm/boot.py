@@ -7,9 +7,14 @@ from pool_master.core.ha.desired_state import decide_always_run_for_operation
 from pool_master.core.ha.overcommit import guard_failover_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.addresses import boot_addresses
 from pool_master.core.rules.balloons import balloon_share, balloon_target, is_dynamic
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.compatibility import common_cpu, common_version
+from pool_master.core.rules.compatibility import (
+    common_cpu,
+    machine_version,
+    with_offered_machine_type,
+)
 from pool_master.core.rules.disks import attach_error, can_access_sr, disks_of, media_error, vdi_in
 from pool_master.core.rules.domains import stale_domain_event
 from pool_master.core.rules.hardware_version import hardware_version_error
@@ -234,7 +239,9 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         # domain has stopped.
         actions_after_reboot=OnNormalExit.DESTROY if images else config.actions_after_reboot,
         actions_after_crash=config.actions_after_crash,
-        platform=platform_at_boot(pool, config, pool.tasks[operation.task].created),
+        platform=platform_at_boot(
+            pool, with_offered_machine_type(config, host), pool.tasks[operation.task].created
+        ),
         # Send only customized strings. The hypervisor supplies its own defaults.
         bios_strings={
             key: text
@@ -246,9 +253,10 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         has_vtpm=bool(vm.VTPMs),
         adopts=isinstance(operation.arguments, args.Adoption),
         uefi=uefi_config(vm, host),
-        machine_version=common_version(host, pool.hosts.values()),
+        machine_version=machine_version(config, host, pool.hosts.values()),
         cpu=common_cpu(host, pool.hosts.values()),
         generation=generation_uuid(config.generation_id),
         boot_images=images,
         usb_devices=usb_devices_of(pool, vm),
+        addresses=boot_addresses(pool, vm),
     )

@@ -39,6 +39,7 @@ from pool_master.core.leases.grace_period import configured_grace_s, longest_gra
 from pool_master.core.leases.lease import LeaseTable, LeaseTimes
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
+from pool_master.core.reconciler.hardware_identity import record_existing_vms
 from pool_master.core.rules.memory_update import unreserved_memory_alerts
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import TlsCertificate
@@ -575,7 +576,12 @@ class Master:
         )
         for record in pool.pools.values():
             templates = create_default_templates(pool, record.ref, record.uuid)
-            return [elected, *templates, *unreserved_memory_alerts(pool)]
+            return [
+                elected,
+                *templates,
+                *record_existing_vms(pool),
+                *unreserved_memory_alerts(pool),
+            ]
         pool_id = self._parts.sources.new_id()
         created = ev.PoolCreated(
             pool=PoolRef(derive_ref(pool_id, "pool")),

@@ -41,6 +41,8 @@ NETWORK: Final = NetworkRef("OpaqueRef:network")
 VALUES: Final[dict[str, Any]] = {
     "platform:cloud-init": "i=old;h=vm",
     "platform:timeoffset": "3600",
+    "platform:machine-type": "pc-i440fx-7.2",
+    "platform:device-addresses": "chipset=i440fx vif.0=00:09",
     "generation_id": "1:2",
     "affinity": HOST,
     "suspend_SR": SR,
