@@ -3,8 +3,8 @@
 The old code drives the update and starts the new code, so this checks every module name that
 crosses the two versions (ADR 76). The pool has one master, which therefore still leads while its
 own machine is updated. It replicates `web` to another host, and `db` to a recovery site that is
-updated later. Disks are local, so the guests stay on their host; test_updated_pool.py covers an
-update with evacuation. The tests share these machines and run in order.
+updated later. Disks are local, so the guests stay on their host during the update;
+test_updated_pool.py covers an update with evacuation. The tests share these machines and run in order.
 """
 
 import os
@@ -14,9 +14,13 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Final
+from xml.etree.ElementTree import tostring
 
 import pytest
+from defusedxml.ElementTree import fromstring
 
+from host_agent.core.domains.addresses import read_addresses
+from shared.protocol.device_addresses import nic_key
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
 from tests.e2e.lab.test_updated_pool import assert_guest_was_started_once, create_vm, read_disk
 from tests.support.lab.booted import BOOTED, BootedMachine
@@ -28,6 +32,8 @@ from tests.support.pool import until
 pytestmark = BOOTED
 Machines = Sequence[BootedMachine]
 DISK_BYTES: Final = 4 << 20
+BRIDGE: Final = "br-router"
+MACS: Final = ("52:54:00:00:00:01", "52:54:00:00:00:02")
 REPLICATION_TIMEOUT_S: Final = 400.0
 # The field of each VM that describes its replication.
 REPLICATION_FIELDS: Final = {"web": "replication", "db": "site_replication"}
@@ -47,6 +53,7 @@ def machines(
         shutil.copy(next_package, created[0].shared)
         create_pools(*created)
         create_workload(*created)
+        create_router(*created[:2])
         yield created
 
 
@@ -80,6 +87,31 @@ def test_guests_backups_and_replication_continue_after_a_rolling_update(
     assert read_disk(master, "restored") == (master.shared / "disk.raw").read_bytes()
     for name in REPLICATION_FIELDS:
         assert_guest_was_started_once(master, name)
+
+
+def test_a_guest_of_the_old_version_migrates_resumes_and_keeps_its_hardware(
+    machines: Machines,
+) -> None:
+    master, second, _ = machines
+    hardware = read_hardware(master, "router")
+    storage = local_storage(master, second)
+    master.vmpool("vm", "migrate", "router", "--to", second.name, "--storage", storage)
+    assert read_hardware(second, "router") == hardware
+    with client_of([master]) as client:
+        (vm,) = client.call("VM.get_by_name_label", "router")
+        client.call("VM.set_suspend_SR", vm, client.call("SR.get_by_uuid", storage))
+    master.vmpool("vm", "suspend", "router")
+    master.vmpool("vm", "resume", "router")
+    assert read_hardware(second, "router") == hardware
+
+    with client_of([master]) as client:
+        client.call("VM.hard_shutdown", vm)
+        vifs = client.call("VIF.get_all_records")
+        (first,) = (ref for ref, vif in vifs.items() if vif["MAC"] == MACS[0])
+        client.call("VIF.destroy", first)
+    master.vmpool("vm", "start", "router", "--on", second.name)
+    del hardware[nic_key(MACS[0])]
+    assert read_hardware(second, "router") == hardware
 
 
 def test_jobs_run_between_unpacking_and_configuring_the_new_package(
@@ -137,6 +169,47 @@ def create_workload(master: BootedMachine, second: BootedMachine, site: BootedMa
         assert_backup_succeeds(host, name)
     for name, target in (("web", second.name), ("db", f"pool:{site.name}")):
         master.vmpool("vm", "replicate", name, "--to", target, "--every", "30s", "--wait")
+
+
+def create_router(master: BootedMachine, second: BootedMachine) -> None:
+    """Start a guest with a disk and a NIC, and hot-plug a second NIC, which gets the last slot."""
+    uuid = master.vmpool(
+        "vm", "create", "router", "--memory", "64MiB", "--network", "none"
+    ).split()[-1]
+    disk = master.vmpool("vdi", "import", "/srv/disk.raw").split()[-1]
+    master.vmpool("vbd-create", f"vm-uuid={uuid}", f"vdi-uuid={disk}", "device=0")
+    with client_of([master]) as client:
+        shared = {"assume_network_is_shared": "true"}
+        record = {"name_label": BRIDGE, "bridge": BRIDGE, "managed": False, "other_config": shared}
+        vif = {
+            "VM": client.call("VM.get_by_uuid", uuid),
+            "network": client.call("network.create", record),
+        }
+        for machine in (master, second):
+            machine.command("ip", "link", "add", BRIDGE, "up", "type", "bridge")
+        client.call("VIF.create", {**vif, "device": "0", "MAC": MACS[0]})
+        master.vmpool("vm", "start", "router", "--on", master.name)
+        client.call("VIF.plug", client.call("VIF.create", {**vif, "device": "1", "MAC": MACS[1]}))
+
+
+def local_storage(master: BootedMachine, host: BootedMachine) -> str:
+    """Return the UUID of a host's SR for disks."""
+    with client_of([master]) as client:
+        (ref,) = client.call("host.get_by_name_label", host.name)
+        srs = [client.call("PBD.get_SR", pbd) for pbd in client.call("host.get_PBDs", ref)]
+        records = [client.call("SR.get_record", sr) for sr in srs]
+    return next(str(sr["uuid"]) for sr in records if sr["content_type"] != "iso")
+
+
+def read_hardware(host: BootedMachine, name: str) -> dict[str, str]:
+    """Return the machine type, device types and addresses of a guest that runs on this host."""
+    files = host.command("sh", "-c", f"grep -l '<title>{name}<' /run/libvirt/qemu/*.xml").split()
+    domain = fromstring(host.command("cat", *files)).find("domain")
+    return {
+        "machine": domain.find("os/type").get("machine"),
+        "devices": " ".join(sorted({device.tag for device in domain.find("devices")})),
+        **read_addresses(tostring(domain, encoding="unicode")),
+    }
 
 
 def backup_store(master: BootedMachine) -> Path:
