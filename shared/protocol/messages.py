@@ -113,6 +113,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
         machine_version: The version of QEMU's machine type, such as 7.2, or "" for the host's
             newest.
         cpu: The guest CPU, or None for the host's CPU.
+        hyperv: The Hyper-V enlightenments that all hosts offer, or None if they are unknown.
         generation: The VM generation ID, a UUID by which the guest detects a rollback.
         adopts: An existing domain, running or not, becomes the VM's domain unchanged.
         boot_images: The temporary overlays that are recreated for this domain.
@@ -145,6 +146,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     uefi: UefiConfig | None = None
     machine_version: str = ""
     cpu: GuestCpu | None = None
+    hyperv: tuple[str, ...] | None = None
     generation: str = ""
     adopts: bool = False
     boot_images: tuple[DiskSpec, ...] = ()

@@ -32,6 +32,8 @@ VIDEORAM_MIB: Final = ("", "1", "2", "4", "8", "16", "32", "64", "128", "256")
 CPU_FEATURES: Final = "features_hvm"
 CPU_MODEL: Final = "model_hvm"
 CPU_MISSING_FEATURES: Final = "model_hvm_without"
+# The Hyper-V enlightenments that a host offers. VM.last_boot_CPU_flags has those that a guest uses.
+HYPERV_FEATURES: Final = "hyperv"
 # A key that vmpool adds to VM.last_boot_CPU_flags.
 MACHINE: Final = "machine"
 
@@ -83,9 +85,21 @@ CURRENT_HARDWARE_VERSION: Final = "2"
 CURRENT_HARDWARE_CAPABILITY: Final = "hardware-version-2"
 # The differences between version 1 and the current version, which `vmpool vm upgrade-hardware`
 # lists. Each is a sentence.
-HARDWARE_CHANGES: Final[tuple[str, ...]] = ()
+HARDWARE_CHANGES: Final[tuple[str, ...]] = (
+    "A USB tablet makes the pointer in the console accurate, unless platform:usb_tablet is false.",
+    "A virtio random number generator is added.",
+    "Virtio NICs get one queue for each VCPU, up to 8.",
+    "Disks get serial numbers (vmpool-disk-N), and appear in /dev/disk/by-id.",
+    "Disks use io_uring where the host and the storage allow it.",
+    "With platform:viridian, Windows gets more Hyper-V enlightenments, and loses its HPET.",
+)
 
 
 def has_current_hardware(platform: Mapping[str, str]) -> bool:
     """Return whether a VM with this `VM.platform` gets the devices of the current version."""
     return platform.get(HARDWARE_VERSION) == CURRENT_HARDWARE_VERSION
+
+
+def has_current_enlightenments(platform: Mapping[str, str]) -> bool:
+    """Return whether a VM with this `VM.platform` gets the current Hyper-V enlightenments."""
+    return has_current_hardware(platform) and platform.get("viridian", "").lower() in {"true", "1"}

@@ -8,6 +8,7 @@ from xml.etree.ElementTree import Element, tostring
 import defusedxml.ElementTree
 from msgspec.structs import replace
 
+from host_agent.core.domains.disk_io import without_io_uring
 from host_agent.core.domains.xml import (
     DomainEmulation,
     add_metadata,
@@ -58,12 +59,12 @@ def xml_for_migration(
     `disks` replace the sources and formats of the disks with the same device names, and `nics`
     replace the networks of the interfaces with the same MACs. No device is added. Backing chains
     are removed, so that libvirt reads them from the images, and so are the names of the tap
-    devices.
+    devices and the io_uring setting.
 
     The replacements are also recorded in vmpool's metadata, where a non-empty `nics` replaces the
     whole list of NICs.
     """
-    domain: Element = defusedxml.ElementTree.fromstring(xml)
+    domain: Element = defusedxml.ElementTree.fromstring(without_io_uring(xml))
     _remove_chains(domain)
     _remove_tap_names(domain)
     metadata = read_metadata(xml)

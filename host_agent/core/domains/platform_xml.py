@@ -23,7 +23,7 @@ _QEMU: Final = ("kvm", "qemu")
 _NESTING: Final = ("vmx", "svm")
 _CLOUD_IDENTITY: Final = re.compile(r"[\w.;=-]{1,200}", re.ASCII)
 # The value that libvirt recommends for Windows.
-_SPINLOCK_RETRIES: Final = "8191"
+SPINLOCK_RETRIES: Final = "8191"
 
 
 def add_platform(
@@ -32,7 +32,7 @@ def add_platform(
     """Add the features, CPU and clock that `VM.platform` selects to a domain definition.
 
     ACPI, the APIC and, on Xen, PAE are enabled unless `platform` disables them. With KVM,
-    `viridian` enables the Hyper-V enlightenments, and the CPU is the baseline `cpu` or, with None,
+    `viridian` enables version 1's enlightenments, and the CPU is the baseline `cpu` or, with None,
     this host's model. With QEMU or KVM, `cores-per-socket` sets the topology. The clock is UTC plus
     `timeoffset`.
 
@@ -41,14 +41,16 @@ def add_platform(
     """
     features = SubElement(domain, "features")
     for name in ("acpi", "apic", *(("pae",) if domain_type == "xen" else ())):
-        if _is_not_disabled(platform, name):
+        if is_not_disabled(platform, name):
             SubElement(features, name)
-    has_viridian = domain_type == "kvm" and _is_enabled(platform, "viridian")
+    # hyperv.py adds the enlightenments of later hardware versions.
+    is_first_version = not has_current_hardware(platform)
+    has_viridian = is_first_version and domain_type == "kvm" and _is_enabled(platform, "viridian")
     if has_viridian:
         hyperv = SubElement(features, "hyperv")
         for name in ("relaxed", "vapic"):
             SubElement(hyperv, name, state="on")
-        SubElement(hyperv, "spinlocks", state="on", retries=_SPINLOCK_RETRIES)
+        SubElement(hyperv, "spinlocks", state="on", retries=SPINLOCK_RETRIES)
     if domain_type == "kvm":
         _add_cpu(domain, platform, cpu)
     if domain_type in _QEMU:
@@ -68,7 +70,7 @@ def _add_cpu(domain: Element, platform: dict[str, str], common: GuestCpu | None)
         cpu = SubElement(domain, "cpu", mode="custom", match="exact")
         SubElement(cpu, "model", fallback="forbid").text = common.model
         policies = dict.fromkeys(common.has, "require") | dict.fromkeys(common.lacks, "disable")
-    lacking = [name for name in ("nx", "pae") if not _is_not_disabled(platform, name)]
+    lacking = [name for name in ("nx", "pae") if not is_not_disabled(platform, name)]
     lacking += [] if _is_enabled(platform, "nested-virt") else _NESTING
     for name, policy in (policies | dict.fromkeys(lacking, "disable")).items():
         SubElement(cpu, "feature", policy=policy, name=name)
@@ -105,7 +107,8 @@ def _is_enabled(platform: dict[str, str], key: str) -> bool:
     return platform.get(key, "").lower() in _TRUE
 
 
-def _is_not_disabled(platform: dict[str, str], key: str) -> bool:
+def is_not_disabled(platform: dict[str, str], key: str) -> bool:
+    """Return whether a flag in `VM.platform` that is enabled by default is still enabled."""
     return platform.get(key, "").lower() not in _FALSE
 
 

@@ -19,6 +19,7 @@ from xml.etree.ElementTree import Element, ParseError, SubElement, register_name
 import defusedxml.ElementTree
 from msgspec.structs import replace
 
+from host_agent.core.domains.default_devices import add_default_devices
 from host_agent.core.domains.graphics import listen_on_socket, vnc_address
 from host_agent.core.domains.guest_agent import CHANNEL
 from host_agent.core.domains.hardware import add_hardware
@@ -32,6 +33,7 @@ from host_agent.core.domains.hardware_xml import (
     has_sata_disks,
     is_q35,
 )
+from host_agent.core.domains.hyperv import add_enlightenments
 from host_agent.core.domains.nic_locks import add_nic_lock, add_nic_source
 from host_agent.core.domains.platform_xml import add_firmware_tables, add_platform
 from host_agent.core.domains.scheduling import (
@@ -169,6 +171,7 @@ def domain_xml(config: DomainConfig, emulation: DomainEmulation, *, first_disk: 
     add_platform(domain, config.platform, domain_type, config.cpu)
     if emulation.driver == "qemu":
         add_firmware_tables(domain, config.platform, config.bios_strings)
+        add_enlightenments(domain, config)
     _add_text(domain, "on_poweroff", "destroy")
     resets = config.actions_after_reboot is OnNormalExit.RESTART
     _add_text(domain, "on_reboot", "restart" if resets else "destroy")
@@ -176,6 +179,8 @@ def domain_xml(config: DomainConfig, emulation: DomainEmulation, *, first_disk: 
     _add_devices(domain, config, emulation)
     if hardware := config.platform.get(HARDWARE):
         add_hardware(domain, hardware)
+    if emulation.driver == "qemu":
+        add_default_devices(domain, config)
     if emulation.driver == "qemu" and not config.kernel:
         _set_boot_order(domain, config.boot_order, first_disk)
     _strip_unprintable(domain)

@@ -11,13 +11,14 @@ declaration, a document type or processing instructions.
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 from xml.etree.ElementTree import Element, ParseError, tostring
 
 import defusedxml.ElementTree
 
 from host_agent.core.domains.destinations import is_migration_address
+from host_agent.core.domains.disk_io import with_io_uring
 from host_agent.core.domains.graphics import with_graphics_sockets
 from host_agent.core.domains.hardware import DEVICES, RANDOM_DEVICES, ZONE, is_harmless
 from host_agent.core.domains.images_xml import Images, with_backing_chains
@@ -64,6 +65,14 @@ def with_local_backing_chains(data: bytes, call: Call, images: Images) -> bytes:
     for name, text in call.texts:
         if name == _DEFINITION:
             data = replace_string(data, text, with_backing_chains(text, images))
+    return data
+
+
+def with_local_io_modes(data: bytes, call: Call, suits_io_uring: Callable[[str], bool]) -> bytes:
+    """Return the PREPARE message `data` with io_uring for the files that suit it on this host."""
+    for name, text in call.texts:
+        if name == _DEFINITION:
+            data = replace_string(data, text, with_io_uring(text, suits_io_uring))
     return data
 
 

@@ -36,11 +36,13 @@ from host_agent.core.incoming_migration.definitions import (
     vm_of,
     with_local_backing_chains,
     with_local_consoles,
+    with_local_io_modes,
 )
 from host_agent.shell.images.chains import resolve_chain
 from host_agent.shell.incoming_migration.firewall import MigrationPorts
 from host_agent.shell.incoming_migration.foreign import QueryArrivals
 from host_agent.shell.networks.mtu import protect_bridges
+from host_agent.shell.qemu.io_uring import suits_io_uring
 from shared.process.certificates import is_signed_by
 from shared.process.listener import ClientConnection, ConnectionLimits, LimitedListener
 from shared.process.tls import TlsSettings, peer_names
@@ -188,8 +190,8 @@ class _ProxySession:
         """Validate a call, and return the message to forward, adapted to this host.
 
         PREPARE and FINISH calls must match the leader's permit, and get this host's console log
-        path. PREPARE also gets the local backing chains of the disks, and pins the MTU of bridges
-        that the guest would lower. Other permitted calls are returned unchanged.
+        path. PREPARE also gets the local backing chains and I/O modes of the disks, and pins the
+        MTU of bridges that the guest would lower. Other permitted calls are returned unchanged.
 
         The first valid PREPARE call stores the permit, and opens the migration ports to the client
         until the connection ends.
@@ -217,7 +219,9 @@ class _ProxySession:
             return data
         await asyncio.to_thread(protect_bridges, definition_of(call), permit.networks)
         try:
-            return await asyncio.to_thread(with_local_backing_chains, data, call, resolve_chain)
+            data = await asyncio.to_thread(with_local_backing_chains, data, call, resolve_chain)
+            call = read_call(data, SYSTEM_URI)
+            return await asyncio.to_thread(with_local_io_modes, data, call, suits_io_uring)
         except (OSError, XenApiError) as error:
             raise NotAllowed(f"a disk cannot be opened: {error}") from error
 

@@ -23,6 +23,7 @@ from host_agent.core.domains.capabilities import (
     read_machine_types,
 )
 from host_agent.core.domains.errors import NO_DOMAIN, Operation, translate_error
+from host_agent.core.domains.hyperv import read_offered_enlightenments, read_used_enlightenments
 from host_agent.core.domains.nic_locks import FILTERS
 from host_agent.core.domains.state import (
     DomainStatus,
@@ -125,7 +126,7 @@ class LibvirtConnection:
             raise HypervisorUnavailable(str(error)) from error
 
     def _read_guest_cpu(self) -> dict[str, str]:
-        """Return the CPU model and features that KVM guests can use, or {} if unknown.
+        """Return the CPU model, features and enlightenments for KVM guests, or {} if unknown.
 
         libvirt may report KVM as available even if it cannot run a guest.
         """
@@ -134,7 +135,8 @@ class LibvirtConnection:
             capabilities = self._connection.getDomainCapabilities(None, None, None, KVM)
             if cpu := host_model(capabilities):
                 arguments = (None, None, None, KVM, [cpu], expand)
-                return read_guest_cpu(self._connection.baselineHypervisorCPU(*arguments))
+                model = read_guest_cpu(self._connection.baselineHypervisorCPU(*arguments))
+                return model | read_offered_enlightenments(capabilities)
         return {}
 
     def _register_callbacks(self) -> None:
@@ -573,6 +575,7 @@ class LibvirtConnection:
             cpu_flags={
                 "vendor": self._cpu["vendor"],
                 **read_hardware(xml, metadata.config.cpu, self._guest_cpu),
+                **read_used_enlightenments(xml, metadata.config),
             }
             if is_active
             else {},

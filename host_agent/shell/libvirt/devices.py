@@ -13,6 +13,8 @@ import libvirt_qemu
 from msgspec.structs import replace
 
 from host_agent.core.domains.addresses import with_hotplug_address
+from host_agent.core.domains.default_devices import with_nic_queues
+from host_agent.core.domains.disk_io import with_io_uring
 from host_agent.core.domains.errors import IMAGE_MISSING
 from host_agent.core.domains.nic_locks import nic_update_xml, read_taps
 from host_agent.core.domains.nic_mtu import interface_mtu
@@ -22,6 +24,7 @@ from host_agent.core.domains.xml import (
     disk_xml,
     nic_xml,
     read_disks,
+    read_metadata,
     read_nics,
 )
 from host_agent.shell.images.merges import roll_back_unrecorded_merges
@@ -32,6 +35,7 @@ from host_agent.shell.networks.bridges import create_internal_bridges
 from host_agent.shell.networks.enforcement import prepare_tap_move
 from host_agent.shell.networks.mtu import pin_bridges, usable_mtus
 from host_agent.shell.ports.hypervisor import UseMirror, UseOverlays
+from host_agent.shell.qemu.io_uring import suits_io_uring
 from shared.protocol.messages import (
     AttachDisk,
     AttachNic,
@@ -101,7 +105,10 @@ def _attach_nic(domain: Any, xml: str, change: AttachNic, emulation: DomainEmula
         create_internal_bridges((nic,))
         nic = replace(nic, mtu=min(nic.mtu, usable_mtus().get(nic.bridge, nic.mtu)))
         pin_bridges({nic.bridge: nic.mtu})
-        domain.attachDeviceFlags(with_hotplug_address(nic_xml(nic), change.address, xml), _LIVE)
+        definition, metadata = nic_xml(nic), read_metadata(xml)
+        if metadata is not None and emulation.driver == "qemu":
+            definition = with_nic_queues(definition, metadata.config)
+        domain.attachDeviceFlags(with_hotplug_address(definition, change.address, xml), _LIVE)
     elif update_xml := nic_update_xml(xml, nic):
         create_internal_bridges((nic,))
         pin_bridges({nic.bridge: interface_mtu(update_xml)})
@@ -140,6 +147,7 @@ def _attach_disk(domain: Any, xml: str, change: AttachDisk, emulation: DomainEmu
             # An attached disk had this device number at boot, and keeps its serial until a stop.
             disk = replace(disk, serial=f"{disk.serial}-{disk.device}")
         definition = with_hotplug_address(_disk_definition(disk, emulation), change.address, xml)
+        definition = with_io_uring(definition, suits_io_uring, domain_xml=xml)
         try:
             domain.attachDeviceFlags(definition, _LIVE)
         except libvirt.libvirtError as error:

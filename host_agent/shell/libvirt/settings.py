@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from host_agent.core.domains.destinations import is_destination, is_migration_address
+from host_agent.core.domains.disk_io import with_io_uring
 from host_agent.core.domains.images_xml import with_backing_chains
 from host_agent.core.domains.xml import (
     DomainEmulation,
@@ -29,6 +30,7 @@ from host_agent.shell.networks.bridges import (
 from host_agent.shell.networks.mtu import protect_bridges
 from host_agent.shell.ports.hypervisor import HostDescription
 from host_agent.shell.qemu.firmware import firmware_capabilities, write_nvram
+from host_agent.shell.qemu.io_uring import suits_io_uring
 from shared.protocol.machine_types import MACHINE_TYPES
 from shared.protocol.messages import DomainConfig, HostNetwork, MigrateDomain, NicConfig
 from shared.protocol.migration_checks import MIGRATION_CHECKS
@@ -199,7 +201,7 @@ def assert_bootable(config: DomainConfig, kernel_directory: str) -> None:
 
 
 def prepare_host(uri: str, xml: str) -> str:
-    """Prepare the host for a domain's start, and return its XML with the backing chains.
+    """Prepare the host for a domain's start, and return its XML with backing chains and I/O modes.
 
     This creates the domain's internal bridges and NVRAM, and undoes merges of its images that the
     pool has not recorded. It also keeps the domain from lowering the MTU of a bridge.
@@ -220,7 +222,7 @@ def prepare_host(uri: str, xml: str) -> str:
             write_nvram(uri, domain_name(config.vm_uuid), config.vm_uuid, config.uefi)
         create_internal_bridges(config.nics)
     protect_bridges(xml)
-    return add_backing_chains(xml)
+    return with_io_uring(add_backing_chains(xml), suits_io_uring)
 
 
 def assert_disk_exists(source: str) -> None:

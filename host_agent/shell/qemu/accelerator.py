@@ -32,12 +32,17 @@ def probe_accelerator() -> str:
     return "kvm" if can_run_guest("kvm") else "tcg"
 
 
+def find_emulator() -> str | None:
+    """Return the path of QEMU's x86-64 emulator, or None if it is not installed."""
+    return shutil.which("qemu-system-x86_64") or shutil.which("qemu-kvm", path="/usr/libexec")
+
+
 def can_run_guest(accelerator: str) -> bool:
     """Run QEMU with this accelerator, and return whether the probe guest boots in time.
 
     The result is False if the machine is not x86-64, or if QEMU is not installed.
     """
-    emulator = shutil.which("qemu-system-x86_64") or shutil.which("qemu-kvm", path="/usr/libexec")
+    emulator = find_emulator()
     if platform.machine() != "x86_64" or emulator is None:
         return False
     with tempfile.TemporaryDirectory() as directory:

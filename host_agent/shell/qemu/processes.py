@@ -95,6 +95,13 @@ def shared_mounts() -> set[str]:
     }
 
 
+def is_on_local_file_system(file: str) -> bool:
+    """Return whether a file, after resolving links, is on a file system that only this host has."""
+    path, types = Path(os.path.realpath(file)), _file_system_types()
+    mounts = (str(parent) for parent in (path, *path.parents) if str(parent) in types)
+    return types.get(next(mounts, "")) in _LOCAL_FILE_SYSTEMS
+
+
 def _file_system_types() -> dict[str, str]:
     """Return the type of each mounted file system, by mount point."""
     lines = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace").splitlines()

@@ -87,6 +87,8 @@ EFFECTS: Final[dict[str, Effect]] = {
         "device-model: pc or q35 (always q35 with UEFI); nic_type: virtio, e1000 or rtl8139; "
         "disk_type: virtio or sata; vga: std or cirrus; videoram (with std): MiB; "
         "machine-type, device-addresses: the hardware that the guest knows, recorded by the pool; "
+        "hardware-version: 1 or 2, which selects the default devices; usb_tablet, usb (version 2): "
+        "a tablet unless false; "
         "cores-per-socket: a divisor of VCPUs_max, otherwise all VCPUs are in one socket. With "
         "KVM only, not with TCG: nx, pae: enabled unless false; viridian: Hyper-V enlightenments "
         "for Windows; nested-virt: nested virtualization; cloud-init: the instance ID and host "

@@ -32,8 +32,10 @@ from shared.xenapi.virtual_hardware import (
     CPU_FEATURES,
     CPU_MISSING_FEATURES,
     CPU_MODEL,
+    HYPERV_FEATURES,
     MACHINE,
     MACHINE_TYPE,
+    has_current_enlightenments,
 )
 
 _QEMU_VERSION: Final = re.compile(r"\d+\.\d+")
@@ -126,12 +128,45 @@ def common_cpu(host: Host, others: Iterable[Host]) -> GuestCpu | None:
     )
 
 
+def common_enlightenments(vm: Vm, hosts: Iterable[Host]) -> tuple[str, ...] | None:
+    """Return the Hyper-V enlightenments that all hosts offer to a VM.
+
+    The result is None if the VM uses none, or if no host reports any. Hosts that do not report
+    them, such as hosts without KVM, are ignored.
+    """
+    if not has_current_enlightenments(vm.config.platform):
+        return None
+    offers = [
+        _parse_features(host.cpu_info[HYPERV_FEATURES])
+        for host in hosts
+        if HYPERV_FEATURES in host.cpu_info
+    ]
+    return tuple(sorted(frozenset.intersection(*offers))) if offers else None
+
+
+def _enlightenments_error(vm: Vm, host: Host) -> XenApiError | None:
+    used = vm.last_boot_CPU_flags.get(HYPERV_FEATURES, "")
+    missing = _parse_features(used) - _parse_features(host.cpu_info.get(HYPERV_FEATURES, used))
+    if not missing:
+        return None
+    return VmIncompatibleWithThisHost(
+        vm.ref,
+        host.ref,
+        f"the host lacks the Hyper-V enlightenments {' '.join(sorted(missing))}; shut the VM down "
+        "to run it on this host",
+    )
+
+
 def compatibility_error(vm: Vm, host: Host) -> XenApiError | None:
     """Return an error if the host lacks a CPU feature or the machine type the VM was booted with.
+
+    Hyper-V enlightenments count as CPU features.
 
     The error is VM_INCOMPATIBLE_WITH_THIS_HOST. Each check is skipped if the host does not report
     its CPU features or its QEMU version.
     """
+    if error := _enlightenments_error(vm, host):
+        return error
     booted = vm.last_boot_CPU_flags
     missing = _parse_features(booted.get("features", "")) - _cpu_features(host.cpu_info)
     if missing and CPU_FEATURES in host.cpu_info:  # Otherwise the host emulates the CPU.

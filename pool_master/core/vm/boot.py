@@ -12,6 +12,7 @@ from pool_master.core.rules.balloons import balloon_share, balloon_target, is_dy
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.compatibility import (
     common_cpu,
+    common_enlightenments,
     machine_version,
     with_offered_machine_type,
 )
@@ -255,6 +256,7 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         uefi=uefi_config(vm, host),
         machine_version=machine_version(config, host, pool.hosts.values()),
         cpu=common_cpu(host, pool.hosts.values()),
+        hyperv=common_enlightenments(vm, pool.hosts.values()),
         generation=generation_uuid(config.generation_id),
         boot_images=images,
         usb_devices=usb_devices_of(pool, vm),

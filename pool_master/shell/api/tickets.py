@@ -24,6 +24,7 @@ from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.process.sources import REAL_SOURCES
 from shared.protocol.quotas import TICKETS
 from shared.xenapi.refs import NULL, HostRef, SubjectRef
+from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_VERSION, HARDWARE_VERSION
 
 TICKET_LIFETIME_S: Final = 3_600.0
 
@@ -84,7 +85,13 @@ class Tickets:
         leader = urlsplit(pool.master_url)
         others = (f"{leader.scheme}://{netloc_of(each, leader.port)}" for each in addresses)
         masters = ",".join(dict.fromkeys((pool.master_url, *others)))
-        return {HOST: host, TICKET: ticket, MASTERS: masters, AUTHORITY: self.authority()}
+        return {
+            HOST: host,
+            TICKET: ticket,
+            MASTERS: masters,
+            AUTHORITY: self.authority(),
+            HARDWARE_VERSION: CURRENT_HARDWARE_VERSION,
+        }
 
     def find(self, ticket: str) -> Ticket | None:
         """Return the ticket with this ID, or None if it is unknown, expired or revoked."""

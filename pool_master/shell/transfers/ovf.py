@@ -1,13 +1,15 @@
 """Writes OVF files, which describe a VM whose disks are in the same archive.
 
 Only the properties that vmpool uses are written: CPUs, memory, disks in their order, networks by
-name, the firmware, the presence of a TPM, and the disk and NIC types. Only vmpool and XenServer's
-tools read those types. ovf_reader.py reads OVF files.
+name, the firmware, the presence of a TPM, the disk and NIC types, and the hardware version. Only
+vmpool and XenServer's tools read the last two. ovf_reader.py reads OVF files.
 """
 
 from dataclasses import dataclass
 from typing import Final
 from xml.sax.saxutils import escape, quoteattr
+
+from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_VERSION, HARDWARE_VERSION
 
 MIB: Final = 1 << 20
 # CIM resource types.
@@ -93,6 +95,8 @@ class OvfVm:
         memory: the size in bytes, or 0 if the file does not specify it.
         networks: the network name for each NIC.
         disk_type: the value for VM.platform, or "" for the default. The same applies to `nic_type`.
+        has_current_hardware: whether vmpool has exported the VM with the current hardware version.
+        has_viridian: whether such a VM has Hyper-V enlightenments.
         order: the VM's position in the start order.
         start_delay: the delay in seconds that belongs to the start order.
         left_out: descriptions of the devices and other items in the file that are not imported.
@@ -110,6 +114,8 @@ class OvfVm:
     has_vtpm: bool = False
     disk_type: str = ""
     nic_type: str = ""
+    has_current_hardware: bool = False
+    has_viridian: bool = False
     order: int = 0
     start_delay: int = 0
     left_out: tuple[str, ...] = ()
@@ -119,7 +125,17 @@ class OvfVm:
     def platform(self) -> dict[str, str]:
         """The entries of VM.platform for the CPU topology and the device types."""
         cores = str(self.cores_per_socket) if self.cores_per_socket > 1 else ""
-        entries = {"disk_type": self.disk_type, "nic_type": self.nic_type, CORES_PER_SOCKET: cores}
+        return {**self.device_platform, **({CORES_PER_SOCKET: cores} if cores else {})}
+
+    @property
+    def device_platform(self) -> dict[str, str]:
+        """The entries of VM.platform that select devices, for which OVF has no elements."""
+        entries = {
+            "disk_type": self.disk_type,
+            "nic_type": self.nic_type,
+            HARDWARE_VERSION: CURRENT_HARDWARE_VERSION if self.has_current_hardware else "",
+            "viridian": "true" if self.has_viridian else "",
+        }
         return {key: value for key, value in entries.items() if value}
 
 
@@ -156,8 +172,7 @@ def render_ovf(vm: OvfVm) -> str:
         items.append(_item(number, NIC, "Network adapter", connection=name, subtype="E1000"))
     if vm.has_vtpm:
         items.append(_item(4 + len(disks) + len(vm.networks), OTHER, "Virtual TPM", subtype=VTPM))
-    kinds = {"disk_type": vm.disk_type, "nic_type": vm.nic_type}
-    platform = ";".join(f"{key}={value}" for key, value in kinds.items() if value)
+    platform = ";".join(f"{key}={value}" for key, value in vm.device_platform.items())
     settings = _SETTING.format(FIRMWARE, "efi") if vm.has_uefi else ""
     settings += _SETTING.format(SECURE_BOOT, "true") if vm.has_secure_boot else ""
     return _ENVELOPE.format(

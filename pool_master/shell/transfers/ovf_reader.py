@@ -33,7 +33,12 @@ from pool_master.shell.transfers.ovf import (
     OvfVm,
 )
 from shared.protocol.ranges import DELAY_RANGE, MEMORY_RANGE, ORDER_RANGE, VCPUS_RANGE
-from shared.xenapi.virtual_hardware import DISK_TYPES, NIC_TYPES
+from shared.xenapi.virtual_hardware import (
+    DISK_TYPES,
+    NIC_TYPES,
+    has_current_enlightenments,
+    has_current_hardware,
+)
 
 # CIM resource types. Some products, such as XenServer, describe disks as storage extents (19).
 _DISKS: Final = (DISK, "19", "31", "32")
@@ -214,6 +219,8 @@ class _SystemReader:
             has_vtpm=any(map(_is_vtpm, self._items)),
             disk_type=device_types.get("disk_type", ""),
             nic_type=device_types.get("nic_type", ""),
+            has_current_hardware=has_current_hardware(platform),
+            has_viridian=has_current_enlightenments(platform),
             order=_parse_number(startup.get("order", "")),
             start_delay=_parse_number(startup.get("startDelay", "")),
             left_out=tuple(self._omitted_items()),
@@ -228,7 +235,7 @@ class _SystemReader:
         """
         found = {key: platform.get(key, "") for key in EMULATED_HARDWARE}
         is_known = found["disk_type"] in DISK_TYPES and found["nic_type"] in NIC_TYPES
-        if any(found.values()) and is_known:
+        if (any(found.values()) or has_current_hardware(platform)) and is_known:
             return found
         return EMULATED_HARDWARE if is_windows else {}
 

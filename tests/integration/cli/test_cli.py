@@ -29,6 +29,7 @@ from tests.support.cli import (
     vmpool,
 )
 from tests.support.pool import RunningPool, running_pool, until
+from tests.support.vms import vm_record
 from vmpool.client.errors import ApiError
 from vmpool.client.log_location import locate_log, log_connection
 from vmpool.client.pool_client import open_client
@@ -638,3 +639,22 @@ def test_a_disk_that_cannot_be_plugged_is_not_left_behind(
         assert api.VM.get_VBDs(vm) == api.VDI.get_by_name_label("remote disk 0") == []
     vmpool(pool, "vm", "poweroff", "remote")
     vmpool(pool, "sr", "forget", "own")
+
+
+def test_a_halted_vm_is_upgraded_on_request_and_a_snapshot_undoes_it(pool: RunningPool) -> None:
+    with pool.session() as api:
+        vm = api.VM.create(vm_record("legacy", platform={"hardware-version": "1"}))
+        snapshot = api.VM.snapshot(vm, "before the upgrade")
+        api.VM.start(vm, False, False)
+        assert "Shut the VM down first" in refusal(pool, "vm", "upgrade-hardware", "legacy", "-y")
+        api.VM.hard_shutdown(vm)
+        assert "USB tablet" in vmpool(pool, "vm", "upgrade-hardware", "legacy", code=1).stderr
+        assert api.VM.get_platform(vm)["hardware-version"] == "1"
+
+        vmpool(pool, "vm", "upgrade-hardware", "legacy", "--yes")
+
+        assert "version 2" in vmpool(pool, "vm", "show", "legacy").stdout
+        api.VM.revert(snapshot)
+        assert api.VM.get_platform(vm)["hardware-version"] == "1"
+        api.VM.destroy(snapshot)
+        api.VM.destroy(vm)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from pool_master.shell.transfers.ovf import CORES_PER_SOCKET, OvfDisk, OvfVm, render_ovf
+from shared.xenapi.virtual_hardware import has_current_enlightenments, has_current_hardware
 from vmpool.cli.disks.vmdk import VmdkWriter
 from vmpool.client.disks import disks_of
 from vmpool.client.output.render import Terminal
@@ -61,6 +62,8 @@ def export_ova(client: PoolClient, terminal: Terminal, vm: str, path: Path) -> N
         has_vtpm=bool(record["VTPMs"]),
         disk_type=record["platform"].get("disk_type", ""),
         nic_type=record["platform"].get("nic_type", ""),
+        has_current_hardware=has_current_hardware(record["platform"]),
+        has_viridian=has_current_enlightenments(record["platform"]),
     )
     with atomic_output(path) as file:
         archive = _TarWriter(file)

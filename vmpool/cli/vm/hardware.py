@@ -19,6 +19,9 @@ from vmpool.client.options import JsonFlag, VmName, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
 
+_WARNING: Final = (
+    "BitLocker may ask for its recovery key. To undo the upgrade, revert to an earlier snapshot."
+)
 _ADOPTED_NOTE: Final = f"The devices and settings in platform:{HARDWARE} take precedence."
 _WINDOWS_NOTE: Final = "If the guest is Windows, also set platform:viridian to true."
 
@@ -42,7 +45,8 @@ def upgrade_hardware(
         name, is_needed = record["name_label"], not has_current_hardware(record["platform"])
         if is_needed:
             _assert_upgradable(client, record)
-            confirm(_describe_upgrade(record), is_confirmed=yes)
+            typer.echo(_describe_upgrade(record), err=True)
+            confirm(_WARNING, is_confirmed=yes)
             if HARDWARE_VERSION in record["platform"]:
                 client.call("VM.remove_from_platform", ref, HARDWARE_VERSION)
             client.call("VM.add_to_platform", ref, HARDWARE_VERSION, CURRENT_HARDWARE_VERSION)
@@ -75,7 +79,7 @@ def _assert_upgradable(client: PoolClient, record: dict[str, Any]) -> None:
 
 
 def _describe_upgrade(record: dict[str, Any]) -> str:
-    """Return the text that lists what the upgrade changes, and how to undo it."""
+    """Return the text that lists what the upgrade changes."""
     platform = record["platform"]
     return "\n".join(
         (
@@ -84,7 +88,5 @@ def _describe_upgrade(record: dict[str, Any]) -> str:
             *(f"  - {change}" for change in HARDWARE_CHANGES),
             *([_ADOPTED_NOTE] if HARDWARE in platform else []),
             *([] if "viridian" in platform else [_WINDOWS_NOTE]),
-            "BitLocker may ask for its recovery key. To undo the upgrade, revert to an earlier "
-            "snapshot.",
         )
     )

@@ -8,7 +8,10 @@ from pool_master.core.log import events as ev
 from pool_master.core.rules.placement import eligible_hosts
 from pool_master.core.schema.default_records import IMPORTED_RECORD
 from pool_master.core.state.with_changes import with_changes
+from pool_master.core.vm.boot import domain_config
 from pool_master.core.vm.templates import create_default_templates
+from pool_master.shell.transfers.ovf import OvfVm, render_ovf
+from pool_master.shell.transfers.ovf_reader import read_ovf
 from shared.protocol.settings import TEMPLATE_SET
 from shared.xenapi.refs import VmRef, derive
 from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_CAPABILITY, HARDWARE_VERSION
@@ -24,6 +27,7 @@ from tests.support.facts import (
 )
 from tests.support.spec import Example, given
 from tests.support.vms import vm_record
+from tests.unit.pool_master.core.cross_pool.two_pools import SEND, TICKET, resting
 
 UPDATED: Final = (CURRENT_HARDWARE_CAPABILITY,)
 CURRENT: Final = {HARDWARE_VERSION: "2"}
@@ -159,3 +163,60 @@ def test_an_updated_template_has_the_platform_of_a_new_one() -> None:
         example.and_given(*create_default_templates(example.pool, POOL, UUID))
     for ref, template in new.guests.items():
         assert old.vm(ref).config.platform == template.config.platform
+
+
+def kvm_host(number: int, hyperv: str) -> ev.HostDescribed:
+    described = host_described(number, capabilities=UPDATED)
+    return with_changes(described, cpu_info={**described.cpu_info, "hyperv": hyperv})
+
+
+@pytest.mark.parametrize(
+    ("platform", "expected"),
+    [
+        ({**CURRENT, "viridian": "true"}, ("relaxed",)),
+        ({"viridian": "true"}, None),
+        (CURRENT, None),
+    ],
+)
+def test_windows_starts_with_the_enlightenments_of_all_hosts(
+    platform: dict[str, str], expected: tuple[str, ...] | None
+) -> None:
+    hosts = (kvm_host(1, "relaxed vpindex"), kvm_host(2, "relaxed vapic"))
+    example = updated_pool(*hosts, vm_created(platform=platform))
+    example.when_called("VM.start_on", VM, HOST, False, False).then_apply()
+    assert domain_config(example.pool, example.vm(), example.operation()).hyperv == expected
+
+
+def test_windows_does_not_migrate_to_a_host_that_lacks_one_of_its_enlightenments() -> None:
+    started = with_changes(vm_started(), cpu_flags={"hyperv": "relaxed vpindex"})
+    example = updated_pool(kvm_host(2, "relaxed"), vm_created(platform=CURRENT), started)
+    example.when_called("VM.pool_migrate", VM, host_ref(2), {}).then_refused(
+        "VM_INCOMPATIBLE_WITH_THIS_HOST",
+        VM,
+        host_ref(2),
+        "the host lacks the Hyper-V enlightenments vpindex; shut the VM down to run it on this host",
+    )
+    example.and_given(kvm_host(2, "relaxed vapic vpindex"))
+    example.when_called("VM.pool_migrate", VM, host_ref(2), {}).then_apply()
+
+
+def test_a_current_vm_does_not_migrate_to_a_pool_that_would_ignore_its_version() -> None:
+    example = resting().when_called("VM.set_platform", VM, CURRENT).then_apply()
+    refusal = example.when_called(*SEND).refusal
+    assert refusal is not None
+    assert "the destination pool does not support" in refusal.parameters[0]
+    example.when_called(*SEND[:2], {**TICKET, **CURRENT}, *SEND[3:]).then_apply()
+
+
+@pytest.mark.parametrize("platform", [{}, CURRENT, {**CURRENT, "viridian": "true"}])
+def test_an_ova_preserves_the_version(platform: dict[str, str]) -> None:
+    exported = OvfVm(
+        name="web",
+        vcpus=1,
+        memory=1 << 30,
+        disks=(),
+        has_current_hardware=bool(platform),
+        has_viridian="viridian" in platform,
+    )
+    (imported,) = read_ovf(render_ovf(exported).encode())
+    assert imported.platform == platform
