@@ -15,7 +15,7 @@ import re
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -83,16 +83,27 @@ class LinuxImage:
 
 def build_linux(cache: Path) -> LinuxImage:
     """Return the guest's image in `cache`, building it on first use."""
-    # The name has a hash of the inputs, so that a changed `init` gives a new image.
-    recipe = hashlib.sha256(
-        _INIT.read_bytes() + repr((_MODULES, _CD_MODULES)).encode()
-    ).hexdigest()[:12]
+    inputs = _INIT.read_bytes() + repr((_MODULES, _CD_MODULES)).encode()
+    return cached_image(cache, inputs, _KERNEL_PACKAGES, _initramfs)
+
+
+def cached_image(
+    cache: Path, inputs: bytes, kernels: Sequence[str], initramfs: Callable[[Path], list[CpioEntry]]
+) -> LinuxImage:
+    """Return an image in `cache`, building it on first use.
+
+    Args:
+        inputs: everything that determines the image, so that a change gives a new image.
+        kernels: the kernel's meta packages, of which the first one that exists is used.
+        initramfs: returns the archive's entries for the directory of the unpacked packages.
+    """
+    recipe = hashlib.sha256(inputs).hexdigest()[:12]
     image_directory = cache.resolve() / f"linux-{recipe}"
     image = LinuxImage(kernel=image_directory / "vmlinuz", initrd=image_directory / "initrd")
     if not image_directory.exists():
         cache.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix=".linux-", dir=cache) as work:
-            built = _build(Path(work))
+            built = _build(Path(work), kernels, initramfs)
             try:
                 built.rename(image_directory)
             except OSError:
@@ -102,25 +113,27 @@ def build_linux(cache: Path) -> LinuxImage:
     return image
 
 
-def _build(work: Path) -> Path:
+def _build(
+    work: Path, kernels: Sequence[str], initramfs: Callable[[Path], list[CpioEntry]]
+) -> Path:
     unpacked = work / "unpacked"
-    unpack([*kernel_packages(), "busybox-static"], work, unpacked)
+    unpack([*kernel_packages(kernels), "busybox-static"], work, unpacked)
     image = work / "image"
     image.mkdir(mode=0o755)
-    shutil.copyfile(_find_one(unpacked, "vmlinuz*"), image / "vmlinuz")
+    shutil.copyfile(find_one(unpacked, "vmlinuz*"), image / "vmlinuz")
     with (image / "initrd").open("wb") as output:
-        write_archive(output, _initramfs(unpacked))
+        write_archive(output, initramfs(unpacked))
     return image
 
 
-def kernel_packages() -> list[str]:
+def kernel_packages(meta_packages: Sequence[str] = _KERNEL_PACKAGES) -> list[str]:
     """Return the kernel package's name, and those of any separate binary and module packages."""
-    for meta_package in _KERNEL_PACKAGES:
+    for meta_package in meta_packages:
         kernels = _dependencies(meta_package, r"linux-image-(?:unsigned-)?\d.*")
         if kernels:
             return [kernels[0], *_dependencies(kernels[0], r"linux-(?:binary|modules)-\d.*")]
     raise LinuxUnavailable(
-        f"apt knows none of {', '.join(_KERNEL_PACKAGES)}: run apt-get update on Debian or Ubuntu"
+        f"apt knows none of {', '.join(meta_packages)}: run apt-get update on Debian or Ubuntu"
     )
 
 
@@ -135,18 +148,18 @@ def unpack(packages: Sequence[str], work: Path, target: Path) -> None:
     download = ["apt-get", "-qq", "-o", "APT::Sandbox::User=root", "download", *packages]
     run(download, cwd=work, timeout_s=_DOWNLOAD_TIMEOUT_S)
     for package in packages:
-        archive = _find_one(work, f"{package}_*.deb")
+        archive = find_one(work, f"{package}_*.deb")
         run(["dpkg-deb", "--extract", str(archive), str(target)])
         archive.unlink()
 
 
 def _initramfs(unpacked: Path) -> list[CpioEntry]:
-    found = {name: _module(unpacked, name) for name in (*_MODULES, *_CD_MODULES)}
+    found = {name: read_module(unpacked, name) for name in (*_MODULES, *_CD_MODULES)}
     modules = {name: content for name, content in found.items() if content is not None}
     return [
         *(directory(path) for path in ("bin", "cd", "dev", "modules", "proc", "sys")),
         character_device("dev/console", (5, 1)),
-        executable("bin/busybox", _find_one(unpacked, "busybox", at="*bin").read_bytes()),
+        executable("bin/busybox", find_one(unpacked, "busybox", at="*bin").read_bytes()),
         symlink("bin/sh", "busybox"),
         executable("init", _INIT.read_bytes()),
         executable("modules/order", _lines(name for name in _MODULES if name in modules)),
@@ -159,7 +172,7 @@ def _lines(names: Iterable[str]) -> bytes:
     return "".join(f"{name}\n" for name in names).encode()
 
 
-def _module(unpacked: Path, name: str) -> bytes | None:
+def read_module(unpacked: Path, name: str) -> bytes | None:
     """Return the decompressed module, None if it is built into the kernel."""
     found = sorted(unpacked.rglob(f"{name}.ko*"))
     if not found:
@@ -177,7 +190,7 @@ def _module(unpacked: Path, name: str) -> bytes | None:
             raise LinuxUnavailable(f"kernel module {path.name} has an unknown compression format")
 
 
-def _find_one(root: Path, pattern: str, *, at: str = "") -> Path:
+def find_one(root: Path, pattern: str, *, at: str = "") -> Path:
     """Return the only file that matches `pattern` and whose parent directory matches `at`."""
     found = [
         path for path in root.rglob(pattern) if path.is_file() and path.parent.match(at or "*")
