@@ -24,10 +24,10 @@ def define_with_addresses(connection: Any, xml: str) -> Any:
     metadata = read_metadata(xml)
     if metadata is None or not (addresses := metadata.config.addresses):
         return domain
-    # The definition of an adopted domain has its own controllers and drive positions.
+    # The definition of an adopted domain has its own PCI controllers.
     is_adopted = bool(metadata.config.platform.get(HARDWARE))
     try:
-        if not is_adopted and (moved := with_drive_positions(xml, addresses)) != xml:
+        if (moved := with_drive_positions(xml, addresses)) != xml:
             domain = connection.defineXML(moved)
         expanded = domain.XMLDesc(libvirt.VIR_DOMAIN_XML_INACTIVE | libvirt.VIR_DOMAIN_XML_SECURE)
         if pinned := with_pci_addresses(expanded, addresses, keeps_buses=is_adopted):

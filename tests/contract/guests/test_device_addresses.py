@@ -5,11 +5,13 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+from defusedxml.ElementTree import fromstring
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from host_agent.core.domains.addresses import read_addresses
+from host_agent.core.domains.hardware import hardware_of
 from host_agent.core.domains.xml import domain_xml
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.networks.bridges import can_create_bridges
@@ -85,7 +87,10 @@ class History:
         assert {name: view[name] for name in self.known if name in view} == {
             name: location for name, location in self.known.items() if name in view
         }
-        self.known |= view
+        # A controller disappears with its last drive. An unplugged VIF or VBD still exists.
+        self.known = {
+            name: x for name, x in self.known.items() if name in self.guest.devices
+        } | view
 
     def _is_pluggable(self, name: str) -> bool:
         device, platform = (
@@ -287,3 +292,13 @@ async def test_qemu_starts_and_hot_plugs_devices_at_their_addresses(
     expected = {**recorded, f"nic.{second.mac}": free[0], "disk.vda": free[1]}
     assert expected.items() <= read_addresses(xml).items()
     assert re.findall("<serial>(.*)</serial>", xml) == ["vmpool-disk-1", "vmpool-disk-1-vdb"]
+
+
+@pytest.mark.parametrize("platform", [PC, Q35], ids=str)
+def test_an_adopted_vm_keeps_the_addresses_of_old_and_new_devices(platform: dict[str, str]) -> None:
+    original = History(platform)
+    adopted = History({"hardware-xml": hardware_of(fromstring(original.guest.xml))})
+    assert adopted.known["vif 1"] == original.known["vif 1"]
+    drives = (("disk", 1), ("cd", 2), ("restart", 0), ("remove", 2))
+    for step in (*drives, *PLUG_THEN_REMOVE_FIRST, ("clone", 0), ("restart", 0)):
+        adopted.take(*step)
