@@ -890,3 +890,15 @@ def test_the_screen_of_a_real_guest_is_shown(browser: Any) -> None:
                 lambda: page.evaluate(COLOURS) > 1, what="the console shows the firmware's output"
             )
         xenapi.VM.hard_shutdown(vm)
+
+
+def test_the_hardware_of_a_halted_vm_is_upgraded(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
+    vm = make_vm("legacy", platform={"hardware-version": "1"})
+    region(page, "Not running").get_by_role("link", name="legacy").click()
+    button = page.get_by_role("button", name="Upgrade hardware")
+    button.click()
+    page.get_by_role("dialog").get_by_role("button", name="Upgrade", exact=True).click()
+    until(
+        lambda: xenapi.VM.get_platform(vm).get("hardware-version") == "2", what="the VM is upgraded"
+    )
+    button.wait_for(state="detached")

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-T75XPLGB.js";import"./chunk-O3FRTOI7.js";import"./chunk-MGQ6IYCU.js";import"./chunk-YZX6N5TT.js";import"./chunk-5UBGWLW7.js";import"./chunk-2OPVB6LT.js";import"./chunk-XYSDOP2D.js";import"./chunk-Z3VJF6C7.js";import"./chunk-MWEVAUAV.js";export{a as CreateVm,c as images,b as isos};

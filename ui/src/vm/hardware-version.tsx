@@ -1,0 +1,41 @@
+// A VM's hardware version, and the button that upgrades a halted VM to the current one.
+
+import { pastRecords } from "../api/live";
+import type { Vm } from "../api/records";
+import { isPermitted } from "../api/role";
+import { reportFailure } from "../api/tasks";
+import { call } from "../api/xenapi";
+import { showDialog } from "../dialog";
+import { isRemoteReplica } from "./site-replication";
+
+// As in shared/xenapi/virtual_hardware.py.
+const KEY = "hardware-version";
+const CURRENT = "2";
+const CAPABILITY = "hardware-version-2";
+
+export function HardwareVersion({ vm }: { vm: Vm }) {
+  const version = vm.platform[KEY] || "1";
+  const isUpgradable = version !== CURRENT && vm.power_state === "Halted" && !isRemoteReplica(vm) && !pastRecords.value && isPermitted("VM.add_to_platform");
+  return (
+    <>
+      {version} {isUpgradable && <button onClick={() => reportFailure(`Upgrade the hardware of ${vm.name_label}`, upgrade(vm))}>Upgrade hardware</button>}
+    </>
+  );
+}
+
+async function upgrade(vm: Vm): Promise<void> {
+  const title = `Upgrade the hardware of ${vm.name_label}`;
+  const hosts = Object.values(await call<Record<string, { name_label: string; capabilities: string[] }>>("host.get_all_records"));
+  const outdated = hosts.filter(({ capabilities }) => capabilities.length > 0 && !capabilities.includes(CAPABILITY));
+  if (outdated.length > 0) {
+    const detail = `These hosts could no longer run the VM: ${outdated.map((host) => host.name_label).join(", ")}. Update them first.`;
+    await showDialog({ title, detail, confirmLabel: "Close", isNotice: true });
+    return;
+  }
+  const detail =
+    "At its next start, the VM gets the devices of a new VM, including a USB tablet, a random number generator, a watchdog, multiqueue NICs and disk serial numbers. " +
+    "BitLocker may ask for its recovery key. To undo the upgrade, revert to an earlier snapshot.";
+  if (!(await showDialog({ title, detail, confirmLabel: "Upgrade" }))) return;
+  if (KEY in vm.platform) await call("VM.remove_from_platform", vm.ref, KEY);
+  await call("VM.add_to_platform", vm.ref, KEY, CURRENT);
+}
