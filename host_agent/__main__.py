@@ -39,6 +39,7 @@ import structlog
 from host_agent.config import AgentConfig, host_name, load_config
 from host_agent.shell.agent import Agent
 from host_agent.shell.certificate import HostCertificate
+from host_agent.shell.console_logs import ConsoleLogService
 from host_agent.shell.consoles import ConsoleService
 from host_agent.shell.diagnostics import Diagnostics
 from host_agent.shell.host_console.process import HostConsole
@@ -46,7 +47,6 @@ from host_agent.shell.hypervisors import (
     QEMU,
     Backends,
     choose_backends,
-    console_log_locator,
     uses_migration_proxy,
 )
 from host_agent.shell.images.nbd import remove_stale_socket_directories
@@ -72,6 +72,7 @@ from host_agent.shell.networks.open_ports import probe_port
 from host_agent.shell.ports.journal import open_journal, set_journal_aside
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.watchdog import Watchdog
+from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.processes import guest_images, guest_mounts, shared_mounts
 from host_agent.shell.reports.storage_watch import GuestFiles
 from host_agent.shell.request_router import serving_requests
@@ -86,6 +87,7 @@ from shared.process.logs import log_as_json
 from shared.process.priority import reset_priority_on_fork
 from shared.process.settings import ConfigError
 from shared.process.tls import GUESTS_CA_FILE, TlsSettings
+from shared.protocol.console_log import CONSOLE_LOG
 from shared.protocol.frame_filter import FRAME_FILTER
 from shared.protocol.ha_timeout import TIMEOUT_S_MIN
 from shared.protocol.machine import MachineIdentity
@@ -234,13 +236,14 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
         )
         peers.others = lambda: agent.lease.guard.others
         filter_loops = await _prepare_frame_filter(backends, agent)
-        collector = await stack.enter_async_context(_serve_requests(config, bus, backends, agent))
+        loops = await stack.enter_async_context(_serve_requests(config, bus, backends, agent))
         yield (
             agent,
             [
-                *(collector.run, partial(agent.shares.run, agent.repeat_first_inventory)),
+                *loops,
+                partial(agent.shares.run, agent.repeat_first_inventory),
                 *(*backends.background_loops, *filter_loops),
-                *_incoming_migration_loops(config, agent),
+                *_incoming_migration_loops(config, agent, backends.console_logs),
             ],
         )
 
@@ -284,13 +287,12 @@ async def _identify_machine(config: AgentConfig, bus: NatsBus) -> MachineIdentit
 @asynccontextmanager
 async def _serve_requests(
     config: AgentConfig, bus: NatsBus, backends: Backends, agent: Agent
-) -> AsyncIterator[MetricsCollector]:
-    """Serve the masters' queries and disk transfers, and yield the metrics collector.
+) -> AsyncIterator[list[Loop]]:
+    """Serve the masters' queries and disk transfers, and yield the loops that the caller must run.
 
     The queries cover consoles, domains, transfers, metrics, NBD exports, VTPMs, the certificate,
     diagnostics, probes, agent restarts, log forwarding, migration checks and the frame filter. The
-    metrics archive is opened, and a certificate is generated if the host has none. The caller must
-    run the collector.
+    metrics archive is opened, and a certificate is generated if the host has none.
     """
     tls = _tls(config) if config.client_tls else TlsSettings()
     streaming = agent.transfers.streams.serve(
@@ -298,6 +300,8 @@ async def _serve_requests(
     )
     host_console = HostConsole(config.console_command, host_name())
     consoles = ConsoleService(backends.hypervisor, backends.consoles, host_console)
+    logs = ConsoleLogService(backends.console_logs, backends.hypervisor)
+    agent.capabilities.append(CONSOLE_LOG)
     certificate, diagnostics = HostCertificate(config), Diagnostics()
     is_installed = Path(config.data_dir) == INSTALLED_DATA_DIR
     machine_requests = MachineRequests(agent.stop, RSYSLOG_RULES if is_installed else None)
@@ -319,27 +323,19 @@ async def _serve_requests(
             serving_requests(
                 bus,
                 Topics(config.pool).console(config.host_uuid),
-                *(
-                    consoles.handle_request,
-                    backends.hypervisor.find_domains,
-                    agent.transfers.handle,
-                ),
+                *(consoles.handle_request, logs.read, logs.sweep, probe_storage),
+                *(backends.hypervisor.find_domains, agent.transfers.handle),
                 *(collector.query, exports.handle, backends.vtpms.handle_request, probe_port),
-                *(
-                    certificate.show_certificate,
-                    diagnostics.diagnose,
-                    diagnostics.collect_logs,
-                    probe_storage,
-                ),
+                *(certificate.show_certificate, diagnostics.diagnose, diagnostics.collect_logs),
                 *(machine_requests.restart, machine_requests.forward_log),
                 *([backends.migration_checks] if backends.migration_checks else ()),
                 *([backends.frame_filter.synchronize] if backends.frame_filter else ()),
             ),
         ):
-            yield collector
+            yield [collector.run, logs.trim_periodically]
 
 
-def _incoming_migration_loops(config: AgentConfig, agent: Agent) -> list[Loop]:
+def _incoming_migration_loops(config: AgentConfig, agent: Agent, logs: ConsoleLogs) -> list[Loop]:
     """Return the loops that run the migration proxy and remove unneeded foreign CAs.
 
     The list is empty if libvirt accepts migrations directly, as on a host without vmpool's
@@ -353,7 +349,8 @@ def _incoming_migration_loops(config: AgentConfig, agent: Agent) -> list[Loop]:
         guests_ca_file=GUESTS_CA_FILE if GUESTS_CA_FILE.exists() else Path(config.tls_ca_file),
         query_arrivals=agent.expected_arrivals,
         ports=MigrationPorts(),
-        console_log_path=console_log_locator(config),
+        console_log_path=logs.path,
+        prepare_console_log=logs.prepare,
     )
     return [
         partial(proxy.run, config.peer_listen, uri.port or LIBVIRT_TLS_PORT),

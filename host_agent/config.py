@@ -76,7 +76,7 @@ class AgentConfig:
     )
     accelerator: str = setting("", "kvm or tcg; empty: detected automatically")
     console_folder: str = setting(
-        "", "directory for the guests' serial console logs; empty: no logs"
+        "", "directory for the guests' serial console logs; empty: consoles in data_dir"
     )
     suspend_folder: str = setting(
         "/var/lib/vmpool/suspend",

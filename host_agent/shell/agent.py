@@ -152,7 +152,7 @@ class Agent:
         )
         self._unreported_errors, self._error_queued = list[CommandFailed](), Notifier()
         self._reporter = self._create_reporter(wall_clock)
-        self._rtc_watch = self._create_rtc_watch()
+        self._guests, self._rtc_watch = self._create_guest_watch(), self._create_rtc_watch()
         self._storage_watch = StorageWatch(
             guest_files.mounts if guest_files else dict, self._reporter.report
         )
@@ -178,19 +178,15 @@ class Agent:
             await self.lease.prepare()
             async with anyio.create_task_group() as tasks:
                 vm_queues = self._create_vm_queues(tasks)
-                period_s = self._config.guest_period_s
-                guests = GuestWatch(
-                    self._hypervisor, self._reporter.report, self.internal_errors, period_s=period_s
-                )
                 tasks.start_soon(self.lease.run)
                 loops: tuple[Callable[[], Awaitable[None]], ...] = (
                     self._reporter.run,
-                    partial(self._report_changes, guests),
+                    self._report_changes,
                     self._report_fencing,
                     self._report_inventories,
                     self._report_progress,
                     self._report_internal_errors,
-                    guests.run,
+                    self._guests.run,
                     self._rtc_watch.run,
                     self._hypervisor.clocks.correct_after_pauses,
                     *self._machine_watches(),
@@ -453,7 +449,13 @@ class Agent:
                 return
             await anyio.sleep(HYPERVISOR_RETRY_DELAY_S)
 
-    async def _report_changes(self, guests: GuestWatch) -> None:
+    def _create_guest_watch(self) -> GuestWatch:
+        period_s = self._config.guest_period_s
+        return GuestWatch(
+            self._hypervisor, self._reporter.report, self.internal_errors, period_s=period_s
+        )
+
+    async def _report_changes(self) -> None:
         """Report domain changes. After a hypervisor outage, reconnect and request an inventory.
 
         The loop runs until it is cancelled. Each change also wakes the commands that wait for a
@@ -470,7 +472,8 @@ class Agent:
                             f"the firmware state of VM {seen.vm_uuid}"
                         ):
                             await self._report_firmware_state(seen.vm_uuid, seen.incarnation)
-                    if not guests.defer_if_rate_limited(changed):
+                    self._guests.note_change(changed)
+                    if not self._guests.defer_if_rate_limited(changed):
                         await self._reporter.report(changed)
             except HypervisorUnavailable as error:
                 log.warning("hypervisor.events_interrupted", why=str(error))
@@ -601,6 +604,7 @@ class Agent:
             return False
         epoch = self.lease.host_epoch()
         identity = {"term": term, "host_epoch": epoch, "machine": self._machine}
-        await self._reporter.report(structs.replace(inventory, **identity))
+        agents = self._guests.guest_agents(inventory.domains)
+        await self._reporter.report(structs.replace(inventory, guest_agents=agents, **identity))
         self._is_first_inventory = False
         return True

@@ -9,7 +9,7 @@ from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
 from host_agent.config import AgentConfig
-from host_agent.core.domains.xml import NAME_PREFIX, domain_name
+from host_agent.core.domains.xml import NAME_PREFIX
 from host_agent.core.networks.filter_state import Tap
 from host_agent.shell.incoming_migration.proxy import SYSTEM_URI
 from host_agent.shell.lease.watchdog_pipe import Targets
@@ -23,8 +23,9 @@ from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.meter import Meter
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.power import Power, machine_power
+from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.consoles import LocalConsoles
-from host_agent.shell.qemu.pid_files import pid_link, run_directory
+from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
 from host_agent.shell.qemu.vtpm_store import VtpmStore, swtpm_directory
 from host_agent.shell.simulated.consoles import SimulatedConsoles
 from host_agent.shell.simulated.images import SimulatedImages
@@ -60,6 +61,7 @@ class Backends:
     watchdog_targets: Callable[[UnboundGuests], Targets] | None
     storage: Storage
     consoles: Consoles
+    console_logs: ConsoleLogs
     meter: Meter
     vtpms: VtpmStore
     # Answers the masters' migration pre-checks. None if the backend has no such checks.
@@ -77,8 +79,7 @@ class Backends:
 def choose_backends(config: AgentConfig) -> Backends:
     """Create the backends for `config.hypervisor_uri`, without opening the hypervisor.
 
-    For libvirt, this also creates the directory for serial console logs, if one is configured. A
-    simulated host is also marked as powered on.
+    A simulated host is also marked as powered on.
 
     Raises:
         ConfigError: the URI or `vtpm_folder` is invalid, or libvirt's Python binding is missing.
@@ -97,9 +98,6 @@ def choose_backends(config: AgentConfig) -> Backends:
     from host_agent.shell.libvirt.taps import list_taps  # noqa: PLC0415
     from host_agent.shell.storage.router import StorageRouter  # noqa: PLC0415
 
-    if config.console_folder:
-        # QEMU does not create this directory, and a guest cannot start without its console log.
-        Path(config.console_folder).mkdir(parents=True, exist_ok=True)
     settings = LibvirtSettings(
         uri=uri,
         migrate_uri=config.migrate_uri,
@@ -107,7 +105,7 @@ def choose_backends(config: AgentConfig) -> Backends:
         has_migration_proxy=uses_migration_proxy(config),
         accelerator=config.accelerator,
         kernel_directory=config.kernel_folder,
-        console_directory=config.console_folder,
+        console_directory=console_directory(config),
         suspend_directory=config.suspend_folder,
         vtpm_directory=vtpm_directory(config),
         vtpm_location_file=f"{config.data_dir}/vtpm_folder",
@@ -120,6 +118,7 @@ def choose_backends(config: AgentConfig) -> Backends:
         watchdog_targets=None if parts.scheme.startswith(XEN) else partial(libvirt_targets, uri),
         storage=StorageRouter(hypervisor),
         consoles=LocalConsoles(),
+        console_logs=hypervisor.console_logs,
         meter=LibvirtMeter(hypervisor),
         vtpms=hypervisor.vtpms.store,
         # Other drivers than the system one share the machine's network with unrelated software.
@@ -127,7 +126,7 @@ def choose_backends(config: AgentConfig) -> Backends:
         frame_filter=_frame_filter(config, partial(hypervisor.on_libvirt, list_taps)),
         power=machine_power(config.power_command),
         migration_checks=MigrationChecker(
-            hypervisor, console_log_locator(config) if uses_migration_proxy(config) else None
+            hypervisor, hypervisor.console_logs.path if uses_migration_proxy(config) else None
         ).check,
     )
 
@@ -178,10 +177,17 @@ def uses_migration_proxy(config: AgentConfig) -> bool:
     return config.hypervisor_uri == SYSTEM_URI and is_encrypted and has_certificates
 
 
-def console_log_locator(config: AgentConfig) -> Callable[[str], str]:
-    """Return a function that maps a VM's UUID to its serial console log, or to "" if none."""
-    directory = config.console_folder
-    return lambda vm_uuid: f"{directory}/{domain_name(vm_uuid)}.log" if directory else ""
+def console_directory(config: AgentConfig) -> str:
+    """Return the directory for the guests' serial console logs, or "" if there are none.
+
+    A libvirt that accepts migrations directly keeps the source host's path of a log. Such a host
+    therefore has logs only if `console_folder` is set.
+    """
+    parts = urlsplit(config.hypervisor_uri)
+    is_local = parts.scheme == "simulated" or embedded_root(config.hypervisor_uri) is not None
+    has_default = is_local or uses_migration_proxy(config)
+    default = str(Path(config.data_dir).absolute() / "consoles") if has_default else ""
+    return config.console_folder or default
 
 
 def _simulated_backends(path: str, options: Mapping[str, str], config: AgentConfig) -> Backends:
@@ -209,11 +215,13 @@ def _simulated_backends(path: str, options: Mapping[str, str], config: AgentConf
     fabric.revive_host(host)
     images = SimulatedImages(images_directory(directory))
     storage = SimulatedStorage(open_disks(directory), host, images=images)
+    console_logs = ConsoleLogs(console_directory(config))
     return Backends(
         hypervisor=hypervisor,
         watchdog_targets=lambda unbound: _simulated_targets(directory / host, unbound),
         storage=storage,
-        consoles=SimulatedConsoles(fabric, host),
+        consoles=SimulatedConsoles(fabric, host, console_logs),
+        console_logs=console_logs,
         meter=SimulatedMeter(fabric, host),
         vtpms=VtpmStore(str(ensure_vtpm_directory(directory))),
         power=Power(stop=hypervisor.reboot),

@@ -65,6 +65,8 @@ RESTARTS: Final = RateLimit(burst=10, interval_s=600.0)
 RATE_LIMITED: Final = "its guest stops so often that its restarts are rate-limited"
 # Stored format: do not reword.
 CRASHED: Final = "it crashed"
+# Stored format: do not reword.
+CRASH_LOOP: Final = "it crashed soon after its boot, so its restarts are delayed"
 
 
 def sanitize(info: GuestInfo) -> GuestInfo:

@@ -119,6 +119,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
         boot_images: The temporary overlays that are recreated for this domain.
         usb_devices: The host's USB devices to pass through.
         addresses: The addresses that the devices should have (device_addresses.py).
+        vm_ref: The VM's reference, which owns its console log.
     """
 
     vm_uuid: str
@@ -152,6 +153,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     boot_images: tuple[DiskSpec, ...] = ()
     usb_devices: tuple[UsbDevice, ...] = ()
     addresses: dict[str, str] = field(default_factory=dict)
+    vm_ref: str = ""
 
 
 class StartDomain(Action, frozen=True, kw_only=True):
@@ -394,10 +396,14 @@ class CommandProgressed(Struct, frozen=True, kw_only=True, omit_defaults=True, t
 
 
 class DomainChanged(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """A report of a domain change caused by the guest or by something other than vmpool."""
+    """A report of a domain change caused by the guest or by something other than vmpool.
+
+    `is_by_watchdog` marks a reboot that the guest's watchdog device has caused.
+    """
 
     change: DomainChange
     observation: DomainObservation
+    is_by_watchdog: bool = False
 
 
 class FreeMemoryChanged(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -423,6 +429,8 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
         term: The newest term that the host knew when it started the inventory.
         host_epoch: The number of times that the host knows it has been declared dead.
         machine: The identity of the reporting machine.
+        guest_agents: By VM UUID, True if the guest agent has responded to the last query, and False
+            if it has been silent for minutes. Guests in between are omitted.
     """
 
     hostname: str
@@ -450,6 +458,7 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
     term: int = -1
     host_epoch: int = -1
     machine: MachineIdentity = MachineIdentity()
+    guest_agents: dict[str, bool] = field(default_factory=dict)
 
 
 ReportBody = (

@@ -98,6 +98,7 @@ class IncomingVmPermit(Struct, frozen=True, kw_only=True, omit_defaults=True):
         memory_max: The static maximum in bytes that another pool has declared for the VM. It is
             None within a pool, where guests that version 0.1.0 started with larger NUMA cells must
             still migrate.
+        vm_ref: The VM's reference, which owns its console log.
     """
 
     vm_uuid: str
@@ -106,3 +107,4 @@ class IncomingVmPermit(Struct, frozen=True, kw_only=True, omit_defaults=True):
     networks: tuple[str, ...] = ()
     authority: HostCa = HostCa()
     memory_max: int | None = None
+    vm_ref: str = ""

@@ -92,7 +92,10 @@ HARDWARE_CHANGES: Final[tuple[str, ...]] = (
     "Disks get serial numbers (vmpool-disk-N), and appear in /dev/disk/by-id.",
     "Disks use io_uring where the host and the storage allow it.",
     "With platform:viridian, Windows gets more Hyper-V enlightenments, and loses its HPET.",
+    "A watchdog device is added. It resets a hung guest only if the guest has armed it.",
 )
+# With "true", `actions_after_crash` also restarts a guest that crashes soon after its boot.
+CRASH_BACKOFF: Final = "crash-backoff"
 
 
 def has_current_hardware(platform: Mapping[str, str]) -> bool:

@@ -158,7 +158,10 @@ def test_console_input_reaches_the_guest(
     full_screen = page.get_by_role("button", name="Full screen")
     until(lambda: full_screen.evaluate(HAS_FOCUS), what="the console is left")
     xenapi.VM.pool_migrate(vm, hosts["host2"], {})
-    console.get_by_text("on host2").wait_for()
+    console.get_by_text("on host2; it").wait_for()
+    console.get_by_text("hello").wait_for()  # replayed from the log on host1
+    page.get_by_role("link", name="Serial log").click()
+    page.get_by_role("region", name="Console log").get_by_text("hello").wait_for()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a login needs root")

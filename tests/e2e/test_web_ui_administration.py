@@ -415,7 +415,7 @@ def test_an_alert_links_to_the_view_that_resolves_it(
     alert("VM_BACKUP_LATE", "Pool", of_pool, "No backup was made.")
     alert("HA_POOL_DROP_IN_PLAN_EXISTS_FOR", "Pool", of_pool, "If another host fails now")
     ways = (
-        ("alarmed is halted", "View VM", "tab=console"),
+        ("alarmed is halted", "View serial log", "tab=output"),
         ("no KVM", "View host", "tab=machine"),
         ("its copy of the log", "Console of host3", "tab=console"),
         ("an old domain", "Console of host2", "tab=console"),

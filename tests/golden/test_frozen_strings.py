@@ -32,6 +32,7 @@ FROZEN: Final = (
     # Separators in the resume point that the recovery site stores for each disk.
     *(" until ", " since "),
     # Parts of `VmRestartDue.reason`.
+    "it crashed soon after its boot, so its restarts are delayed",
     *("it crashed", "its guest stops so often that its restarts are rate-limited"),
     "; no host can start it yet: ",
     "the free memory is reserved for protected VMs, in case another host fails",

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-from pool_master.core.schema.default_records import PLAIN_VM
+from pool_master.core.schema.default_records import PLAIN_VM, with_crash_restart
 from vmpool.client.errors import UsageError, wrap_os_error
 
 MEMORY_DEFAULT: Final = 256 * 2**20
@@ -38,7 +38,13 @@ def vm_record(
     Raises:
         UsageError: The boot order or the firmware is invalid, or the VM has no name.
     """
-    record = {**PLAIN_VM, "memory_static_max": MEMORY_DEFAULT, **(base or {})}
+    record = {
+        **PLAIN_VM,
+        "memory_static_max": MEMORY_DEFAULT,
+        **(base or {}),
+    }
+    if "actions_after_crash" not in (base or {}):
+        record = with_crash_restart(record)
     if memory:
         record |= {
             "memory_static_max": memory,

@@ -28,7 +28,7 @@ DEVICES: Final = (
     "iommu",
 )
 # If the adopted domain has devices of these types, they replace the default ones.
-_REPLACING: Final = ("controller", "video", "memballoon", "panic")
+_REPLACING: Final = ("controller", "video", "memballoon", "panic", "watchdog")
 # Time zones contain slashes like paths, but begin with a capital letter: Europe/Berlin.
 ZONE: Final = re.compile(r"[A-Z][\w+-]*(/[A-Z][\w+-]*)+", re.ASCII)
 RANDOM_DEVICES: Final = ("/dev/urandom", "/dev/random")
@@ -88,8 +88,8 @@ def add_hardware(domain: Element, hardware: str) -> None:
 
     The adopted features, CPU, clock, power management and machine type replace the pool's. Disks
     and NICs inherit settings such as their addresses, matched by device name and by MAC. The other
-    adopted devices are added, and replace the pool's controllers, video adapter, balloon and panic
-    device. The exceptions are a CPU topology that no longer fits, a disabled balloon that the
+    adopted devices are added, and replace the pool's controllers, video adapter, balloon, watchdog
+    and panic device. The exceptions are a CPU topology that no longer fits, a disabled balloon that the
     memory target needs, and a smaller MTU.
 
     Raises:

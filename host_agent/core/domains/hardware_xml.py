@@ -26,7 +26,8 @@ _FREE_PORTS: Final = 8
 # The balloon, the guest agent's channel and the like.
 _OTHER_DEVICES: Final = 3
 # The devices of hardware version 2: the random number generator, and a bridge for the watchdog.
-_CURRENT_DEVICES: Final = 2
+# The watchdog is a conventional PCI device, whose bridge takes another port.
+_CURRENT_DEVICES: Final = 3
 SATA: Final = "sata"
 _KIB_PER_MIB: Final = 1024
 
@@ -61,6 +62,17 @@ def add_firmware(os: Element, uefi: UefiConfig | None) -> None:
     firmware = SubElement(os, "firmware")
     for name in ("secure-boot", "enrolled-keys"):
         SubElement(firmware, "feature", name=name, enabled="yes" if uefi.has_secure_boot else "no")
+
+
+def add_watchdog(devices: Element, config: DomainConfig) -> None:
+    """Add a watchdog to a VM of hardware version 2. It does nothing until the guest arms it.
+
+    Debian 13's cloud kernel has a driver for the Intel 6300ESB, but none for the iTCO of Q35. The
+    timer stops while the guest is paused. It continues while self-fencing freezes the process, but
+    its second stage begins only after the thaw, and gives the guest half of its timeout.
+    """
+    if has_current_hardware(config.platform):
+        SubElement(devices, "watchdog", model="i6300esb", action="reset")
 
 
 def add_root_ports(devices: Element, config: DomainConfig) -> None:

@@ -3,7 +3,7 @@
 The rules of xml.py apply. The devices that the guest sees stay the same.
 """
 
-from xml.etree.ElementTree import Element, tostring
+from xml.etree.ElementTree import Element, SubElement, tostring
 
 import defusedxml.ElementTree
 from msgspec.structs import replace
@@ -83,8 +83,14 @@ def xml_for_migration(
 
 
 def with_console(xml: str, file: str) -> str:
-    """Return the domain's XML with existing console logs redirected to `file`, or removed for ""."""
+    """Return the domain's XML with its console logs redirected to `file`, or removed for "".
+
+    The first serial port gets a log if it has none, which the guest cannot see.
+    """
     domain: Element = defusedxml.ElementTree.fromstring(xml)
+    serial = domain.find("devices/serial[@type='pty']")
+    if file and serial is not None and serial.find("log") is None:
+        SubElement(serial, "log", append="on")
     for device in domain.iterfind("devices/*"):
         for log in device.findall("log"):
             if file:

@@ -28,6 +28,7 @@ from host_agent.core.domains.hardware_xml import (
     add_machine,
     add_root_ports,
     add_video,
+    add_watchdog,
     attach_disk_to_sata,
     attach_to_sata,
     has_sata_disks,
@@ -448,6 +449,7 @@ def _add_devices(domain: Element, config: DomainConfig, emulation: DomainEmulati
             SubElement(tpm, "backend", type="emulator", version="2.0", persistent_state="yes")
         # Without a panic device, a guest that panics would seem to hang.
         SubElement(devices, "panic", model="isa")
+        add_watchdog(devices, config)
 
 
 def _target_name(

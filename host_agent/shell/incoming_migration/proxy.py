@@ -77,6 +77,8 @@ class MigrationProxy:
         query_arrivals: returns the leader's permits for a VM's migration to this host.
         ports: the firewall of the ports that receive the guest's memory and disks.
         console_log_path: returns the path of a VM's serial console log on this host, or "".
+        prepare_console_log: creates that log, given the VM's UUID and reference. It blocks, and
+            returns False if the guest must run without a log.
         socket: the path of the local libvirt socket.
     """
 
@@ -85,6 +87,7 @@ class MigrationProxy:
     query_arrivals: QueryArrivals
     ports: MigrationPorts
     console_log_path: Callable[[str], str] = lambda _: ""
+    prepare_console_log: Callable[[str, str], bool] = lambda _uuid, _ref: True
     socket: str = LIBVIRT_SOCKET
 
     async def run(self, host: str, port: int) -> None:
@@ -207,7 +210,10 @@ class _ProxySession:
             permit = await self._find_permit(call)
         if permit is None:
             raise NotAllowed("no migration has been prepared on this connection")
-        console = self._proxy.console_log_path(permit.vm_uuid)
+        has_log = await asyncio.to_thread(
+            self._proxy.prepare_console_log, permit.vm_uuid, permit.vm_ref
+        )
+        console = self._proxy.console_log_path(permit.vm_uuid) if has_log else ""
         data = with_local_consoles(data, call, console)
         call = read_call(data, SYSTEM_URI)
         assert_expected(call, permit, console)

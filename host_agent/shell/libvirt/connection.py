@@ -78,6 +78,7 @@ class LibvirtConnection:
     libvirt's event thread calls `on_event(vm_uuid, hint)` when a domain may have changed, and
     `on_lost()` when the connection is lost. It also passes on the raw events that concern clocks,
     as `on_lifecycle(vm_uuid, event, detail)` and `on_rtc_change(vm_uuid, offset_s)`.
+    It calls `on_watchdog(vm_uuid)` before a guest's watchdog resets the guest.
 
     The constructor connects to `uri` and defines vmpool's network filters. It raises
     HypervisorUnavailable if it cannot connect.
@@ -91,6 +92,7 @@ class LibvirtConnection:
         on_lost: Callable[[], None],
         on_lifecycle: Callable[[str, int, int], None],
         on_rtc_change: Callable[[str, int], None],
+        on_watchdog: Callable[[str], None] = lambda _: None,
     ) -> None:
         try:
             self._connections = ThreadConnections(uri)
@@ -101,6 +103,7 @@ class LibvirtConnection:
         self._on_event = on_event
         self._on_lost = on_lost
         self._notify_lifecycle, self._notify_rtc_change = on_lifecycle, on_rtc_change
+        self._on_watchdog = on_watchdog
         self._callbacks: list[int] = []
         self._machine_types: dict[str, str] = {}
         self._resets = GuestResets(self._connections.first)
@@ -148,6 +151,7 @@ class LibvirtConnection:
             (libvirt.VIR_DOMAIN_EVENT_ID_LIFECYCLE, self._on_lifecycle),
             (libvirt.VIR_DOMAIN_EVENT_ID_REBOOT, self._on_reboot),
             (libvirt.VIR_DOMAIN_EVENT_ID_RTC_CHANGE, self._on_rtc_change),
+            (libvirt.VIR_DOMAIN_EVENT_ID_WATCHDOG, self._on_watchdog_expired),
         ):
             with contextlib.suppress(libvirt.libvirtError):
                 self._callbacks.append(first.domainEventRegisterAny(None, event_id, callback, None))
@@ -161,6 +165,10 @@ class LibvirtConnection:
 
     def _on_reboot(self, _: Any, domain: Any, __: Any) -> None:
         self._on_event(domain.UUIDString(), DomainChange.REBOOTED)
+
+    def _on_watchdog_expired(self, _: Any, domain: Any, action: int, __: Any) -> None:
+        if action == libvirt.VIR_DOMAIN_EVENT_WATCHDOG_RESET:
+            self._on_watchdog(domain.UUIDString())
 
     def is_alive(self) -> bool:
         """Return whether the connection is still open, without contacting the daemon."""

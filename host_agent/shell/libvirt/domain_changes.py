@@ -33,6 +33,7 @@ class DomainChangeTracker:
         self._fenced: dict[str, int] = {}
         self._lost_locks: dict[str, int] = {}
         self._rebooted_at: dict[str, float] = {}
+        self._expired_watchdogs: set[str] = set()
         self._disk_retry_at = 0.0
         self._pending: dict[str, DomainChange | None] = {}
         self._wake = asyncio.Event()
@@ -92,8 +93,13 @@ class DomainChangeTracker:
             self._fenced.pop(vm_uuid, None)
             self._lost_locks.pop(vm_uuid, None)
             self._rebooted_at.pop(vm_uuid, None)
+            self._expired_watchdogs.discard(vm_uuid)
         else:
             self._reported[vm_uuid] = seen
+
+    def mark_watchdog_expired(self, vm_uuid: str) -> None:
+        """Record that a guest's watchdog has expired, so that its next reboot names that cause."""
+        self._expired_watchdogs.add(vm_uuid)
 
     def mark_fenced(self, unbound: UnboundGuests) -> None:
         """Mark the active and crashed guests, except `unbound`, as being fenced.
@@ -180,6 +186,10 @@ class DomainChangeTracker:
         self.mark_reported(vm_uuid, status.observation if status else None)
         if change is None and hint is DomainChange.REBOOTED and status is not None:
             change = self._debounce_reboot(vm_uuid) if status.is_active else None
+        is_by_watchdog = False
+        if DomainChange.REBOOTED in {change, hint} and vm_uuid in self._expired_watchdogs:
+            self._expired_watchdogs.remove(vm_uuid)
+            is_by_watchdog = change is DomainChange.REBOOTED
         if change is None:
             return None
         if change is DomainChange.PAUSED and status is not None:
@@ -191,7 +201,9 @@ class DomainChangeTracker:
                 disk_error=status.observation.disk_error,
             )
         if status is not None:
-            return DomainChanged(change=change, observation=status.observation)
+            return DomainChanged(
+                change=change, observation=status.observation, is_by_watchdog=is_by_watchdog
+            )
         assert reported is not None
         removed = DomainObservation(
             vm_uuid=vm_uuid, incarnation=reported.incarnation, state=DomainState.SHUTOFF

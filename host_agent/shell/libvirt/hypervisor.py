@@ -68,6 +68,7 @@ from host_agent.shell.ports.hypervisor import (
 )
 from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.qemu.accelerator import probe_accelerator
+from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.departure import wait_for_hand_over
 from host_agent.shell.qemu.firmware import read_nvram
 from host_agent.shell.qemu.pid_files import embedded_root
@@ -126,6 +127,7 @@ class LibvirtHypervisor:
         self._connection: LibvirtConnection | None = None
         self._connect_lock = asyncio.Lock()
         self._emulation = DomainEmulation(driver="")
+        self.console_logs = ConsoleLogs(settings.console_directory)
         self.vtpms = create_local_vtpms(settings)
         # Self-fencing must not wait for a thread behind calls that hang on libvirt or on storage.
         self._signal_thread = ThreadPoolExecutor(1, "guest-signals")
@@ -262,7 +264,8 @@ class LibvirtHypervisor:
             await asyncio.to_thread(assert_bootable, config, self._settings.kernel_directory)
             if config.uefi is None:
                 first_disk = await asyncio.to_thread(bootable_disk_index, config.disks)
-        xml = domain_xml(config, self._emulation, first_disk=first_disk)
+        emulation = await self._emulation_with_log(vm_uuid, config.vm_ref)
+        xml = domain_xml(config, emulation, first_disk=first_disk)
         xml = await asyncio.to_thread(limit_to_bridges, with_usb(xml, config.usb_devices))
         async with self._lock(vm_uuid):
             if config.adopts:
@@ -275,6 +278,11 @@ class LibvirtHypervisor:
                 timeout_s=self._settings.start_s_max,
             )
             return self._mark_reported(status)
+
+    async def _emulation_with_log(self, vm_uuid: str, vm_ref: str) -> DomainEmulation:
+        """Create a VM's console log, and return the settings, which have no log if that fails."""
+        has_log = await asyncio.to_thread(self.console_logs.prepare, vm_uuid, vm_ref)
+        return self._emulation if has_log else replace(self._emulation, console_directory="")
 
     async def _restore_vtpm(self, vm_uuid: str, incarnation: int) -> None:
         """Load the VM's latest TPM state before a start, unless the domain is already active.
@@ -432,9 +440,8 @@ class LibvirtHypervisor:
         incarnation that is already running or paused is not restored again.
         """
         path = image_path(image, self._settings)
-        xml = partial(
-            xml_for_restore, incarnation=incarnation, wanted=wanted, emulation=self._emulation
-        )
+        emulation = await self._emulation_with_log(vm_uuid, wanted.own.vm_ref if wanted.own else "")
+        xml = partial(xml_for_restore, incarnation=incarnation, wanted=wanted, emulation=emulation)
         async with self._lock(vm_uuid):
             await self._finish_kill(vm_uuid)
             status = await self._call(
@@ -834,6 +841,7 @@ class LibvirtHypervisor:
                     on_lost=partial(in_loop, self._tracker.wake),
                     on_lifecycle=partial(in_loop, self.clocks.on_lifecycle),
                     on_rtc_change=partial(in_loop, self.clocks.on_rtc_change),
+                    on_watchdog=partial(in_loop, self._tracker.mark_watchdog_expired),
                 )
                 self._connection = await self._in_thread(connect)
                 self._tracker.needs_full_scan = True

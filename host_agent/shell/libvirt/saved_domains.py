@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from host_agent.core.domains.graphics import has_vnc_socket, with_graphics_sockets, with_tcp_vnc
-from host_agent.core.domains.moved_xml import xml_for_resume
+from host_agent.core.domains.moved_xml import with_console, xml_for_resume
 from host_agent.core.domains.xml import DomainEmulation, console_path, read_metadata, vnc_path
 from host_agent.core.incoming_migration.calls import NotAllowed
 from host_agent.core.incoming_migration.definitions import validate_definition
@@ -23,6 +23,8 @@ _PAUSED: Final = 4
 # virDomainCoreDumpFormat and virDomainCoreDumpFlags
 _ELF: Final = 0
 _MEMORY_ONLY: Final = 16
+# VIR_DOMAIN_SAVE_IMAGE_XML_SECURE
+_SECURE: Final = 1
 # VIR_DOMAIN_XML_SECURE and VIR_DOMAIN_XML_MIGRATABLE
 _IMAGE_XML_FLAGS: Final = 1 | 8
 
@@ -43,13 +45,21 @@ def image_path(image: Image, settings: LibvirtSettings) -> Path:
 def save(domain: Any, path: Path) -> None:
     """Save the domain to a memory image, which stops it. Running merges are aborted first.
 
-    In the stored XML, a VNC socket is replaced with a TCP port, so that a host with an older
-    version can resume the guest.
+    In the stored XML, a VNC socket is replaced with a TCP port and the console log is removed, so
+    that a host with an older version can resume the guest.
     """
     abort_merges(domain)
     xml = domain.XMLDesc(_IMAGE_XML_FLAGS)
     # A host that is not updated yet may resume the guest. Only QEMU's driver accepts a definition.
-    domain.saveFlags(str(path), with_tcp_vnc(xml) if has_vnc_socket(xml) else None, 0)
+    portable = with_console(with_tcp_vnc(xml) if has_vnc_socket(xml) else xml, "")
+    domain.saveFlags(str(path), portable if has_vnc_socket(xml) or "<log " in xml else None, 0)
+
+
+def remove_console_log(connection: Any, path: Path) -> None:
+    """Remove the console log from a memory image's XML, because older hosts would reject it."""
+    xml = str(connection.saveImageGetXMLDesc(str(path), _SECURE))
+    if "<log " in xml:
+        connection.saveImageDefineXML(str(path), with_console(xml, ""), 0)
 
 
 def dump(domain: Any, path: Path) -> None:
@@ -72,7 +82,7 @@ def xml_for_restore(
 ) -> str:
     """Return the domain XML with which the memory image `path` is restored as `incarnation`.
 
-    The XML is read from the image, and gets this host's VNC socket path. `wanted` supplies the
+    The XML is read from the image, and gets this host's VNC socket and console log. `wanted` supplies the
     guest's current disks, and the permit against which the XML is validated. Validation is skipped
     without a permit, and for embedded and non-QEMU drivers.
 
@@ -83,6 +93,8 @@ def xml_for_restore(
     metadata = read_metadata(xml)
     assert metadata is not None, "only vmpool's domains are restored"
     xml = with_graphics_sockets(xml, vnc_path(metadata.vm_uuid, emulation))
+    if emulation.driver == "qemu":
+        xml = with_console(xml, console_path(metadata.vm_uuid, emulation))
     uri = connection.getURI()
     # Embedded drivers are exempt, because all such hosts run on one machine.
     if wanted.own is not None and uri.startswith("qemu") and not embedded_root(uri):

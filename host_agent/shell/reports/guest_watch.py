@@ -6,7 +6,7 @@ so that it delays neither other guests nor other libvirt calls. The last reports
 memory, so they are repeated after a restart of the host agent.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -15,6 +15,7 @@ import structlog
 from anyio.abc import TaskGroup
 from msgspec import structs
 
+from host_agent.core.domains.agent_silence import REBOOTING, RESPONDING, AgentSilence
 from host_agent.core.domains.guest_load import LoadSample, is_worth_reporting, load_between
 from host_agent.shell.ports.hypervisor import Hypervisor, HypervisorUnavailable
 from shared.process.internal_errors import InternalErrorHandler
@@ -67,7 +68,9 @@ class _Guest:
     load: LoadSample | None = None
     variables: str = ""
     variables_due_at: float = 0.0
+    silence: AgentSilence = field(default_factory=AgentSilence)
     has_unreported_reboot: bool = False
+    has_unreported_watchdog_reset: bool = False
     is_being_queried: bool = False
     slow_until: float = 0.0
 
@@ -140,8 +143,26 @@ class GuestWatch:
         if changed.change is not DomainChange.REBOOTED or seen.domid < 0:
             return False
         is_deferred = not self._buckets_of(seen).take(DomainChanged, REBOOT_REPORTS)
-        self._guest(seen).has_unreported_reboot = is_deferred
+        guest = self._guest(seen)
+        guest.has_unreported_reboot = is_deferred
+        guest.has_unreported_watchdog_reset = is_deferred and (
+            changed.is_by_watchdog or guest.has_unreported_watchdog_reset
+        )
         return is_deferred
+
+    def note_change(self, changed: DomainChanged) -> None:
+        """Give the guest agent of a rebooted guest more time before it counts as silent."""
+        if changed.change is DomainChange.REBOOTED:
+            self._guest(changed.observation).silence = REBOOTING
+
+    def guest_agents(self, domains: Iterable[DomainObservation]) -> dict[str, bool]:
+        """Return the value of `HostInventory.guest_agents` for an inventory's domains."""
+        return {
+            seen.vm_uuid: guest.silence.verdict
+            for seen in domains
+            if (guest := self._guests.get((seen.vm_uuid, seen.incarnation)))
+            and guest.silence.verdict is not None
+        }
 
     def _guest(self, seen: DomainObservation) -> _Guest:
         return self._guests.setdefault((seen.vm_uuid, seen.incarnation), _Guest())
@@ -175,7 +196,11 @@ class GuestWatch:
         current = await self._hypervisor.observe(seen.vm_uuid)
         if current is None or current.incarnation != seen.incarnation:
             return
-        rebooted = DomainChanged(change=DomainChange.REBOOTED, observation=current)
+        rebooted = DomainChanged(
+            change=DomainChange.REBOOTED,
+            observation=current,
+            is_by_watchdog=guest.has_unreported_watchdog_reset,
+        )
         if current.state is DomainState.RUNNING and not self.defer_if_rate_limited(rebooted):
             await self._report(rebooted)
 
@@ -205,6 +230,8 @@ class GuestWatch:
             with self._internal_errors.isolate(f"the observation of VM {seen.vm_uuid}"):
                 if seen.state is DomainState.RUNNING:
                     await self._query_agent(seen, guest)
+                else:
+                    guest.silence = guest.silence.after_pause()
                 await self._report_agent(seen, guest)
         except HypervisorUnavailable as error:
             log.debug("guest.query_postponed", vm=seen.vm_uuid, why=str(error))
@@ -218,6 +245,7 @@ class GuestWatch:
             info = await self._hypervisor.query_guest_agent(seen.vm_uuid, seen.incarnation)
         if anyio.current_time() - started_at > SLOW_QUERY_THRESHOLD_S:
             guest.slow_until = anyio.current_time() + SLOW_LANE_DURATION_S
+        guest.silence = RESPONDING if info else guest.silence.after_failure(anyio.current_time())
         if info is not None:
             # The pool ignores other interfaces, such as those of containers, which change often.
             macs = {mac.lower() for mac in seen.nics}

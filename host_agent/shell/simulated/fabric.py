@@ -27,6 +27,7 @@ from shared.protocol.messages import DomainChange, DomainState
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit
 from shared.xenapi.errors import OperationNotAllowed
+from shared.xenapi.virtual_hardware import has_current_hardware
 
 Listener = Callable[[str], None]
 
@@ -112,6 +113,10 @@ class SimulatedFabric:
     def guest_crash(self, vm_uuid: str) -> None:
         """Simulate that a running guest crashes. `actions_after_crash` may preserve its domain."""
         self._change_running(vm_uuid, after_crash)
+
+    def guest_hang(self, vm_uuid: str) -> None:
+        """Simulate that a running guest hangs until its watchdog, if it has one, resets it."""
+        self._change_running(vm_uuid, after_hang)
 
     def kill_host(self, host: str) -> None:
         """Cut a host's power, which stops its guests and removes its incoming copies.
@@ -417,6 +422,14 @@ def after_reboot(domain: SimulatedDomain) -> SimulatedDomain:
     if domain.config.actions_after_reboot is OnNormalExit.DESTROY:
         return after_stop(domain, DomainChange.REBOOTED)
     return record_change(domain, DomainChange.REBOOTED)
+
+
+def after_hang(domain: SimulatedDomain) -> SimulatedDomain:
+    """Return the domain after its watchdog has reset it, or unchanged if it has no watchdog."""
+    if not has_current_hardware(domain.config.platform):
+        return domain
+    rebooted = after_reboot(domain)
+    return replace(rebooted, watchdog_change=rebooted.changes)
 
 
 PRESERVING_CRASH_ACTIONS: Final = (

@@ -38,6 +38,7 @@ class SimulatedDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
         comes_from: The source host, if this is an incoming copy, which has never run.
         is_undecided: The hand-over was interrupted. The domain is paused until the agent decides.
         has_run: Its VCPUs have run on this host. If not, it has written nothing here.
+        watchdog_change: The value of `changes` after the last reset by the guest's watchdog.
         presses: The number of power button presses.
         is_frozen: Its host has self-fenced. The guest executes nothing, whatever its `state`.
     """
@@ -54,6 +55,7 @@ class SimulatedDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
     comes_from: str = ""
     is_undecided: bool = False
     has_run: bool = False
+    watchdog_change: int = 0
     presses: int = 0
     is_frozen: bool = False
 

@@ -632,8 +632,12 @@ class SimulatedHypervisor:
     def _unreported_change(self, vm_uuid: str) -> DomainChanged | None:
         domain = self._fabric.get(self._host, vm_uuid)
         if unreported := self._tracker.compare(vm_uuid, domain):
+            changed = unreported.domain
             return DomainChanged(
-                change=unreported.change, observation=self._observation(unreported.domain)
+                change=unreported.change,
+                observation=self._observation(changed),
+                is_by_watchdog=unreported.change is DomainChange.REBOOTED
+                and changed.watchdog_change == changed.changes,
             )
         return None
 

@@ -18,6 +18,11 @@ from typing import Any, Final, NamedTuple
 from pool_master.core.apply.applies import applies
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import FenceDeviceFailed, HaPaused, HostsAwaited, HostSilent
+from pool_master.core.log.live_events import (
+    VmGuestAgentResponded,
+    VmGuestAgentSilent,
+    VmWatchdogExpired,
+)
 from pool_master.core.log.storage_events import SrPromised, VdiChainMeasured
 from pool_master.core.rules.alerts import alerts_of, last_alert
 from pool_master.core.rules.disks import LAYERS_MAX
@@ -64,6 +69,7 @@ LISTED_VMS_MAX: Final = 5
 GUEST_ALERTS_MAX: Final = 5
 GUEST_ALERT_PERIOD: Final = timedelta(days=1)
 _REPEATED: Final = " This has happened repeatedly; the audit log has the events."
+_LOG_HINT: Final = ". `vmpool vm console VM --log` shows its last output"
 # The `about` of a guest-caused alert whose name is also used for a user's operation.
 GUEST: Final = "guest"
 FAILED_LOGINS: Final = "FAILED_LOGIN_ATTEMPTS"
@@ -283,7 +289,7 @@ def _vm_halted_alert(pool: Pool, event: ev.VmHalted) -> MaybeAlert:
     if vm is None or vm.power_state is PowerState.HALTED:
         return None
     if event.is_crash:
-        return _guest_alert(pool, vm.ref, "VM_CRASHED", 2, f"is halted: {event.reason}")
+        return _guest_alert(pool, vm.ref, "VM_CRASHED", 2, f"is halted: {event.reason}{_LOG_HINT}")
     # A guest that stopped while its host was unreachable was not shut down on purpose.
     priority = INFORMATION_PRIORITY if pool.is_reachable(vm.resident_on) else 4
     spec = _vm_alert(pool, vm.ref, "VM_SHUTDOWN", priority, f"is halted: {event.reason}")
@@ -297,7 +303,7 @@ def _vm_paused_alert(pool: Pool, event: ev.VmPaused) -> MaybeAlert:
     if event.vm not in pool.vms:
         return None
     if event.is_crash:
-        text = "is paused: the guest crashed, and its memory is preserved"
+        text = "is paused: the guest crashed, and its memory is preserved" + _LOG_HINT
         return _guest_alert(pool, event.vm, "VM_CRASHED", 2, text)
     if event.disk_error:
         text = f"is paused until its storage works again: {event.disk_error}"
@@ -340,6 +346,13 @@ def _fixed_vm_alert(name: str, text: str) -> Callable[[Pool, Any], MaybeAlert]:
         _vm_alert(pool, event.vm, name, INFORMATION_PRIORITY, text)
         if event.vm in pool.vms
         else None
+    )
+
+
+def _fixed_guest_alert(name: str, priority: int, text: str) -> Callable[[Pool, Any], MaybeAlert]:
+    """Return a function that builds a rate-limited alert with a fixed text for an event's VM."""
+    return lambda pool, event: (
+        _guest_alert(pool, event.vm, name, priority, text) if event.vm in pool.vms else None
     )
 
 
@@ -605,6 +618,17 @@ ALERTS: Final[dict[type, Callable[[Pool, Any], MaybeAlert]]] = {
     ev.VmPaused: _vm_paused_alert,
     ev.VmUnpaused: _vm_unpaused_alert,
     ev.VmRebooted: _guest_rebooted_alert,
+    VmWatchdogExpired: _fixed_guest_alert(
+        "VM_WATCHDOG_RESET", 2, f"hung, and was reset by its watchdog{_LOG_HINT}"
+    ),
+    VmGuestAgentSilent: _fixed_guest_alert(
+        "VM_GUEST_AGENT_SILENT",
+        3,
+        "may hang: its guest agent has not responded for several minutes. Check its console",
+    ),
+    VmGuestAgentResponded: _fixed_guest_alert(
+        "VM_GUEST_AGENT_RESPONDS", 4, "responds again through its guest agent"
+    ),
     ev.VmSuspended: _fixed_vm_alert("VM_SUSPENDED", "is suspended"),
     ev.VmResumed: _vm_moved_alert,
     ev.VmMigrated: _vm_moved_alert,

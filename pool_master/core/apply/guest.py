@@ -6,7 +6,12 @@ first report.
 
 from pool_master.core.apply.applies import applies_placement_neutral
 from pool_master.core.log import events as ev
-from pool_master.core.log.live_events import VmAnswered
+from pool_master.core.log.live_events import (
+    VmAnswered,
+    VmGuestAgentResponded,
+    VmGuestAgentSilent,
+    VmWatchdogExpired,
+)
 from pool_master.core.rules.placement import adjust_committed_cpu, cpu_used
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.vm import Vm, VmGuestMetrics
@@ -40,6 +45,22 @@ def _(pool: Pool, event: ev.VmGuestSeen, recorded: ev.RecordedEvent, vm: Vm) -> 
 @applies_placement_neutral
 def _(pool: Pool, event: VmAnswered, _recorded: ev.RecordedEvent, vm: Vm) -> Touched:
     pool.put(with_changes(vm, answered_incarnation=event.incarnation))
+    return []
+
+
+@applies_placement_neutral
+def _(
+    pool: Pool,
+    event: VmGuestAgentSilent | VmGuestAgentResponded,
+    _recorded: ev.RecordedEvent,
+    vm: Vm,
+) -> Touched:
+    pool.put(with_changes(vm, is_agent_silent=isinstance(event, VmGuestAgentSilent)))
+    return []
+
+
+@applies_placement_neutral
+def _(_pool: Pool, _event: VmWatchdogExpired, _recorded: ev.RecordedEvent) -> Touched:
     return []
 
 

@@ -11,3 +11,9 @@ class ConsoleOpened(Event, frozen=True, kw_only=True):
     console: ConsoleRef
     vm: VmRef
     protocol: ConsoleProtocol
+
+
+class ConsoleLogRead(Event, frozen=True, kw_only=True):
+    """A user requested the earlier output of the guest's serial console."""
+
+    vm: VmRef

@@ -6,16 +6,20 @@ the current one. A report that changes nothing is not logged.
 """
 
 import re
+from collections.abc import Mapping
 from typing import Final, assert_never
 
 from pool_master.core.apply.alerts import INFORMATION_PRIORITY
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.log.live_events import VmGuestAgentResponded, VmGuestAgentSilent
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.protocol.guest_limits import sanitize
 from shared.protocol.messages import (
+    DomainObservation,
+    DomainState,
     EfiVariablesSeen,
     GuestChanged,
     GuestInfo,
@@ -59,6 +63,24 @@ def decide_guest_report(
         case EfiVariablesSeen(variables=variables):
             return _record_efi_variables(vm, variables)
     assert_never(report)
+
+
+def decide_agent_silence(
+    pool: Pool, vm: Vm, observed: DomainObservation, guest_agents: Mapping[str, bool]
+) -> list[ev.Event]:
+    """Return the event that records the beginning or the end of a guest agent's silence.
+
+    `observed` is the VM's current domain, and `guest_agents` is from the same inventory. A silence
+    counts only if the guest is running, and its agent has responded since the VM was started.
+    """
+    is_responding = guest_agents.get(vm.uuid)
+    if is_responding is None or observed.state is not DomainState.RUNNING:
+        return []
+    if is_responding:
+        return [VmGuestAgentResponded(vm=vm.ref)] if vm.is_agent_silent else []
+    metrics = pool.vm_guest_metrics.get(vm.guest_metrics)
+    has_responded = metrics is not None and metrics.PV_drivers_detected
+    return [VmGuestAgentSilent(vm=vm.ref)] if has_responded and not vm.is_agent_silent else []
 
 
 def decide_thaw_alert(

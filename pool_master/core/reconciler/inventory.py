@@ -23,8 +23,10 @@ from pool_master.core.devices.running_disks import reconcile_disks
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HostSilent, HostWatchdogSeen
+from pool_master.core.log.live_events import VmWatchdogExpired
 from pool_master.core.networks.networks import decide_bridges
 from pool_master.core.networks.uplinks import decide_uplinks
+from pool_master.core.reconciler.guest_reports import decide_agent_silence
 from pool_master.core.reconciler.hardware_identity import record_existing_vms, record_observed
 from pool_master.core.reconciler.storage.configured import (
     decide_configured_storage,
@@ -104,18 +106,26 @@ def reconcile_change(  # noqa: PLR0911 - one return per case
         case DomainChange.CRASHED:
             return decide_crash(pool, vm, observed, context)
         case DomainChange.REBOOTED:
-            if observed.state in ALIVE:
-                return [ev.VmRebooted(vm=vm.ref)]
-            # The reboot ended the domain, for example because its disks must be reset.
-            is_restart = vm.config.actions_after_reboot is OnNormalExit.RESTART
-            halted = _halt_event(vm, HALT_REASONS[changed.change])
-            return halt_and_restart(pool, halted, context, is_restart=is_restart)
+            return _reconcile_reboot(pool, vm, changed, context)
         case DomainChange.FENCED if observed.disk_error:
             return [_halt_event(vm, LOCKS_REVOKED)]
         case DomainChange.DESTROYED | DomainChange.FENCED:
             return [_halt_event(vm, HALT_REASONS[changed.change])]
         case _:
             return _reconcile_pause_state(vm, observed)
+
+
+def _reconcile_reboot(
+    pool: Pool, vm: Vm, changed: DomainChanged, context: Context
+) -> list[ev.Event]:
+    """Return the events for a reboot by the guest or by its watchdog."""
+    cause: list[ev.Event] = [VmWatchdogExpired(vm=vm.ref)] if changed.is_by_watchdog else []
+    if changed.observation.state in ALIVE:
+        return [*cause, ev.VmRebooted(vm=vm.ref)]
+    # The reboot ended the domain, for example because its disks must be reset.
+    is_restart = vm.config.actions_after_reboot is OnNormalExit.RESTART
+    halted = _halt_event(vm, HALT_REASONS[changed.change])
+    return [*cause, *halt_and_restart(pool, halted, context, is_restart=is_restart)]
 
 
 def _halt_event(vm: Vm, reason: str) -> ev.VmHalted:
@@ -226,6 +236,7 @@ def reconcile_inventory(
         else:
             reconcile = partial(_reconcile_current_domain, pool, host, vm, observed, context)
             events += contain_errors(pool, _error_subject(pool, host, observed), reconcile)
+            events += decide_agent_silence(pool, vm, observed, inventory.guest_agents)
     events = [_refine_halt_reason(pool, host, inventory, event) for event in events]
     events += restarts_with_host(pool, [x for x in events if not _is_powered_off(x)])
     for observed in inventory.domains:

@@ -5,9 +5,12 @@ which is preserved until then, and then destroys the domain. A failed dump is lo
 prevent the restart. As with suspend images (storage/suspend_images.py), the dump's VDI is in the
 event log before the host writes it.
 
-Restarts that a guest causes by crashing, rebooting or powering off are rate-limited.
+Restarts that a guest causes by crashing, rebooting or powering off are rate-limited. A guest
+that crashes soon after its boot is restarted with backoff if `platform:crash-backoff` is set.
+Otherwise it stays halted, as in XenAPI.
 """
 
+import math
 from dataclasses import replace
 from datetime import timedelta
 from typing import Final
@@ -23,7 +26,7 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import VdiConfig
 from pool_master.core.state.task import Operation
-from pool_master.core.state.vm import Vm
+from pool_master.core.state.vm import Vm, is_set_in_platform
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.disk_configs import storage_config
 from pool_master.core.storage.suspend_images import (
@@ -36,8 +39,9 @@ from pool_master.core.vm.boot import accept_restart
 from pool_master.core.vm.operations import accept, advance_operation
 from pool_master.core.vm.saga import CommandResult, Saga, fail_on_host_loss
 from pool_master.core.vm.shutdown import hard_shutdown_action
+from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import datetime_to_us
-from shared.protocol.guest_limits import CRASHED, RATE_LIMITED, RESTARTS
+from shared.protocol.guest_limits import CRASH_LOOP, CRASHED, RATE_LIMITED, RESTARTS
 from shared.protocol.messages import (
     CommandFailed,
     CommandSucceeded,
@@ -49,10 +53,13 @@ from shared.protocol.messages import (
 from shared.xenapi.enums import OnCrashBehaviour, PowerState, VdiType, VmOperation
 from shared.xenapi.errors import InternalError, OperationNotAllowed, VmNoCrashdumpSr
 from shared.xenapi.refs import NULL_VDI, CrashdumpRef, SrRef, VdiRef, derive, derive_ref
+from shared.xenapi.virtual_hardware import CRASH_BACKOFF
 
 # A guest that crashes within this time after its boot is not restarted immediately, because it
 # would only crash again (XenAPI reference 3.1).
 CRASH_LOOP_WINDOW_S: Final = 120.0
+# The first delay of such a restart. It doubles with each recent stop, up to `RESTARTS.interval_s`.
+CRASH_BACKOFF_INITIAL_S: Final = 10.0
 # Per VM. Further crashes are not dumped, because a guest could otherwise fill the SR.
 DUMPS_MAX: Final = 3
 STEP_DUMP: Final = 0
@@ -72,18 +79,18 @@ def decide_crash(
     """Return the events that apply the VM's actions_after_crash to its crashed guest.
 
     `preserve` marks the VM as Paused. A dump starts an operation, or is logged as failed if it is
-    impossible. A guest that crashes within CRASH_LOOP_WINDOW_S of its boot is not restarted here.
-    Other restarts are subject to the conditions of `halt_and_restart`.
+    impossible. A guest that crashes within CRASH_LOOP_WINDOW_S of its boot is restarted with
+    backoff, if `platform` asks for that. All restarts are subject to the conditions of `halt_and_restart`.
     """
     action = vm.config.actions_after_crash
     if action is OnCrashBehaviour.PRESERVE:
         return (
             [] if vm.power_state is PowerState.PAUSED else [ev.VmPaused(vm=vm.ref, is_crash=True)]
         )
-    is_looping = (context.now - vm.booted_at).total_seconds() < CRASH_LOOP_WINDOW_S
-    is_restart = action in RESTART_ACTIONS and not is_looping
+    stays_halted = _is_crash_loop(vm, context) and not is_set_in_platform(vm, CRASH_BACKOFF)
+    is_restart = action in RESTART_ACTIONS and not stays_halted
     reason = "the guest crashed"
-    if action in RESTART_ACTIONS and is_looping:
+    if action in RESTART_ACTIONS and stays_halted:
         reason += f" within {CRASH_LOOP_WINDOW_S:.0f} s of its boot, so it is not restarted"
     if action in DUMP_ACTIONS and observed.domid >= 0 and pool.may_run_guests(vm.resident_on):
         return _begin_dump(pool, vm, reason, context, is_restart=is_restart)
@@ -104,29 +111,55 @@ def halt_and_restart(
     The restart is delayed if the guest has exceeded its rate limit. It is omitted if the host was
     declared dead or cannot attach the VM's disks.
     """
-    return [end, *(_restart_on_same_host(pool, pool.vms[end.vm], context) if is_restart else [])]
+    if not is_restart:
+        return [end]
+    return [end, *_restart_on_same_host(pool, pool.vms[end.vm], context, is_crash=end.is_crash)]
 
 
-def _restart_on_same_host(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
-    """Return the VM's restart on its host: immediate, delayed by the rate limit, or none.
+def _restart_on_same_host(
+    pool: Pool, vm: Vm, context: Context, *, is_crash: bool
+) -> list[ev.Event]:
+    """Return the VM's restart on its host: immediate, delayed, or none.
 
-    There is none if the host was declared dead or cannot attach the VM's disks.
+    The delay comes from the rate limit, or from the backoff after a crash soon after the boot.
+    There is no restart if the host was declared dead or cannot attach the VM's disks.
     """
     # The host may have been declared dead since it sent the report.
     if not pool.may_run_guests(vm.resident_on) or not _can_attach_disks(pool, vm):
         return []
-    permitted_us = _restart_permitted_us(vm)
+    permitted_us, reason = _restart_permitted_us(vm), RATE_LIMITED
+    if is_crash and _is_crash_loop(vm, context):
+        backoff_us = datetime_to_us(context.now + _crash_backoff(vm, context))
+        permitted_us, reason = max(permitted_us, backoff_us), CRASH_LOOP
     if permitted_us <= datetime_to_us(context.now):
         return [accept_restart(vm, vm.resident_on, context)]
     return [
         ev.VmRestartDue(
             vm=vm.ref,
-            reason=RATE_LIMITED,
+            reason=reason,
             host=vm.resident_on,
             not_before_us=permitted_us,
             is_owed=True,
         )
     ]
+
+
+def _is_crash_loop(vm: Vm, context: Context) -> bool:
+    """Return whether a crash at this time follows the guest's boot within CRASH_LOOP_WINDOW_S."""
+    return (context.now - vm.booted_at).total_seconds() < CRASH_LOOP_WINDOW_S
+
+
+def _crash_backoff(vm: Vm, context: Context) -> timedelta:
+    """Return the delay before a crashed guest's restart.
+
+    The tokens that are missing from the VM's restart bucket count its recent stops.
+    """
+    debt_s = max(0.0, (vm.restart_bucket_full_at - context.now).total_seconds())
+    recent_stops = math.ceil(debt_s / RESTARTS.interval_s)
+    delay_s = backoff_delay_s(
+        recent_stops, initial_s=CRASH_BACKOFF_INITIAL_S, max_s=RESTARTS.interval_s
+    )
+    return timedelta(seconds=delay_s)
 
 
 def _restart_permitted_us(vm: Vm) -> int:
@@ -289,7 +322,7 @@ def decide_crash_follow_up(
     ):
         return []
     restart = (
-        _restart_on_same_host(pool, vm, context)
+        _restart_on_same_host(pool, vm, context, is_crash=True)
         if arguments.then is OnCrashBehaviour.RESTART
         else []
     )
@@ -321,3 +354,9 @@ def schedule_ha_crash_restart(pool: Pool, vm: Vm) -> list[ev.Event]:
     not_before_us = datetime_to_us(vm.booted_at + timedelta(seconds=CRASH_LOOP_WINDOW_S))
     not_before_us = max(not_before_us, _restart_permitted_us(vm))
     return [ev.VmRestartDue(vm=vm.ref, reason=CRASHED, not_before_us=not_before_us)]
+
+
+def restarts_after_crash(pool: Pool, vm: Vm) -> bool:
+    """Return whether `actions_after_crash` or high availability restarts the VM after a crash."""
+    is_by_ha = pool.record.ha_enabled and is_protected(vm)
+    return is_by_ha or vm.config.actions_after_crash in RESTART_ACTIONS

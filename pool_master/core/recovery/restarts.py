@@ -56,7 +56,8 @@ from pool_master.core.ha.restart_plan import plan_restarts
 from pool_master.core.ha.restart_throttle import decide_awaited_hosts
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.recovery.crashes import schedule_ha_crash_restart
+from pool_master.core.log.live_events import VmWatchdogExpired
+from pool_master.core.recovery.crashes import restarts_after_crash, schedule_ha_crash_restart
 from pool_master.core.recovery.locked_disks import expects_release
 from pool_master.core.recovery.reset import reset
 from pool_master.core.recovery.restart_waits import (
@@ -256,14 +257,16 @@ def decide_restart_after_stop(
     single VmHalted.
     """
     vm = pool.vm_of_uuid(report.observation.vm_uuid)
-    is_down = [type(event) for event in events] == [ev.VmHalted]
+    is_down = [type(x) for x in events if not isinstance(x, VmWatchdogExpired)] == [ev.VmHalted]
     if vm is None or not is_down:
         return []
     if report.change in {DomainChange.POWERED_OFF, DomainChange.REBOOTED}:
         is_reboot = report.change is DomainChange.REBOOTED
         action = vm.config.actions_after_reboot if is_reboot else vm.config.actions_after_shutdown
         # If its own host cannot restart the guest, it stays protected and starts elsewhere.
-        return [] if action is OnNormalExit.RESTART else decide_always_run(vm, should_run=False)
+        # A reset by the watchdog is a failure, and not the guest's wish to stop.
+        should_run = action is OnNormalExit.RESTART or report.is_by_watchdog
+        return [] if should_run else decide_always_run(vm, should_run=False)
     if report.change is DomainChange.FENCED:
         return [ev.VmRestartDue(vm=vm.ref, reason="its host self-fenced", is_owed=True)]
     return schedule_ha_crash_restart(pool, vm) if report.change is DomainChange.CRASHED else []
@@ -324,6 +327,8 @@ def _obsolete_reason(pool: Pool, restart: Restart, vm: Vm | None, context: Conte
         return "the VM no longer exists"
     if not (restart.is_owed or _restarts_after_host_failure(pool, vm)):
         return "it no longer has to be restarted"
+    if restart.decoded_reason.is_crash_loop and not restarts_after_crash(pool, vm):
+        return "it is no longer set to restart after a crash"
     if vm.power_state is PowerState.HALTED or vm.current_operations:
         # The pool has made its one start. If it had stopped the guest again, there would be a new
         # restart.

@@ -2,6 +2,8 @@
 
 from typing import Any, Final
 
+from shared.xenapi.virtual_hardware import CRASH_BACKOFF
+
 # The constructor fields that have no default (XenAPI reference 1.2).
 PLAIN_VM: Final[dict[str, Any]] = {
     "user_version": 1,
@@ -54,3 +56,12 @@ def disk_record(name: str, sr: str, size: int | str, **others: Any) -> dict[str,
     """Return the `VDI.create` record for a disk of `size` bytes. `others` add or override fields."""
     defaults = {"type": "user", "sharable": False, "read_only": False, "other_config": {}}
     return {"SR": sr, "name_label": name, "virtual_size": size, **defaults, **others}
+
+
+def with_crash_restart(record: dict[str, Any]) -> dict[str, Any]:
+    """Return a record for `VM.create` whose guest is restarted after a crash, with backoff.
+
+    This is the default of the CLI and the web UI. The default templates have it too.
+    """
+    platform = {CRASH_BACKOFF: "true", **record["platform"]}
+    return record | {"actions_after_crash": "restart", "platform": platform}

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple, Self
 from msgspec import Struct
 
 from shared.protocol.codec import EPOCH
-from shared.protocol.guest_limits import CRASHED, RATE_LIMITED
+from shared.protocol.guest_limits import CRASH_LOOP, CRASHED, RATE_LIMITED
 from shared.xenapi.refs import NULL_HOST, NULL_TASK, HostRef, TaskRef, VmRef
 
 # Stored format: do not reword.
@@ -40,6 +40,11 @@ class RestartReason(NamedTuple):
         return cls(
             cause, obstacle, cause.startswith((RATE_LIMITED, CRASHED)), obstacle == HELD_BACK
         )
+
+    @property
+    def is_crash_loop(self) -> bool:
+        """Whether `actions_after_crash` restarts a guest that crashed soon after its boot."""
+        return self.cause == CRASH_LOOP
 
     def encode_with(self, obstacle: str) -> str:
         """Return the stored form of this cause with a new obstacle."""

@@ -104,6 +104,7 @@ def incoming_vm_permit(
     networks = [name for nic in nics_on(pool, vm, host) for name in (nic.bridge, nic.network)]
     return IncomingVmPermit(
         vm_uuid=vm.uuid,
+        vm_ref=vm.ref,
         source=source,
         files=tuple(dict.fromkeys(file for file in files if file)),
         networks=tuple(dict.fromkeys(name for name in networks if name)),

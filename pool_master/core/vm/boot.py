@@ -221,6 +221,7 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
     share = balloon_share(pool, operation.host) if is_dynamic(config) else 0
     return DomainConfig(
         vm_uuid=vm.uuid,
+        vm_ref=vm.ref,
         name_label=config.name_label,
         incarnation=operation.incarnation,
         memory_static_max=config.memory_static_max,

@@ -24,7 +24,7 @@ from shared.protocol.rtc import LOCAL_TIME
 from shared.protocol.settings import TEMPLATE_SET
 from shared.xenapi.enums import OnCrashBehaviour, Role
 from shared.xenapi.refs import PoolRef, VmRef
-from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_VERSION, HARDWARE_VERSION
+from shared.xenapi.virtual_hardware import CRASH_BACKOFF, CURRENT_HARDWARE_VERSION, HARDWARE_VERSION
 
 MIB: Final = 2**20
 GIB: Final = 2**30
@@ -144,7 +144,11 @@ def _update_events(pool: Pool, template: Vm, spec: TemplateSpec) -> list[ev.Even
 
 
 def _added_platform(spec: TemplateSpec) -> dict[str, str]:
-    return {HARDWARE_VERSION: CURRENT_HARDWARE_VERSION, **spec.added_platform}
+    return {
+        HARDWARE_VERSION: CURRENT_HARDWARE_VERSION,
+        CRASH_BACKOFF: "true",
+        **spec.added_platform,
+    }
 
 
 def _config(spec: TemplateSpec) -> VmConfig:

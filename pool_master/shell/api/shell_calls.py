@@ -27,6 +27,7 @@ from pool_master.core.api.session import (
 from pool_master.core.api.tables import tables_of
 from pool_master.core.apply.backup import server_of, settings_of, target_of
 from pool_master.core.cross_pool.migrate_send import MigrateReceive
+from pool_master.core.devices.console_log import GetConsoleLog, decide_console_log_read
 from pool_master.core.devices.vtpm import VtpmGetContents, VtpmSetContents
 from pool_master.core.hosts.adoption import GetUnknownDomains
 from pool_master.core.hosts.data_sources import MetricsRequest
@@ -37,6 +38,7 @@ from pool_master.core.hosts.quorum import ComputeQuorumLoss, quorum_loss
 from pool_master.core.hosts.unresponsive import GetUnresponsiveHosts
 from pool_master.core.reconciler.host_death import DeclareDead
 from pool_master.core.recovery.clock import ConfirmTime, decide_time_confirmation
+from pool_master.core.rules.lookup import vm_of
 from pool_master.core.schema.marshal import field_value, record_builder
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.changed_blocks import VdiListChangedBlocks
@@ -59,6 +61,7 @@ from pool_master.shell.api.migration_checks import handle_migration_check
 from pool_master.shell.api.probes import probe_storage
 from pool_master.shell.api.requests import parse_request
 from pool_master.shell.api.tickets import Tickets
+from pool_master.shell.hosts.console_logs import fetch_console_log
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.http.join_tokens import JoinTokens
 from pool_master.shell.http.peers import Peer
@@ -70,7 +73,7 @@ from shared.xenapi.errors import (
     UuidInvalid,
 )
 from shared.xenapi.jobs import encode_job
-from shared.xenapi.refs import SessionRef
+from shared.xenapi.refs import SessionRef, VmRef
 
 LOGIN: Final = next(m for m in SESSION_MODEL.methods if m.name == "login_with_password")
 
@@ -141,6 +144,8 @@ class ShellCalls:
             return await self._logins.execute(caller, request, services)
         if isinstance(request, ConfirmTime):
             return await _confirm_time(caller, services)
+        if isinstance(request, GetConsoleLog):
+            return await self._read_console_log(caller, request.self, services)
         match caller.model.name:
             case "pool":
                 return await self._handle_pool_call(caller, request, services)
@@ -198,6 +203,12 @@ class ShellCalls:
                 return await handler(self._hosts, pool, request)
         assert isinstance(request, MetricsRequest)
         return await handle_metrics_call(self._hosts, pool, request, now)
+
+    async def _read_console_log(self, caller: Caller, ref: VmRef, services: LeaderServices) -> str:
+        """Record the access in the event log, and then return the VM's console log."""
+        writer = services.writer
+        await writer.submit(caller.proposal(lambda pool: decide_console_log_read(pool, ref)))
+        return await fetch_console_log(self._hosts, writer.pool, vm_of(writer.pool, ref))
 
     async def _handle_pool_call(
         self, caller: Caller, request: Any, services: LeaderServices

@@ -49,6 +49,7 @@ from pool_master.shell.api.dispatch import Api
 from pool_master.shell.election.leadership import Election, Leadership
 from pool_master.shell.election.registry import MasterRegistry
 from pool_master.shell.election.transfer import LeadershipTransfer
+from pool_master.shell.hosts.console_logs import sweep_console_logs
 from pool_master.shell.hosts.fencing import NO_FENCING, Fencing
 from pool_master.shell.hosts.link import HostLink
 from pool_master.shell.hosts.queries import HostQueries
@@ -467,6 +468,7 @@ class Master:
             jobs.runner(expire_tasks, writer),
             jobs.runner(run_backup_schedules, writer, {}),
             jobs.runner(probe_readiness, writer, hosts),
+            jobs.runner(sweep_console_logs, writer, hosts),
             jobs.runner(record_certificate, writer, parts.certificate),
             jobs.runner(report_expiry, writer, parts.host_ca, parts.certificate),
             jobs.runner(report_foreign_records, parts.event_log, writer, self._follower.foreign),

@@ -23,6 +23,7 @@ from pool_master.core.schema.default_records import (
     OWNED_BOOT_VBD,
     PLAIN_VM,
     disk_record,
+    with_crash_restart,
 )
 from pool_master.core.storage.vdi import created_vdi
 from pool_master.core.vm.creation import created_vm
@@ -252,7 +253,7 @@ class OvaImport:
         """Return the record for VM.create. Its description lists omitted and adjusted items."""
         memory = vm.memory or _MEMORY_DEFAULT
         omission_note = f"Imported without {'; '.join(vm.left_out)}." if vm.left_out else ""
-        return {
+        record = {
             **PLAIN_VM,
             **IMPORTED_RECORD,
             "name_label": self._vm_name(vm),
@@ -268,6 +269,7 @@ class OvaImport:
             "HVM_boot_params": {"order": "c", **({"firmware": "uefi"} if vm.has_uefi else {})},
             "platform": {**vm.platform, **({"secureboot": "true"} if vm.has_secure_boot else {})},
         }
+        return with_crash_restart(record)
 
 
 async def _read_small_file(file: StreamedFile) -> bytes:

@@ -67,8 +67,11 @@ def test_a_scoped_user_restarts_the_web_server_and_sees_its_console_and_nothing_
         assert refused.status == 404
     with raw_console(pool.server, f"/console?uuid={own}", headers=cookie(session)) as console:
         console.read_until(own.encode())
+        assert own in anna.VM.get_console_log(web)
         xenapi.VM.remove_tags(web, "web")
         console.read_to_end()
+    for vm in (web, db):
+        assert refusal(anna.VM.get_console_log, vm)[0] == "HANDLE_INVALID"
     news = getattr(anna.event, "from")(["vm"], everything["token"], 5.0)["events"]
     assert [(event["operation"], event["ref"]) for event in news] == [("del", web)]
 

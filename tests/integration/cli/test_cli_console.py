@@ -81,6 +81,25 @@ def test_a_terminal_becomes_the_guests_until_its_user_leaves(pool: RunningPool) 
         user.sees(b"The guest keeps running")
 
 
+def test_earlier_output_is_replayed_as_plain_text_and_outlives_the_guest(pool: RunningPool) -> None:
+    create_vm(pool, "logged")
+    vmpool(pool, "vm", "start", "logged")
+    with at_terminal(pool, "vm", "console", "logged") as user:
+        user.sees(b"simulated guest")
+        user.types(b"Kernel \x1b[6npanic\r")
+        user.sees(b"Kernel \x1b[6npanic")
+        user.types(b"\x1d")
+    with at_terminal(pool, "vm", "console", "logged") as user:
+        user.sees(b"Kernel panic")
+        user.sees(b"simulated guest")
+        user.types(b"\x1d")
+    vmpool(pool, "vm", "stop", "logged", "--force")
+    assert "Kernel panic\n" in vmpool(pool, "vm", "console", "logged", "--log").stdout
+    events = vmpool(pool, "log", "export").stdout
+    assert "ConsoleLogRead" in events
+    assert "Kernel" not in events
+
+
 def test_a_pipe_is_carried_until_the_guest_ends(pool: RunningPool) -> None:
     create_vm(pool, "short")
     vmpool(pool, "vm", "start", "short")

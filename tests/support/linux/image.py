@@ -55,6 +55,8 @@ _MODULES: Final = (
     "evdev",
     "button",
 )
+# The drivers that report a kernel panic to the host.
+_PANIC_MODULES: Final = ("pvpanic", "pvpanic-mmio")
 # The drivers for reading a CD, which only the installer loads.
 _CD_MODULES: Final = (
     "scsi_common",
@@ -83,7 +85,7 @@ class LinuxImage:
 
 def build_linux(cache: Path) -> LinuxImage:
     """Return the guest's image in `cache`, building it on first use."""
-    inputs = _INIT.read_bytes() + repr((_MODULES, _CD_MODULES)).encode()
+    inputs = _INIT.read_bytes() + repr((_MODULES, _PANIC_MODULES, _CD_MODULES)).encode()
     return cached_image(cache, inputs, _KERNEL_PACKAGES, _initramfs)
 
 
@@ -154,7 +156,7 @@ def unpack(packages: Sequence[str], work: Path, target: Path) -> None:
 
 
 def _initramfs(unpacked: Path) -> list[CpioEntry]:
-    found = {name: read_module(unpacked, name) for name in (*_MODULES, *_CD_MODULES)}
+    found = {name: read_module(unpacked, name) for name in (*_MODULES, *_PANIC_MODULES, *_CD_MODULES)}
     modules = {name: content for name, content in found.items() if content is not None}
     return [
         *(directory(path) for path in ("bin", "cd", "dev", "modules", "proc", "sys")),
@@ -163,6 +165,7 @@ def _initramfs(unpacked: Path) -> list[CpioEntry]:
         symlink("bin/sh", "busybox"),
         executable("init", _INIT.read_bytes()),
         executable("modules/order", _lines(name for name in _MODULES if name in modules)),
+        executable("modules/panic", _lines(name for name in _PANIC_MODULES if name in modules)),
         executable("modules/cd", _lines(name for name in _CD_MODULES if name in modules)),
         *(executable(f"modules/{name}.ko", content) for name, content in modules.items()),
     ]

@@ -19,7 +19,9 @@ const PAUSE_DURATION_S = 3_600;
 
 /** The VM tab to open for each alert. The default is Overview. */
 const VM_TABS: Record<string, string> = {
-  VM_CRASHED: "console",
+  VM_CRASHED: "output",
+  VM_WATCHDOG_RESET: "output",
+  VM_GUEST_AGENT_SILENT: "console",
   VM_DISK_ERROR: "devices",
   VM_STORAGE_STALLED: "devices",
   UNSAFE_IMAGE: "devices",
@@ -58,7 +60,7 @@ export function remedyFor(alert: Alert): Remedy {
   const host = cls === "Host" ? hosts.value.find((host) => host.uuid === uuid) : HOST_ALERTS.includes(name) ? findHost(about) : undefined;
   if (host) return hostRemedyFor(host, alert);
   const vm = cls === "VM" && [...records.vm.value.values()].find((vm) => vm.uuid === uuid);
-  if (vm) return { label: "View VM", to: linkTo({ vm: uuid, tab: VM_TABS[name] }) };
+  if (vm) return { label: VM_TABS[name] === "output" ? "View serial log" : "View VM", to: linkTo({ vm: uuid, tab: VM_TABS[name] }) };
   if (cls === "VMSS") return about ? { label: "View VM", to: linkTo({ vm: about }) } : { label: "View schedules", to: linkTo({ view: "vms" }) };
   if (cls === "SR") return { label: "View storage", to: linkTo({ view: "storage", sr: uuid }) };
   return { label: "View pool", to: linkTo({ view: "pool" }) };

@@ -7,6 +7,7 @@ import type { Console as ConsoleRecord, Vm } from "../api/records";
 import { permissionError } from "../api/role";
 import { currentSession, server } from "../api/xenapi";
 import { registerPreload } from "../lazy";
+import { ConsoleLog, fetchConsoleLog } from "./console-log";
 import { Drive } from "./drive";
 import type { OpenViewer, Viewer } from "./viewer";
 
@@ -17,6 +18,10 @@ const KINDS: Record<ConsoleRecord["protocol"], { label: string; load: () => Prom
   rfb: { label: "Graphical", load: registerPreload(() => import("./screen")) },
   vt100: { label: "Serial", load: registerPreload(() => import("./terminal")) },
 };
+
+/** The console log as a tab of its own, to which crash alerts link. */
+export const ConsoleLogTab = ({ vm }: { vm: Vm }) =>
+  pastRecords.value ? <p>The console log is not available in the history.</p> : <ConsoleLog key={vm.ref} vm={vm.ref} />;
 
 export function Console({ vm }: { vm: Vm }) {
   const preferred = useSignal<ConsoleRecord["protocol"]>(vm.is_control_domain ? "vt100" : "rfb"); // a host console shows only text
@@ -39,7 +44,7 @@ export function Console({ vm }: { vm: Vm }) {
         </div>
       )}
       {/* A migrated VM has new console objects. The key makes the component reconnect. */}
-      <Connection key={shown.ref} console={shown} />
+      <Connection key={shown.ref} console={shown} vm={vm} />
       <ul class="devices">{drives.map((vbd) => <Drive key={vbd.ref} vbd={vbd} />)}</ul>
     </>
   );
@@ -65,7 +70,7 @@ function releaseKeyHandlers(release: () => void) {
   };
 }
 
-function Connection({ console }: { console: ConsoleRecord }) {
+function Connection({ console, vm }: { console: ConsoleRecord; vm: Vm }) {
   const frame = useRef<HTMLDivElement>(null);
   const viewer = useSignal<Viewer | null>(null);
   const buttons = useRef<HTMLDivElement>(null);
@@ -75,6 +80,8 @@ function Connection({ console }: { console: ConsoleRecord }) {
   async function connect(isCurrent: () => boolean) {
     // The master that serves the web UI may have just failed.
     const viewerModule = await KINDS[console.protocol].load().catch(() => undefined);
+    const hasLog = viewerModule && console.protocol === "vt100" && !vm.is_control_domain;
+    const earlierOutput = hasLog ? await fetchConsoleLog(vm.ref).catch(() => "") : "";
     if (!isCurrent()) return;
     if (!viewerModule) return void (state.value = "refused");
     const address = `${server.peek().replace("http", "ws")}/console`;
@@ -83,6 +90,7 @@ function Connection({ console }: { console: ConsoleRecord }) {
     viewer.value = viewerModule.open(frame.current!, `${address}?${parameters}`, (newState) => {
       state.value = newState === "ended" && state.peek() === "connecting" ? "refused" : newState;
     });
+    viewer.value.showText?.(earlierOutput);
     viewer.value.focus();
   }
 

@@ -11,7 +11,7 @@ import { PowerState } from "../pool/hosts";
 import { activityOf, navigate, hostProblemOf, hosts, nameOf } from "../pool/view";
 import { performAction, COMMON_ACTIONS, appliesTo, FORCED_ACTIONS, whyUnavailable, MENU_ACTIONS, START_ACTIONS, moveActionFor, type Action } from "./actions";
 import { deleteVm } from "./changes";
-import { Console } from "./console";
+import { Console, ConsoleLogTab } from "./console";
 import { Devices } from "./devices";
 import { OperationButton } from "./operation-button";
 import { Overview } from "./overview";
@@ -20,6 +20,7 @@ import { Snapshots, takeSnapshot } from "./snapshots";
 const TABS: Record<string, Tab<{ vm: Vm }>> = {
   "": { label: "Overview", Content: Overview },
   console: { label: "Console", Content: Console },
+  output: { label: "Serial log", Content: ConsoleLogTab },
   devices: { label: "Devices", Content: Devices },
   snapshots: { label: "Snapshots", Content: Snapshots },
   history: { label: "History", Content: ({ vm }) => <AuditLog filter={{ ref: vm.ref }} /> },

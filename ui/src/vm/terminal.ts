@@ -31,6 +31,7 @@ export const open: OpenViewer = (frame, url, onState) => {
       terminal.dispose();
     },
     focus: () => terminal.focus(),
+    showText: (text) => terminal.write(text.replaceAll("\n", "\r\n")),
   };
 };
 

@@ -4,6 +4,8 @@
 export interface Viewer {
   close(): void;
   focus(): void;
+  /** Print plain text, such as earlier output. */
+  showText?(text: string): void;
   openKeyboard?(): void;
   sendCtrlAltDel?(): void;
 }

@@ -453,15 +453,23 @@ def console(
             metavar="PORT", show_default=False, help="Local port for --vnc. Default: any free port."
         ),
     ] = 0,
+    log: Annotated[
+        bool,
+        typer.Option("--log", help="Print the stored serial output instead, even of a halted VM."),
+    ] = False,
 ) -> None:
     """Attach to a VM's text console. Press Ctrl-] to disconnect."""
-    from vmpool.cli.vm.console import attach, serve_screen
+    from vmpool.cli.vm.console import attach, print_log, serve_screen
 
+    if log and vnc:
+        raise UsageError("--log and --vnc cannot be combined: only serial output is stored")
     terminal = Terminal(is_json=False)
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
         name = name_of(client, ref)
-        if vnc:
+        if log:
+            print_log(client, ref, name, terminal)
+        elif vnc:
             serve_screen(client, ref, name, port, terminal)
         else:
             attach(client, ref, name, terminal)

@@ -17,8 +17,9 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
+from shared.process.control_characters import sanitize_text
 from vmpool.cli.vm.local_viewer import is_own_viewer
-from vmpool.client.errors import ClientError, OperationError, wrap_os_error
+from vmpool.client.errors import ApiError, ClientError, OperationError, wrap_os_error
 from vmpool.client.lookup import GRAPHICAL_CONSOLE, TEXT_CONSOLE, consoles_of
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
@@ -26,24 +27,46 @@ from vmpool.client.pool_client import PoolClient
 ESCAPE_KEY: Final = b"\x1d"  # Ctrl-]
 READ_BYTES_MAX: Final = 65_536
 VIEWERS_MAX: Final = 8
+# The number of lines of earlier output that are shown when a console opens.
+REPLAYED_LINES_MAX: Final = 200
+
+
+def print_log(client: PoolClient, vm: str, name: str, terminal: Terminal) -> None:
+    """Print the end of a VM's serial output as plain text. `name` is the VM's name for messages."""
+    if text := sanitize_text(client.call("VM.get_console_log", vm)):
+        sys.stdout.write(text.removesuffix("\n") + "\n")
+    else:
+        terminal.print_note(f"No host has stored serial output of {name}.")
+
+
+def _earlier_output(client: PoolClient, vm: str) -> str:
+    """Return the last lines of a VM's console log, or "" if the pool cannot provide it."""
+    try:
+        text = sanitize_text(client.call("VM.get_console_log", vm))
+    except ApiError:
+        return ""  # The master may be older. The console itself reports any other problem.
+    return "\n".join(text.split("\n")[-REPLAYED_LINES_MAX:])
 
 
 def attach(client: PoolClient, vm: str, name: str, terminal: Terminal) -> None:
     """Connect the terminal to a VM's text console, until it closes or Ctrl-] is pressed.
 
-    The terminal is in raw mode meanwhile. Notes report the connection and its end, and mention
+    A terminal, but not a pipe, first gets the end of the console log. It is then in raw mode.
+    Notes report the connection and its end, and mention
     --vnc if the VM has a graphical console. `name` is the VM's name for messages.
 
     Raises:
         ClientError: The VM is not running or has no text console, or the connection failed.
     """
     consoles = consoles_of(client, vm)
-    with client.open_console_socket(
-        _console_url(client, vm, name, consoles, TEXT_CONSOLE)
-    ) as connection:
+    location = _console_url(client, vm, name, consoles, TEXT_CONSOLE)
+    earlier = _earlier_output(client, vm) if sys.stdout.isatty() else ""
+    with client.open_console_socket(location) as connection:
         terminal.print_note(f"Connected to the text console of {name}. Press Ctrl-] to disconnect.")
         if GRAPHICAL_CONSOLE in consoles:
             terminal.print_note(f"For the graphical console, run: vmpool vm console {name} --vnc")
+        sys.stdout.write(earlier)
+        sys.stdout.flush()
         with _raw_terminal():
             ended_by_guest = _relay_terminal(connection)
     terminal.print_note(
@@ -98,7 +121,10 @@ def _console_url(
         return consoles[protocol]
     state = client.call("VM.get_power_state", vm)
     if state not in {"Running", "Paused"}:
-        raise OperationError(f"{name} is {state}: only a running VM has a console")
+        raise OperationError(
+            f"{name} is {state}: only a running VM has a console. "
+            f"To see its last output, run: vmpool vm console {name} --log"
+        )
     kind = "graphical console" if protocol == GRAPHICAL_CONSOLE else "text console"
     raise OperationError(f"{name} has no {kind} on its host")
 

@@ -199,7 +199,9 @@ def _pop_record(
             given[field.name] = [*members.pop(name)]
         elif name in members:
             given[field.name] = {**given.get(field.name, {}), **members.pop(name)}
-    return vm_record(base=given) if model.name == "VM" else given
+    return (
+        vm_record(base={"actions_after_crash": "destroy", **given}) if model.name == "VM" else given
+    )
 
 
 def _call_and_print(client: PoolClient, terminal: Terminal, call: Call, values: list[Any]) -> None:

@@ -107,7 +107,7 @@ def test_a_resume_runs_only_after_the_log_has_its_domain() -> None:
     example.when_called("VM.resume_on", VM, HOST_2, False, False).then_apply()
     assert told(example) == (
         HOST_2,
-        ResumeDomain(image=IMAGE, own=IncomingVmPermit(vm_uuid=VM_UUID, source="")),
+        ResumeDomain(image=IMAGE, own=IncomingVmPermit(vm_uuid=VM_UUID, source="", vm_ref=VM)),
     )
     assert example.pool.residents_of(HOST_2) == (VM,)
     example.when_done(1, STANDING, number=2).then(
@@ -159,7 +159,7 @@ def test_a_host_that_dies_before_the_log_has_the_domain_leaves_the_image() -> No
     example.when_called("VM.resume", VM, False, False).then_apply()
     assert told(example) == (
         HOST,
-        ResumeDomain(image=IMAGE, own=IncomingVmPermit(vm_uuid=VM_UUID, source="")),
+        ResumeDomain(image=IMAGE, own=IncomingVmPermit(vm_uuid=VM_UUID, source="", vm_ref=VM)),
     )
 
 
