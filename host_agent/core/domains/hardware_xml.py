@@ -26,8 +26,7 @@ _FREE_PORTS: Final = 8
 # The balloon, the guest agent's channel and the like.
 _OTHER_DEVICES: Final = 3
 # The devices of hardware version 2: the random number generator, and a bridge for the watchdog.
-# The watchdog is a conventional PCI device, whose bridge takes another port.
-_CURRENT_DEVICES: Final = 3
+_CURRENT_DEVICES: Final = 2
 SATA: Final = "sata"
 _KIB_PER_MIB: Final = 1024
 
