@@ -79,6 +79,12 @@ build_package() {
     # Provide /opt/vmpool/deploy, as an installation from a clone does.
     (cd "$root$INSTALL_DIRECTORY" && ln -s .venv/lib/python3*/site-packages/deploy deploy)
     install -D --mode=644 LICENSE "$root/usr/share/doc/vmpool/copyright"
+    cat >>"$root/usr/share/doc/vmpool/copyright" <<END
+
+The package also contains virt-firmware as a separate program, in source form. It is licensed under
+the GNU GPL, version 2 (/usr/share/common-licenses/GPL-2). The license of each bundled Python package
+is in its .dist-info directory under $INSTALL_DIRECTORY/.venv/lib.
+END
     gzip --best --no-name <CHANGELOG.md >"$root/usr/share/doc/vmpool/changelog.gz"
     mkdir -p "${keyring%/*}"
     if [[ -n ${VMPOOL_KEYRING:-} ]]; then cat "$VMPOOL_KEYRING"; else "$PYTHON" -m deploy.package.signing key; fi >"$keyring"

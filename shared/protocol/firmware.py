@@ -7,10 +7,12 @@ class UefiConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A domain's UEFI configuration.
 
     `variables` has the format of VM.NVRAM. If it is empty, the firmware's defaults apply.
+    With `updates_certificates`, a boot adds Microsoft's Secure Boot certificates of 2023.
     """
 
     has_secure_boot: bool = False
     variables: str = ""
+    updates_certificates: bool = False
 
 
 class EfiVariablesSeen(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

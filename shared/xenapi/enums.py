@@ -39,6 +39,14 @@ class OnSoftrebootBehavior(StrEnum):
     PRESERVE = "preserve"
 
 
+class SecurebootCertificatesState(StrEnum):
+    """vm_secureboot_certificates_state: whether a VM lacks Microsoft's certificates of 2023."""
+
+    OK = "ok"
+    UPDATE_AVAILABLE = "update_available"
+    UPDATE_ON_BOOT = "update_on_boot"
+
+
 class UefiMode(StrEnum):
     """vm_uefi_mode: `setup` has no Secure Boot keys, and `user` has the standard keys enrolled."""
 

@@ -76,6 +76,12 @@ FIRMWARES: Final = ("", "bios", "uefi")
 SECURE_BOOT: Final = ("", "true", "1", "false", "0", "auto")
 # The key in VM.NVRAM.
 EFI_VARIABLES: Final = "EFI-variables"
+# The key in VM.NVRAM that marks a VM for an update of its Secure Boot certificates.
+UPDATE_CERTIFICATES: Final = "update-certificates-on-boot"
+CERTIFICATE_UPDATE_WARNING: Final = (
+    "After a certificate update, BitLocker may ask for its recovery key, and so may other disk "
+    "encryption that uses the TPM. Suspend BitLocker first, or have the key ready."
+)
 
 # The key in VM.platform that selects the default devices. A VM without it has version 1.
 HARDWARE_VERSION: Final = "hardware-version"

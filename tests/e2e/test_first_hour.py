@@ -16,11 +16,13 @@ from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.fabric_store import DirectoryStore
 from pool_master.core.schema.default_records import disk_record
 from shared.protocol.messages import DomainState
+from shared.xenapi.varstored import encode_variables
 from tests.support import cli
 from tests.support.cli import create_vm, json_output, vmpool, xe_on
 from tests.support.consoles import raw_console
 from tests.support.installer import installer_iso
 from tests.support.pool import RunningPool, refusal, running_pool
+from tests.support.secure_boot import old_variables
 
 pytestmark = pytest.mark.nats
 
@@ -110,6 +112,25 @@ def test_an_installer_is_not_imported_as_a_vm(
 
 def test_an_installer_is_not_downloaded_for_a_new_vm(pool: RunningPool) -> None:
     assert "vm install" in cli.refusal(pool, "vm", "import", "https://example.com/a.ISO.xz?b=c")
+
+
+def test_expired_certificates_are_shown_and_their_update_needs_confirmation(
+    pool: RunningPool, xenapi: Any, xe: Xe
+) -> None:
+    create_vm(pool, "signed", "--secure-boot")
+    (vm,) = xenapi.VM.get_by_name_label("signed")
+    xenapi.VM.set_NVRAM(vm, {"EFI-variables": encode_variables(old_variables())})
+    assert "update-certificates" in vmpool(pool, "vm", "show", "signed").stdout
+    assert "signed" in xe("vm-list secureboot-certificates-state=update_available")
+    assert "BitLocker" in cli.refusal(pool, "vm", "update-certificates", "signed")
+
+    vmpool(pool, "vm", "update-certificates", "signed", "--yes")
+    assert xenapi.VM.get_secureboot_certificates_state(vm) == "update_on_boot"
+    vmpool(pool, "vm", "update-certificates", "signed", "--cancel")
+    assert xenapi.VM.get_secureboot_certificates_state(vm) == "update_available"
+    words = ("vm-update-secureboot-certificates-on-boot", f"uuid={xenapi.VM.get_uuid(vm)}")
+    assert "BitLocker" in vmpool(pool, *words, "mark=true").stderr
+    assert xenapi.VM.get_secureboot_certificates_state(xenapi.VM.clone(vm, "x")) == "update_on_boot"
 
 
 def test_a_vm_is_used_reverted_copied_and_moved(pool: RunningPool, xenapi: Any, xe: Xe) -> None:

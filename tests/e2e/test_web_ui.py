@@ -14,6 +14,7 @@ import XenAPI
 from deploy.package.signing import SigningKey
 from pool_master.core.schema.default_records import disk_record
 from pool_master.shell.server.oidc_login import session_handoff_page
+from shared.xenapi.varstored import encode_variables
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.test_disk_transfers import attach, new_disk
 from tests.e2e.sdk.test_sdk_life_cycle import DEAF
@@ -29,6 +30,7 @@ from tests.support.browser import (
 from tests.support.input_devices import HAS_FOCUS
 from tests.support.jobs import fail_jobs, jobs_of
 from tests.support.pool import RunningPool, running_pool, until
+from tests.support.secure_boot import old_variables
 from tests.support.small_package import small_package
 from vmpool.backup.store.directory import Store
 
@@ -121,6 +123,17 @@ def test_actions_follow_what_is_done_elsewhere(page: Any, xenapi: Any, make_vm: 
     panel.get_by_role("button", name="More").click()
     pause.click()  # waits until it is enabled
     until(lambda: xenapi.VM.get_power_state(vm) == "Paused", what="the VM is paused")
+
+
+def test_a_certificate_update_is_offered_with_a_warning(page: Any, make_vm: MakeVm) -> None:
+    nvram = {"EFI-variables": encode_variables(old_variables())}
+    make_vm("signed", HVM_boot_params={"firmware": "uefi"}, NVRAM=nvram)
+    region(page, "Not running").get_by_role("link", name="signed").click()
+    page.get_by_role("button", name="Update certificates").click()
+    page.get_by_role("dialog").get_by_text("BitLocker").wait_for()
+    page.get_by_role("button", name="Schedule update").click()
+    page.get_by_role("button", name="Cancel update").click()
+    page.get_by_text("Certificates expired").wait_for()
 
 
 def test_going_back_closes_the_open_dialog(page: Any, xenapi: Any, make_vm: MakeVm) -> None:

@@ -57,7 +57,7 @@ def patched_test_driver() -> Iterator[None]:
         )
         # A second connection to the test driver would see a different host.
         patch.setattr(process, "is_shared_connection", lambda _uri: True)
-        patch.setattr(connection, "prepare_host", lambda _uri, xml: xml)
+        patch.setattr(connection, "prepare_host", lambda _uri, xml, **_: xml)
         patch.setattr(devices, "create_internal_bridges", lambda _nics: None)
         patch.setattr(devices, "assert_disk_exists", lambda _source: None)
         patch.setattr(devices, "add_backing_chains", lambda xml: xml)

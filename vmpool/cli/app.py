@@ -86,6 +86,7 @@ SUBCOMMANDS: Final = {
         "failover": "vm.replicas:failover",
         "protect": "commands.ha:protect",
         "set": "vm.settings:set_vm",
+        "update-certificates": "vm.certificates:update_certificates",
         "upgrade-hardware": "vm.hardware:upgrade_hardware",
         "rename": "vm.settings:rename",
         "add-disk": "vm.hotplug:add_disk",

@@ -1,16 +1,17 @@
 """Converts UEFI variables between NVRAM images and `VM.NVRAM`, so that they follow the VM.
 
-`VM.NVRAM` stores the variables in the format of XenServer's varstored, in base64: a header, then
-one record per variable. The image has EDK2's format: a firmware volume whose variable store is a
-log, in which a changed variable is deleted and appended again. Only live variables are exported, in
-sorted order, so that equal variables always give equal text.
+`VM.NVRAM` has the format of XenServer's varstored (shared/xenapi/varstored.py). The image has EDK2's
+format: a firmware volume whose variable store is a log, in which a changed variable is deleted and
+appended again. Only live variables are exported.
 """
 
-import base64
 import struct
-from typing import Final, NamedTuple
+from collections.abc import Mapping
+from typing import Final
 
 from shared.xenapi.errors import InvalidValue
+from shared.xenapi.secure_boot import add_certificates
+from shared.xenapi.varstored import EfiVariable, decode_name, decode_variables, encode_variables
 from shared.xenapi.virtual_hardware import EFI_VARIABLES
 
 # The firmware volume: its signature, and the length of its header, after which the variable store
@@ -32,15 +33,6 @@ _BEING_REPLACED: Final = 0x3E
 _ALIGNMENT: Final = 4
 _ERASED: Final = b"\xff"
 
-# varstored's header: mark, version, number of variables, and their length.
-_SAVED: Final = struct.Struct("<4sIQQ")
-_SAVED_MARK: Final = b"VARS"
-_SAVED_VERSION: Final = 1
-_LENGTH: Final = struct.Struct("<Q")
-# After name and data: GUID, attributes, timestamp, and the digest of a certificate, which EDK2
-# keeps in a variable.
-_SAVED_TAIL: Final = struct.Struct("<16sI16s32x")
-
 _PLATFORM_KEY: Final = "PK"
 # The variables that control Secure Boot: its keys, and whether it is enabled.
 _SECURE_BOOT: Final = (
@@ -51,28 +43,16 @@ _SECURE_BOOT: Final = (
 _BOOT_COUNT: Final = "MTC"
 
 
-class EfiVariable(NamedTuple):
-    """A non-volatile UEFI variable."""
-
-    guid: bytes
-    name: str
-    attributes: int
-    timestamp: bytes
-    data: bytes
-
-
 def export_variables(image: bytes) -> str:
     """Return the live variables of an NVRAM image in the format of `VM.NVRAM`.
 
     The boot counter is left out. The result is "" if the image is invalid or has no other
     variables.
     """
-    variables = [variable for variable in _read_image(image) if variable.name != _BOOT_COUNT]
+    variables = [variable for variable in read_image(image) if variable.name != _BOOT_COUNT]
     if not variables:
         return ""
-    records = b"".join(_pack_for_varstored(variable) for variable in sorted(variables))
-    header = _SAVED.pack(_SAVED_MARK, _SAVED_VERSION, len(variables), len(records))
-    return base64.b64encode(header + records).decode()
+    return encode_variables(variables)
 
 
 def nvram_image(template: bytes, saved: str) -> bytes:
@@ -84,12 +64,29 @@ def nvram_image(template: bytes, saved: str) -> bytes:
     Raises:
         InvalidValue: `saved` is not in varstored's format, or is too large for this firmware.
     """
-    variables = _read_saved(saved)
+    variables = decode_variables(saved)
     if not variables:
         return template
     if all(variable.name != _PLATFORM_KEY for variable in variables):
         variables = [variable for variable in variables if variable.name not in _SECURE_BOOT]
-        variables += [each for each in _read_image(template) if each.name in _SECURE_BOOT]
+        variables += [each for each in read_image(template) if each.name in _SECURE_BOOT]
+    return _with_variables(template, variables)
+
+
+def has_platform_key(saved: str) -> bool:
+    """Return whether a `VM.NVRAM` value has its own Secure Boot keys, or raise InvalidValue."""
+    return any(variable.name == _PLATFORM_KEY for variable in decode_variables(saved))
+
+
+def with_certificates(image: bytes, certificates: Mapping[str, bytes]) -> bytes:
+    """Return an NVRAM image with the missing certificates of 2023, and all else unchanged.
+
+    `certificates` is as for `add_certificates`. InvalidValue is raised if the image is too full.
+    """
+    return _with_variables(image, add_certificates(read_image(image), certificates))
+
+
+def _with_variables(template: bytes, variables: list[EfiVariable]) -> bytes:
     start, end = _store_bounds(template)
     records = b"".join(_pad_to_alignment(_pack_for_image(variable)) for variable in variables)
     if len(records) > end - start:
@@ -113,7 +110,7 @@ def _store_bounds(image: bytes) -> tuple[int, int]:
     return begin + _STORE.size, begin + size
 
 
-def _read_image(image: bytes) -> list[EfiVariable]:
+def read_image(image: bytes) -> list[EfiVariable]:
     """Return the live variables of an NVRAM image, or none if its store is invalid.
 
     Reading stops at the first malformed record.
@@ -130,7 +127,7 @@ def _read_image(image: bytes) -> list[EfiVariable]:
             break
         name = image[begin : begin + name_length]
         data = image[begin + name_length : begin + name_length + length]
-        variable = EfiVariable(guid, _decode_name(name).rstrip("\0"), attributes, timestamp, data)
+        variable = EfiVariable(guid, decode_name(name).rstrip("\0"), attributes, timestamp, data)
         if state == _ADDED:
             found[guid, name] = variable
         elif state == _BEING_REPLACED:
@@ -138,11 +135,6 @@ def _read_image(image: bytes) -> list[EfiVariable]:
         offset = begin + name_length + length
         offset += -offset % _ALIGNMENT
     return list({**replaced, **found}.values())
-
-
-def _decode_name(name: bytes) -> str:
-    # Without Secure Boot, a guest can write arbitrary bytes here, including invalid UTF-16.
-    return name.decode("utf-16-le", "replace")
 
 
 def _pack_for_image(variable: EfiVariable) -> bytes:
@@ -161,43 +153,3 @@ def _pack_for_image(variable: EfiVariable) -> bytes:
 
 def _pad_to_alignment(record: bytes) -> bytes:
     return record + _ERASED * (-len(record) % _ALIGNMENT)
-
-
-def _pack_for_varstored(variable: EfiVariable) -> bytes:
-    name, data = variable.name.encode("utf-16-le"), variable.data
-    tail = _SAVED_TAIL.pack(variable.guid, variable.attributes, variable.timestamp)
-    return _LENGTH.pack(len(name)) + name + _LENGTH.pack(len(data)) + data + tail
-
-
-def _read_saved(saved: str) -> list[EfiVariable]:
-    """Parse the variables in a `VM.NVRAM` value, which may be empty.
-
-    A malformed value raises InvalidValue.
-    """
-    found: list[EfiVariable] = []
-    if not saved:
-        return found
-    try:
-        content = base64.b64decode(saved, validate=True)
-        mark, version, count, _ = _SAVED.unpack_from(content)
-        if (mark, version) != (_SAVED_MARK, _SAVED_VERSION):
-            raise InvalidValue(f"NVRAM:{EFI_VARIABLES}", "not valid UEFI variables")
-        offset = _SAVED.size
-        for _ in range(count):
-            name, offset = _read_field(content, offset)
-            data, offset = _read_field(content, offset)
-            guid, attributes, timestamp = _SAVED_TAIL.unpack_from(content, offset)
-            offset += _SAVED_TAIL.size
-            found.append(EfiVariable(guid, _decode_name(name), attributes, timestamp, data))
-    except (ValueError, struct.error) as error:
-        raise InvalidValue(
-            f"NVRAM:{EFI_VARIABLES}", f"not valid UEFI variables: {error}"
-        ) from error
-    return found
-
-
-def _read_field(content: bytes, offset: int) -> tuple[bytes, int]:
-    """Return the length-prefixed field at `offset`, and the offset after it."""
-    (length,) = _LENGTH.unpack_from(content, offset)
-    begin = offset + _LENGTH.size
-    return content[begin : begin + length], begin + length

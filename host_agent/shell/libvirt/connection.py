@@ -298,7 +298,7 @@ class LibvirtConnection:
         For a boot, the devices get their recorded addresses. A saved guest keeps those in `xml`.
         The domain is undefined again if `create` fails with a libvirt error.
         """
-        xml = prepare_host(self._connections.uri, xml)
+        xml = prepare_host(self._connections.uri, xml, is_resume=not is_boot)
         connection = self._connection
         domain = define_with_addresses(connection, xml) if is_boot else connection.defineXML(xml)
         try:

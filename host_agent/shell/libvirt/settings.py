@@ -200,7 +200,7 @@ def assert_bootable(config: DomainConfig, kernel_directory: str) -> None:
             raise BootloaderFailed(config.vm_uuid, f"{path}: no such file on this host")
 
 
-def prepare_host(uri: str, xml: str) -> str:
+def prepare_host(uri: str, xml: str, *, is_resume: bool = False) -> str:
     """Prepare the host for a domain's start, and return its XML with backing chains and I/O modes.
 
     This creates the domain's internal bridges and NVRAM, and undoes merges of its images that the
@@ -219,7 +219,9 @@ def prepare_host(uri: str, xml: str) -> str:
         config = metadata.config
         roll_back_unrecorded_merges([disk for disk in config.disks if disk.source in sources])
         if config.uefi:
-            write_nvram(uri, domain_name(config.vm_uuid), config.vm_uuid, config.uefi)
+            write_nvram(
+                uri, domain_name(config.vm_uuid), config.vm_uuid, config.uefi, is_resume=is_resume
+            )
         create_internal_bridges(config.nics)
     protect_bridges(xml)
     return with_io_uring(add_backing_chains(xml), suits_io_uring)

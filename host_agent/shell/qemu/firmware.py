@@ -14,9 +14,21 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qs, urlsplit
 
-from host_agent.core.domains.efi_variables import export_variables, nvram_image
+import structlog
+
+from host_agent.core.domains.efi_variables import (
+    export_variables,
+    has_platform_key,
+    nvram_image,
+    read_image,
+    with_certificates,
+)
+from host_agent.shell.qemu.microsoft_certificates import CertificateCache, CertificatesUnavailable
 from shared.protocol.messages import UefiConfig
-from shared.xenapi.errors import VmIncompatibleWithThisHost
+from shared.xenapi.errors import InvalidValue, VmIncompatibleWithThisHost
+from shared.xenapi.secure_boot import missing_certificates
+
+log = structlog.get_logger()
 
 # A file in a later directory overrides a file of the same name in an earlier one.
 DESCRIPTOR_DIRECTORIES: Final = (Path("/usr/share/qemu/firmware"), Path("/etc/qemu/firmware"))
@@ -27,6 +39,7 @@ _NVRAM_DIRECTORIES: Final = {
     "/system": Path("/var/lib/libvirt/qemu/nvram"),
     "/session": Path("~/.config/libvirt/qemu/nvram"),
 }
+_certificates = CertificateCache()
 
 
 def nvram_template(*, has_secure_boot: bool) -> Path | None:
@@ -75,10 +88,14 @@ def firmware_capabilities(uri: str) -> tuple[str, ...]:
     return (*(("uefi",) if has_plain else ()), *(("secure-boot",) if has_secure else ()))
 
 
-def write_nvram(uri: str, name: str, vm_uuid: str, uefi: UefiConfig) -> None:
+def write_nvram(
+    uri: str, name: str, vm_uuid: str, uefi: UefiConfig, *, is_resume: bool = False
+) -> None:
     """Write the VM's UEFI variables to the NVRAM file of the domain `name`, before its start.
 
-    The file is built from the firmware's template, and replaces any existing file.
+    The file is built from the firmware's template, and replaces any existing file. For a boot, the
+    certificates of 2023 are added if the VM has no Secure Boot keys yet, or is marked for an update.
+    A resumed guest keeps the certificates in its memory image.
 
     Raises:
         VmIncompatibleWithThisHost: the host lacks the firmware, or the driver is remote or not
@@ -91,12 +108,28 @@ def write_nvram(uri: str, name: str, vm_uuid: str, uefi: UefiConfig) -> None:
         firmware = "UEFI firmware with Secure Boot" if uefi.has_secure_boot else "UEFI firmware"
         raise VmIncompatibleWithThisHost(vm_uuid, "", f"the host has no {firmware}: install ovmf")
     image = nvram_image(template.read_bytes(), uefi.variables)
+    if not is_resume and (uefi.updates_certificates or not has_platform_key(uefi.variables)):
+        image = _try_certificate_update(image, vm_uuid)
     directory.mkdir(parents=True, exist_ok=True)
     # Create a new file, because the old one may belong to QEMU's user and have a security label.
     path = _nvram_path(directory, name)
     path.unlink(missing_ok=True)
     path.touch(mode=0o600)
     path.write_bytes(image)
+
+
+def _try_certificate_update(image: bytes, vm_uuid: str) -> bytes:
+    """Return the image with the certificates of 2023, or unchanged if they cannot be added.
+
+    A failure is only logged, because it must not prevent the start. The VM stays flagged.
+    """
+    if not missing_certificates(read_image(image)):
+        return image
+    try:
+        return with_certificates(image, _certificates.get())
+    except (CertificatesUnavailable, InvalidValue) as error:
+        log.warning("firmware.certificate_update_failed", vm=vm_uuid, why=str(error))
+        return image
 
 
 def read_nvram(uri: str, name: str) -> str:

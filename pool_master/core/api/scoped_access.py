@@ -54,7 +54,8 @@ _SCOPED_METHODS: Final = {
         set_memory set_memory_limits set_memory_static_max set_memory_static_min set_memory_static_range
         set_memory_dynamic_range set_memory_dynamic_max set_memory_dynamic_min set_memory_dynamic_max_live
         set_memory_dynamic_min_live set_NVRAM add_to_NVRAM remove_from_NVRAM set_uefi_mode set_bios_strings
-        copy_bios_strings set_HVM_boot_policy set_domain_type set_has_vendor_device set_HVM_shadow_multiplier""",
+        copy_bios_strings set_HVM_boot_policy set_domain_type set_has_vendor_device set_HVM_shadow_multiplier
+        update_secureboot_certificates_on_boot""",
     "VDI": """create destroy resize resize_online update clone snapshot copy pool_migrate set_name_label
         set_name_description set_read_only set_sharable set_on_boot enable_cbt disable_cbt
         list_changed_blocks data_destroy""",

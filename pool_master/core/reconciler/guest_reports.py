@@ -13,6 +13,7 @@ from pool_master.core.apply.alerts import INFORMATION_PRIORITY
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.live_events import VmGuestAgentResponded, VmGuestAgentSilent
+from pool_master.core.rules.virtual_hardware import lacks_certificates
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
@@ -29,7 +30,7 @@ from shared.protocol.messages import (
 )
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import HostRef, VifRef
-from shared.xenapi.virtual_hardware import EFI_VARIABLES
+from shared.xenapi.virtual_hardware import EFI_VARIABLES, UPDATE_CERTIFICATES
 
 NAMES_LISTED_MAX: Final = 20
 
@@ -133,11 +134,22 @@ def _storage_stall_alert(vm: Vm, mounts: str, context: Context) -> ev.Event:
 
 
 def _record_efi_variables(vm: Vm, variables: str) -> list[ev.Event]:
-    """Return the event that stores changed UEFI variables for the next start on any host."""
+    """Return the events that store changed UEFI variables for the next start on any host.
+
+    A scheduled certificate update is complete only when the variables contain the certificates.
+    """
     if vm.config.NVRAM.get(EFI_VARIABLES) == variables:
         return []
-    key = EFI_VARIABLES
-    return [ev.MapKeySet(object_class="VM", ref=vm.ref, field="NVRAM", key=key, value=variables)]
+    events: list[ev.Event] = [
+        ev.MapKeySet(
+            object_class="VM", ref=vm.ref, field="NVRAM", key=EFI_VARIABLES, value=variables
+        )
+    ]
+    if UPDATE_CERTIFICATES in vm.config.NVRAM and not lacks_certificates(variables):
+        events.append(
+            ev.MapKeyRemoved(object_class="VM", ref=vm.ref, field="NVRAM", key=UPDATE_CERTIFICATES)
+        )
+    return events
 
 
 def _record_guest_info(pool: Pool, vm: Vm, guest: GuestInfo) -> list[ev.Event]:

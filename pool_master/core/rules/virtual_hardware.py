@@ -11,12 +11,15 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.vm import Vm, VmConfig, platform_has
 from shared.protocol.device_addresses import I440FX
 from shared.protocol.messages import UefiConfig
+from shared.xenapi.enums import SecurebootCertificatesState
 from shared.xenapi.errors import (
     InvalidValue,
     VcpuMaxNotCoresPerSocketMultiple,
     VmIncompatibleWithThisHost,
     XenApiError,
 )
+from shared.xenapi.secure_boot import missing_certificates
+from shared.xenapi.varstored import decode_variables
 from shared.xenapi.virtual_hardware import (
     DEVICE_MODELS,
     DISK_TYPES,
@@ -26,6 +29,7 @@ from shared.xenapi.virtual_hardware import (
     PC,
     Q35,
     SECURE_BOOT,
+    UPDATE_CERTIFICATES,
     VGA_TYPES,
     VIDEORAM_MIB,
 )
@@ -100,7 +104,25 @@ def uefi_config(vm: Vm, host: Host) -> UefiConfig | None:
     return UefiConfig(
         has_secure_boot=platform_has(config, "secureboot") or is_possible,
         variables=config.NVRAM.get(EFI_VARIABLES, ""),
+        updates_certificates=UPDATE_CERTIFICATES in config.NVRAM,
     )
+
+
+def certificates_state(config: VmConfig) -> SecurebootCertificatesState:
+    """Return VM.secureboot_certificates_state, which follows from the VM's NVRAM."""
+    if not has_uefi(config) or not lacks_certificates(config.NVRAM.get(EFI_VARIABLES, "")):
+        return SecurebootCertificatesState.OK
+    if UPDATE_CERTIFICATES in config.NVRAM:
+        return SecurebootCertificatesState.UPDATE_ON_BOOT
+    return SecurebootCertificatesState.UPDATE_AVAILABLE
+
+
+def lacks_certificates(variables: str) -> bool:
+    """Return whether an update would add certificates to these variables; False if invalid."""
+    try:
+        return bool(missing_certificates(decode_variables(variables)))
+    except InvalidValue:
+        return False
 
 
 def nic_model(config: VmConfig) -> str:

@@ -10,20 +10,34 @@ from typing import Any, Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.virtual_hardware import certificates_state
 from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
 from pool_master.core.schema.datamodel import command
 from pool_master.core.schema.marshal import assert_storable
 from pool_master.core.state.host import Host
 from pool_master.core.state.vm import Vm
-from shared.xenapi.enums import DomainType, PowerState, Role, UefiMode, VmOperation
+from shared.xenapi.enums import (
+    DomainType,
+    PowerState,
+    Role,
+    SecurebootCertificatesState,
+    UefiMode,
+    VmOperation,
+)
 from shared.xenapi.errors import (
     InvalidValue,
     MapDuplicateKey,
+    OperationNotAllowed,
     ValueNotSupported,
     VmBadPowerState,
     VmBiosStringsAlreadySet,
 )
-from shared.xenapi.virtual_hardware import BIOS_STRINGS, EFI_VARIABLES, GENERIC_BIOS_STRINGS
+from shared.xenapi.virtual_hardware import (
+    BIOS_STRINGS,
+    EFI_VARIABLES,
+    GENERIC_BIOS_STRINGS,
+    UPDATE_CERTIFICATES,
+)
 
 NVRAM: Final = "NVRAM"
 # The maximum length of a BIOS string. Firmware supports only ASCII.
@@ -85,6 +99,26 @@ def set_uefi_mode(self: Vm, mode: UefiMode) -> list[ev.Event]:
             "without Secure Boot",
         )
     return remove_from_NVRAM(self, EFI_VARIABLES)
+
+
+@call(command, role=Role.VM_ADMIN)
+def update_secureboot_certificates_on_boot(self: Vm, mark: bool) -> list[ev.Event]:
+    """Schedule or cancel the update of the VM's Secure Boot certificates at its next start.
+
+    The VM can be in any power state. If secureboot_certificates_state is `ok`, the call fails with
+    OPERATION_NOT_ALLOWED. After the update, BitLocker may ask for its recovery key.
+    """
+    if certificates_state(self.config) is SecurebootCertificatesState.OK:
+        raise OperationNotAllowed(
+            f"no Secure Boot certificate update is available for {self.config.name_label}: the VM "
+            "has the current certificates, a custom platform key, or no Secure Boot keys"
+        )
+    key = UPDATE_CERTIFICATES
+    if mark == (key in self.config.NVRAM):
+        return []
+    if mark:
+        return [ev.MapKeySet(object_class="VM", ref=self.ref, field=NVRAM, key=key, value="true")]
+    return [ev.MapKeyRemoved(object_class="VM", ref=self.ref, field=NVRAM, key=key)]
 
 
 @call(command, role=Role.VM_ADMIN)

@@ -87,7 +87,7 @@ async def booted(
     except GuestUnavailable as error:
         pytest.skip(str(error))
     boot = {"kernel": str(kernel), "kernel_args": f"{FAST_TICKS} {arguments}"}
-    async with _running(boot | changes, has_vnc=has_vnc) as guest:
+    async with running_guest(boot | changes, has_vnc=has_vnc) as guest:
         yield guest
 
 
@@ -107,12 +107,12 @@ async def booted_linux(
         "memory_static_max": 256 * MIB,
         "memory_target": 256 * MIB,
     }
-    async with _running(boot | changes, has_vnc=False, first=first) as guest:
+    async with running_guest(boot | changes, has_vnc=False, first=first) as guest:
         yield guest
 
 
 @contextlib.asynccontextmanager
-async def _running(
+async def running_guest(
     changes: dict[str, Any], *, has_vnc: bool, first: str = _TICKS
 ) -> AsyncIterator[Guest]:
     if os.geteuid() != 0 or shutil.which("qemu-system-x86_64") is None:

@@ -2,18 +2,30 @@
 
 import os
 import shutil
+import struct
+import subprocess
 from pathlib import Path
 from typing import Final
 
 import pytest
 
+from deploy.lab.hosts import default_cache
 from host_agent.core.domains.efi_variables import export_variables, nvram_image
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.qemu.firmware import nvram_template
-from shared.protocol.messages import AttachDisk, AttachNic, ChangeMedium, NicConfig, UefiConfig
-from tests.contract.guests.booting import booted_linux
+from shared.protocol.messages import (
+    AttachDisk,
+    AttachNic,
+    ChangeMedium,
+    NicConfig,
+    UefiConfig,
+)
+from shared.protocol.storage import DiskConfig
+from tests.contract.guests.booting import booted_linux, running_guest
 from tests.contract.guests.test_disk_hotplug import DRIVE, a_cd, a_disk
 from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
+from tests.support.linux.image import LinuxUnavailable
+from tests.support.linux.packages import unpacked_package
 from tests.unit.host_agent.core.domains.test_efi_variables import nvram, variable
 
 pytestmark = [
@@ -88,3 +100,45 @@ async def test_a_guest_knows_whether_it_was_started_by_secure_boot() -> None:
     uefi = UefiConfig(has_secure_boot=True, variables=switched_off)
     async with booted_linux(uefi=uefi, arguments="loglevel=7") as guest:
         await guest.says(r"secureboot: Secure boot disabled")
+
+
+def disk_with_shim_of_2023(directory: Path) -> DiskConfig:
+    """Return a boot disk with Debian's shim, from which the signature of 2011 has been removed."""
+    try:
+        root = unpacked_package("shim-signed", default_cache())
+    except LinuxUnavailable as error:
+        pytest.skip(str(error))
+    shim = (root / "usr/lib/shim/shimx64.efi.signed").read_bytes()
+    # The PE header points to the table of signatures, which is at the end of the file.
+    entry = struct.unpack_from("<I", shim, 0x3C)[0] + 168
+    start = offset = struct.unpack_from("<I", shim, entry)[0]
+    kept = b""
+    while offset < len(shim):
+        signature = shim[offset:][: (struct.unpack_from("<I", shim, offset)[0] + 7) & ~7]
+        kept += signature if b"Microsoft UEFI CA 2023" in signature else b""
+        offset += len(signature)
+    assert kept, "this shim has no signature of 2023"
+    loader = directory / "esp/EFI/BOOT/BOOTX64.EFI"
+    loader.parent.mkdir(parents=True)
+    loader.write_bytes(
+        shim[: entry + 4] + struct.pack("<I", len(kept)) + shim[entry + 8 : start] + kept
+    )
+    image = directory / "esp.raw"
+    argv = ["qemu-img", "convert", f"fat:{directory / 'esp'}", str(image)]
+    subprocess.run(argv, check=True, capture_output=True)
+    return DiskConfig(device="vda", source=str(image))
+
+
+@pytest.mark.nightly
+async def test_a_boot_loader_of_2023_starts_only_with_the_new_certificates(tmp_path: Path) -> None:
+    old, started, refused = export_variables(template()), "grubx64.efi", "Access Denied"
+    disks = (disk_with_shim_of_2023(tmp_path),)
+    for uefi, expected in (
+        (UefiConfig(has_secure_boot=True, variables=old), refused),
+        (UefiConfig(has_secure_boot=True, variables=old, updates_certificates=True), started),
+        (SECURE, started),
+    ):
+        memory = {"memory_static_max": 256 << 20, "memory_target": 256 << 20}
+        changes = {"uefi": uefi, "disks": disks, "kernel": "", **memory}
+        async with running_guest(changes, has_vnc=False, first=f"{started}|{refused}") as guest:
+            assert expected in guest.text

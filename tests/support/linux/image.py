@@ -156,7 +156,9 @@ def unpack(packages: Sequence[str], work: Path, target: Path) -> None:
 
 
 def _initramfs(unpacked: Path) -> list[CpioEntry]:
-    found = {name: read_module(unpacked, name) for name in (*_MODULES, *_PANIC_MODULES, *_CD_MODULES)}
+    found = {
+        name: read_module(unpacked, name) for name in (*_MODULES, *_PANIC_MODULES, *_CD_MODULES)
+    }
     modules = {name: content for name, content in found.items() if content is not None}
     return [
         *(directory(path) for path in ("bin", "cd", "dev", "modules", "proc", "sys")),

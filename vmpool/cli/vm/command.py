@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
 from rich.text import Text
@@ -47,6 +47,10 @@ app = typer.Typer(no_args_is_help=True, help="Manage VMs.")
 ForceFlag = Annotated[
     bool, typer.Option("--force", help="Do not ask the guest to shut down first.")
 ]
+_CERTIFICATES: Final = {
+    "update_available": "expired Secure Boot certificates: run `vmpool vm update-certificates`",
+    "update_on_boot": "the Secure Boot certificates will be updated at the next start",
+}
 
 
 @app.command("list")
@@ -209,6 +213,7 @@ def _detail_rows(
         ("memory", format_size(row.memory)),
         ("boot", boot),
         ("firmware", record["HVM_boot_params"].get("firmware", "bios").upper()),
+        ("certificates", _CERTIFICATES.get(record.get("secureboot_certificates_state", ""), "")),
         ("ramdisk", record["PV_ramdisk"]),
         ("arguments", record["PV_args"]),
         ("consoles", "  ".join(consoles)),

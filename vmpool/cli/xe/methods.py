@@ -16,6 +16,7 @@ from pool_master.core.schema.datamodel import (
     MethodKind,
     Parameter,
 )
+from shared.xenapi.virtual_hardware import CERTIFICATE_UPDATE_WARNING
 from vmpool.cli.xe.arguments import Arguments
 from vmpool.cli.xe.object_params import params_of
 from vmpool.cli.xe.params import print_record
@@ -73,6 +74,8 @@ def run_method(
     method = f"{xe_class.model.name}.{api_method.name}"
     arguments = arguments.renamed(KEYS.get(method, {})).without(*IGNORED.get(method, ()))
     arguments = arguments.with_defaults(DEFAULTS.get(method, {}))
+    if method == "VM.update_secureboot_certificates_on_boot":
+        terminal.print_note(CERTIFICATE_UPDATE_WARNING, "yellow")
     names = {}
     if creates_object(api_method):
         given = arguments.values

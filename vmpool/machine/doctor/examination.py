@@ -54,7 +54,11 @@ from vmpool.machine.doctor.local_master import (
 )
 from vmpool.machine.doctor.passwords import check_passwords
 from vmpool.machine.doctor.pool_state import check_pool
-from vmpool.machine.doctor.qemu import check_guest_confinement, check_qemu_access
+from vmpool.machine.doctor.qemu import (
+    check_guest_confinement,
+    check_qemu_access,
+    check_secure_boot_certificates,
+)
 from vmpool.machine.joining.api_redirect import API_PORT
 from vmpool.machine.joining.client import is_removed
 from vmpool.machine.system.services import NATS
@@ -129,6 +133,7 @@ def _host_checks(host: AgentConfig, directory: Path) -> list[Callable[[], Iterab
         lambda: check_consoles(host.hypervisor_uri),
         lambda: check_frame_filter(host),
         lambda: check_required_tools(host.hypervisor_uri),
+        lambda: check_secure_boot_certificates(host.hypervisor_uri),
         lambda: check_guest_confinement(host.hypervisor_uri),
         lambda: _check_storage(host, directory / "plan.json"),
         lambda: check_qemu_access(

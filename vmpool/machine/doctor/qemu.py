@@ -1,4 +1,4 @@
-"""`vmpool doctor`: checks QEMU's access to directories, and its mandatory access control."""
+"""`vmpool doctor`: checks QEMU's access to directories, its confinement and its certificates."""
 
 import os
 import pwd
@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from host_agent.shell.qemu.microsoft_certificates import CertificatesUnavailable, fetch_certificates
 from shared.process.programs import program_output
 from vmpool.machine.doctor.findings import Finding
 
@@ -103,6 +104,20 @@ def assess_confinement(
         )
     else:
         yield Finding("ok", f"guests are confined by {model[1]}")
+
+
+def check_secure_boot_certificates(uri: str) -> Iterator[Finding]:
+    """Report if a QEMU host cannot give its guests the Secure Boot certificates of 2023."""
+    if not uri.startswith("qemu"):
+        return
+    try:
+        fetch_certificates()
+    except CertificatesUnavailable as error:
+        yield Finding(
+            "wrong",
+            f"VMs on this host do not get the Secure Boot certificates of 2023: {error}",
+            "run `apt-get reinstall vmpool`, or `make setup` in a clone, to install virt-firmware",
+        )
 
 
 def _guest_labels() -> dict[str, str]:

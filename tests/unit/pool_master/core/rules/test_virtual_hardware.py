@@ -2,6 +2,8 @@
 variables follow the VM.
 """
 
+import base64
+import struct
 from typing import Any, Final
 
 import pytest
@@ -11,7 +13,7 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.rules.placement import choose_host, fitting_hosts
 from pool_master.core.rules.vifs import nics_on
-from pool_master.core.rules.virtual_hardware import hardware_value_error
+from pool_master.core.rules.virtual_hardware import hardware_value_error, uefi_config
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.vm.boot import domain_config
 from pool_master.core.vm.templates import TEMPLATES
@@ -19,6 +21,8 @@ from shared.protocol.messages import EfiVariablesSeen, StartDomain, UefiConfig
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import NetworkRef, VifRef, VmRef, derive_ref
+from shared.xenapi.secure_boot import add_certificates
+from shared.xenapi.varstored import encode_variables
 from tests.support.facts import (
     HOST,
     HOST_2,
@@ -31,6 +35,7 @@ from tests.support.facts import (
     running,
     vm_created,
 )
+from tests.support.secure_boot import certificates, old_variables
 from tests.support.spec import Example, given
 
 UEFI: Final = {"firmware": "uefi"}
@@ -198,3 +203,52 @@ def test_all_network_interfaces_have_the_model_that_the_vm_chooses(
     vif = nev.VifCreated(vif=VifRef("OpaqueRef:vif"), uuid="v", config=config)
     example = given(*a_pool(1), vm_created(platform={"nic_type": nic_type}), made, vif)
     assert [nic.model for nic in nics_on(example.pool, example.vm(), HOST)] == [model]
+
+
+# --- Secure Boot certificates
+
+MARK: Final = "VM.update_secureboot_certificates_on_boot"
+
+
+def certificate_state(example: Example) -> str:
+    return str(example.answer("VM.get_secureboot_certificates_state", VM))
+
+
+def test_a_certificate_update_stays_scheduled_until_a_host_reports_the_certificates() -> None:
+    example, old = a_guest_with_uefi(), old_variables()
+    example.when_host_reports(variables(encode_variables(old))).then_apply()
+    assert certificate_state(example) == "update_available"
+    for mark, state in (
+        (True, "update_on_boot"),
+        (False, "update_available"),
+        (True, "update_on_boot"),
+    ):
+        example.when_called(MARK, VM, mark).then_apply()
+        example.when_called(MARK, VM, mark).then()
+        assert certificate_state(example) == state
+        uefi = uefi_config(example.vm(), example.pool.hosts[HOST])
+        assert uefi is not None
+        assert uefi.updates_certificates == mark
+
+    example.when_host_reports(variables(encode_variables(old[1:]))).then_apply()
+    assert certificate_state(example) == "update_on_boot"
+
+    new = encode_variables(add_certificates(old, certificates()))
+    example.when_host_reports(variables(new)).then_apply()
+    assert certificate_state(example) == "ok"
+    assert {"other": "kept", "EFI-variables": new} == example.vm().config.NVRAM
+
+
+def test_a_vm_with_a_custom_key_or_invalid_variables_is_not_flagged() -> None:
+    own = encode_variables(old_variables(platform_key=b"Example Corporation"))
+    overflow = base64.b64encode(struct.pack("<4sIQQQ", b"VARS", 1, 1, 8, 2**64 - 1)).decode()
+    for value in (own, overflow, "", "é"):
+        example = given(
+            *a_pool(1), vm_created(HVM_boot_params=UEFI, NVRAM={"EFI-variables": value})
+        )
+        assert certificate_state(example) == "ok"
+        example.when_called(MARK, VM, True).then_refused(
+            "OPERATION_NOT_ALLOWED",
+            f"no Secure Boot certificate update is available for {example.vm().config.name_label}: "
+            "the VM has the current certificates, a custom platform key, or no Secure Boot keys",
+        )

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-SQNQLBQK.js";import"./chunk-T7KNX65E.js";import"./chunk-ZQMHTC7F.js";import"./chunk-AEZRKCWW.js";import"./chunk-5UBGWLW7.js";import"./chunk-E563ELLQ.js";import"./chunk-XYSDOP2D.js";import"./chunk-TKKP7QQ4.js";import"./chunk-MWEVAUAV.js";export{a as CreateVm,c as images,b as isos};
