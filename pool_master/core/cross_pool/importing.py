@@ -19,7 +19,6 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.vm_group_events import VmGrouped
 from pool_master.core.networks.networks import create as create_network
 from pool_master.core.networks.networks import created_network
-from pool_master.core.reconciler.hardware_identity import record_existing_vm
 from pool_master.core.rules.adjustments import (
     adjust_record,
     adjust_vm,
@@ -63,6 +62,7 @@ from pool_master.core.vm.creation import (
     memory_lost_alert,
     new_vm,
 )
+from pool_master.core.vm.hardware_identity import record_existing_vm
 from pool_master.core.vm.snapshot_schedules import set_snapshot_schedule
 from shared.protocol.names import is_uuid
 from shared.xenapi.enums import ImportMode, PowerState, Role

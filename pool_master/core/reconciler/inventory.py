@@ -27,7 +27,6 @@ from pool_master.core.log.live_events import VmWatchdogExpired
 from pool_master.core.networks.networks import decide_bridges
 from pool_master.core.networks.uplinks import decide_uplinks
 from pool_master.core.reconciler.guest_reports import decide_agent_silence
-from pool_master.core.reconciler.hardware_identity import record_existing_vms, record_observed
 from pool_master.core.reconciler.storage.configured import (
     decide_configured_storage,
     decide_isos,
@@ -44,6 +43,7 @@ from pool_master.core.state.pool import Pool, stale_key
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.suspend_images import delete_unused_memory_images
+from pool_master.core.vm.hardware_identity import record_existing_vms, record_observed
 from shared.protocol.codec import datetime_to_us
 from shared.protocol.fields import matching_fields, struct_from
 from shared.protocol.messages import (

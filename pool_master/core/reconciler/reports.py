@@ -18,7 +18,6 @@ from pool_master.core.hosts.maintenance import decide_system_shutdown
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.reconciler.guest_reports import decide_guest_report, decide_thaw_alert
-from pool_master.core.reconciler.hardware_identity import record_after_command
 from pool_master.core.reconciler.inventory import (
     decide_host_report,
     reconcile_change,
@@ -36,6 +35,7 @@ from pool_master.core.rules.internal_errors import (
 from pool_master.core.rules.rtc import decide_rtc_offset
 from pool_master.core.state.pool import HostOperationRecord, Pool, StaleDomain, stale_key
 from pool_master.core.state.task import Operation
+from pool_master.core.vm.hardware_identity import record_after_command
 from pool_master.core.vm.migration_steps import decide_space_exhausted
 from pool_master.core.vm.waiting import release_waiting
 from shared.protocol import messages as msg

@@ -39,10 +39,10 @@ from pool_master.core.leases.grace_period import configured_grace_s, longest_gra
 from pool_master.core.leases.lease import LeaseTable, LeaseTimes
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
-from pool_master.core.reconciler.hardware_identity import record_existing_vms
 from pool_master.core.rules.memory_update import unreserved_memory_alerts
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import TlsCertificate
+from pool_master.core.vm.hardware_identity import record_existing_vms
 from pool_master.core.vm.templates import create_default_templates
 from pool_master.shell.api.caller import LeaderServices
 from pool_master.shell.api.dispatch import Api

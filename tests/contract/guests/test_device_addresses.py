@@ -17,9 +17,9 @@ from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.networks.bridges import can_create_bridges
 from pool_master.core.log.events import HostCameAlive
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.reconciler.hardware_identity import record_existing_vms
 from pool_master.core.rules.addresses import first_version_addresses, recorded_addresses
 from pool_master.core.state.network import Vif
+from pool_master.core.vm.hardware_identity import record_existing_vms
 from shared.protocol.messages import AttachDisk, AttachNic, NicConfig
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.enums import VbdType

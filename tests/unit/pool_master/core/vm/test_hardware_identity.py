@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from host_agent.core.domains.capabilities import read_machine_types
 from pool_master.core.log import events as ev
-from pool_master.core.reconciler import hardware_identity
-from pool_master.core.reconciler.hardware_identity import record_existing_vms
 from pool_master.core.rules.compatibility import compatibility_error
 from pool_master.core.rules.placement import choose_host
 from pool_master.core.state.alert import AlertRaised
+from pool_master.core.vm import hardware_identity
+from pool_master.core.vm.hardware_identity import record_existing_vms
 from shared.xenapi.refs import VmRef, derive, derive_ref
 from tests.support.facts import (
     HOST,
