@@ -13,7 +13,8 @@ from host_agent.core.domains.disk_io import with_io_uring
 from host_agent.core.domains.hyperv import read_offered_enlightenments, read_used_enlightenments
 from host_agent.core.domains.moved_xml import xml_for_migration, xml_for_resume
 from host_agent.core.domains.xml import DomainEmulation, domain_xml, nic_xml
-from host_agent.core.incoming_migration.definitions import validate_definition
+from host_agent.core.incoming_migration.calls import Procedure, read_call
+from host_agent.core.incoming_migration.definitions import validate_definition, with_local_io_modes
 from host_agent.shell.qemu import io_uring, processes
 from pool_master.core.vm.templates import create_default_templates
 from shared.protocol.found_domains import HARDWARE
@@ -25,6 +26,10 @@ from tests.golden.domains import SAMPLES
 from tests.support.facts import POOL
 from tests.support.spec import given
 from tests.unit.host_agent.core.domains.test_domain_xml import KVM, TCG, VM, config, tree
+from tests.unit.host_agent.core.incoming_migration.test_migration_proxy import (
+    DRIVER,
+    migration_call,
+)
 
 CURRENT: Final = {HARDWARE_VERSION: "2"}
 WINDOWS: Final = {**CURRENT, "viridian": "true"}
@@ -166,6 +171,20 @@ def test_the_migration_proxy_accepts_the_devices() -> None:
     validate_definition(
         xml, IncomingVmPermit(vm_uuid=VM, source="", files=files, networks=("br0",)), ""
     )
+
+
+@pytest.mark.parametrize(("is_suitable", "mode"), [(True, "io_uring"), (False, None)])
+def test_the_destination_of_a_migration_selects_the_io_mode(
+    mode: str | None, *, is_suitable: bool
+) -> None:
+    xml = domain_xml(config(platform=CURRENT, disks=DISKS[:1]), KVM)
+    sent = with_io_uring(xml, lambda _file: not is_suitable)
+    data = migration_call(Procedure.PREPARE, {"destination_xml": sent})
+
+    data = with_local_io_modes(data, read_call(data, DRIVER), lambda _file: is_suitable)
+
+    received = dict(read_call(data, DRIVER).texts)["destination_xml"]
+    assert values(received, "devices/disk/driver", "io") == [mode]
 
 
 @pytest.mark.libvirt
