@@ -24,11 +24,11 @@ from shared.protocol.storage import DiskConfig
 from shared.xenapi.virtual_hardware import HARDWARE_VERSION
 from tests.golden.domains import SAMPLES
 from tests.support.facts import POOL
+from tests.support.lab.libvirt_calls import migration_call
 from tests.support.spec import given
 from tests.unit.host_agent.core.domains.test_domain_xml import KVM, TCG, VM, config, tree
 from tests.unit.host_agent.core.incoming_migration.test_migration_proxy import (
     DRIVER,
-    migration_call,
 )
 
 CURRENT: Final = {HARDWARE_VERSION: "2"}
