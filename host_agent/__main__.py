@@ -305,9 +305,8 @@ async def _serve_requests(
     certificate, diagnostics = HostCertificate(config), Diagnostics()
     is_installed = Path(config.data_dir) == INSTALLED_DATA_DIR
     machine_requests = MachineRequests(agent.stop, RSYSLOG_RULES if is_installed else None)
-    archive_file = Path(config.data_dir) / "measurements.sqlite"
     with (
-        contextlib.closing(MetricsArchive(archive_file)) as archive,
+        _open_collector(config, backends, agent) as collector,
         contextlib.closing(consoles),
         nbd_exports(
             backends.storage,
@@ -317,7 +316,6 @@ async def _serve_requests(
             accepts_plain=not tls.certificate,
         ) as exports,
     ):
-        collector = MetricsCollector(backends.meter, archive, agent.report_free_memory)
         async with (
             streaming,
             serving_requests(
@@ -333,6 +331,18 @@ async def _serve_requests(
             ),
         ):
             yield [collector.run, logs.trim_periodically]
+
+
+@contextlib.contextmanager
+def _open_collector(
+    config: AgentConfig, backends: Backends, agent: Agent
+) -> Iterator[MetricsCollector]:
+    """Yield the metrics collector, whose archive is open during the block."""
+    path = Path(config.data_dir) / "measurements.sqlite"
+    with contextlib.closing(MetricsArchive(path)) as archive:
+        yield MetricsCollector(
+            backends.meter, archive, agent.report_free_memory, filesystems=agent.filesystems.current
+        )
 
 
 def _incoming_migration_loops(config: AgentConfig, agent: Agent, logs: ConsoleLogs) -> list[Loop]:

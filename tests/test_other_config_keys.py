@@ -22,6 +22,8 @@ USER_KEYS: Final = {
     "ready-wait-s": "affects only VMs that a pool-operator has made depend on this one",
     "backup-expect": "decides only this VM's boot check, and is matched in linear time",
     "maintenance-window": "on a VM, silences only the alerts about that VM",
+    "filesystem-full-percent": "on a VM, affects only the rate-limited alerts about that VM",
+    "shared-addresses": "on a VM, suppresses only the alerts about that VM",
     "mac_seed": "generates MAC addresses, which the user may also choose",
     "disks": "is read by VM.provision, with the caller's rights",
     "postinstall": "names a program that root has installed for this purpose",

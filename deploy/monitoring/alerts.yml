@@ -38,6 +38,20 @@ groups:
         annotations:
           summary: The CPU usage of host {{ $labels.host }} has been above 95% for 30 minutes
           description: "Run `vmpool top` to find the VMs with the highest CPU usage."
+      - alert: VmpoolGuestFilesystemFull
+        expr: vmpool_vm_filesystem_used_bytes / vmpool_vm_filesystem_size_bytes >= 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The file system {{ $labels.mountpoint }} of VM {{ $labels.vm }} is {{ $value | humanizePercentage }} full
+          description: Delete files in the guest, or enlarge its disk and the file system.
+      - alert: VmpoolGuestMemoryLow
+        expr: vmpool_vm_memory_used_bytes / (vmpool_vm_memory_used_bytes + vmpool_vm_memory_free_bytes) > 0.95
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The guest of VM {{ $labels.vm }} uses {{ $value | humanizePercentage }} of its memory
+          description: The page cache is not counted. Give the VM more memory, or reduce its load.
       - alert: VmpoolCopyLate
         expr: vmpool_vm_copy_late > 0
         for: 5m

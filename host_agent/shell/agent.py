@@ -44,6 +44,7 @@ from host_agent.shell.ports.storage import Storage
 from host_agent.shell.ports.watchdog import Watchdog
 from host_agent.shell.power import Power
 from host_agent.shell.reports.configured_storage import StorageLister
+from host_agent.shell.reports.filesystem_usage import FilesystemUsage
 from host_agent.shell.reports.guest_watch import GuestWatch
 from host_agent.shell.reports.inventory import ReportedVms, take_inventory
 from host_agent.shell.reports.reporter import Reporter
@@ -152,6 +153,7 @@ class Agent:
         )
         self._unreported_errors, self._error_queued = list[CommandFailed](), Notifier()
         self._reporter = self._create_reporter(wall_clock)
+        self.filesystems = FilesystemUsage(hypervisor, period_s=config.guest_period_s)
         self._guests, self._rtc_watch = self._create_guest_watch(), self._create_rtc_watch()
         self._storage_watch = StorageWatch(
             guest_files.mounts if guest_files else dict, self._reporter.report
@@ -452,7 +454,11 @@ class Agent:
     def _create_guest_watch(self) -> GuestWatch:
         period_s = self._config.guest_period_s
         return GuestWatch(
-            self._hypervisor, self._reporter.report, self.internal_errors, period_s=period_s
+            self._hypervisor,
+            self._reporter.report,
+            self.internal_errors,
+            period_s=period_s,
+            filesystems=self.filesystems,
         )
 
     async def _report_changes(self) -> None:

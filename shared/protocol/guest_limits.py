@@ -56,6 +56,10 @@ AGENT_REPORTS: Final = RateLimit(burst=10, interval_s=600.0)
 LOAD_REPORTS: Final = RateLimit(burst=30, interval_s=300.0)
 VARIABLE_REPORTS: Final = RateLimit(burst=16, interval_s=3_600.0)
 RTC_REPORTS: Final = RateLimit(burst=10, interval_s=3_600.0)
+# Lists of file systems with a new mount point. Each mount point is a time series in Prometheus.
+NEW_MOUNT_POINTS: Final = RateLimit(burst=10, interval_s=600.0)
+# Alerts about full file systems, and separately those about duplicate addresses.
+GUEST_ALERTS: Final = RateLimit(burst=10, interval_s=4 * 3_600.0)
 # Resets within the domain, which leave the VM running.
 REBOOT_REPORTS: Final = RateLimit(burst=10, interval_s=600.0)
 # Automatic restarts after the guest has crashed or has ended its domain.
@@ -79,14 +83,15 @@ def sanitize(info: GuestInfo) -> GuestInfo:
     interfaces = islice(info.addresses.items(), INTERFACES_MAX)
     return GuestInfo(
         is_live=info.is_live,
-        agent_version=_printable(info.agent_version),
-        system={_printable(key): _printable(value) for key, value in system},
-        hostname=_printable(info.hostname),
-        addresses={_printable(mac): _valid_addresses(found) for mac, found in interfaces},
+        agent_version=printable(info.agent_version),
+        system={printable(key): printable(value) for key, value in system},
+        hostname=printable(info.hostname),
+        addresses={printable(mac): _valid_addresses(found) for mac, found in interfaces},
     )
 
 
-def _printable(text: str) -> str:
+def printable(text: str) -> str:
+    """Return a guest's text, truncated and without control or unencodable characters."""
     return _UNENCODABLE.sub(REPLACEMENT, sanitize_line(text[:TEXT_LENGTH_MAX]))
 
 

@@ -31,7 +31,8 @@ class ReadMetrics(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="Re
         after_s: Only rows after this Unix time are returned.
         vm_uuids: The guests to include, or None for all.
         has_host: Include the host's own metrics.
-        is_latest: Return only the last sample.
+        is_latest: Return only the last sample, with the current usage of each file system.
+        only_filesystems: With `is_latest`, omit all other metrics. Older agents ignore this.
     """
 
     step_s: int = SAMPLE_INTERVAL_S
@@ -40,6 +41,7 @@ class ReadMetrics(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="Re
     vm_uuids: tuple[str, ...] | None = None
     has_host: bool = True
     is_latest: bool = False
+    only_filesystems: bool = False
 
 
 class ProbePort(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="LookForPort"):

@@ -8,6 +8,7 @@ also has use its names. The keys for replication to other pools are defined sepa
 shared/xenapi/vm_keys.py.
 """
 
+from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final
 
 from shared.protocol.names import is_guest_address, is_mail_address, is_server, is_uuid
@@ -34,6 +35,7 @@ from shared.protocol.setting_values import (
 from shared.xenapi.vm_keys import BACKUP_CHECK, BACKUP_RESTORE, REPLICATES, STANDS_FOR
 
 NEEDS_MAX: Final = 16
+SHARED_ADDRESSES_MAX: Final = 32
 PARALLEL_DISKS_MAX: Final = 255
 # Each concurrent job is a process on the leader's machine.
 PARALLEL_COPIES_MAX: Final = 16
@@ -48,6 +50,13 @@ def _parse_mail_addresses(text: str) -> tuple[str, ...]:
     if not all(map(is_mail_address, found)):
         raise ValueError(text)
     return found
+
+
+def _parse_subnets(text: str) -> tuple[IPv4Network | IPv6Network, ...]:
+    found = _split_list(text)
+    if len(found) > SHARED_ADDRESSES_MAX:
+        raise ValueError(text)
+    return tuple(ip_network(each, strict=False) for each in found)
 
 
 def _parse_port(text: str) -> int:
@@ -265,6 +274,23 @@ MAINTENANCE: Final = Setting(
     doc="the period in which alerts about the object are recorded but not sent; set by "
     "`vmpool alert silence`",
 )
+FILESYSTEM_FULL: Final = Setting(
+    key="filesystem-full-percent",
+    classes=("pool", "VM"),
+    values=integer_within(Range(0, 100)),
+    default=90,
+    doc="the usage at which a guest's file system raises an alert; 0 disables the alert, and a "
+    "VM's value overrides the pool's",
+)
+SHARED_ADDRESSES: Final = Setting(
+    key="shared-addresses",
+    classes=("VM", "network"),
+    values=ValueType(
+        f"up to {SHARED_ADDRESSES_MAX} comma-separated IP addresses or subnets", _parse_subnets
+    ),
+    default=(),
+    doc="the addresses that several VMs use on purpose, as with VRRP, and that raise no alert",
+)
 RECIPIENTS: Final = Setting(
     key="mail-destination",
     values=ValueType("comma-separated mail addresses", _parse_mail_addresses),
@@ -379,6 +405,7 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     SITE_REPLICA_RETENTION,
     SITE_HANDOVER,
     MAINTENANCE,
+    FILESYSTEM_FULL,
     RECIPIENTS,
     MAIL_SERVER,
     MAIL_MIN_PRIORITY,
@@ -395,6 +422,7 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     READY_ADDRESS,
     READY_WAIT,
     BACKUP_EXPECT,
+    SHARED_ADDRESSES,
     COUNTERPART,
     ALERT_SECRETS,
     BACKUPS_WITH_SECRETS,

@@ -48,6 +48,7 @@ from tests.golden.sources import calls_of, product_modules, product_subclasses, 
 from vmpool.cli.commands.adoption import Candidate
 from vmpool.cli.commands.group import Member
 from vmpool.cli.commands.time_zones import OtherZoneSchedule
+from vmpool.cli.vm.listing import ListedVm
 from vmpool.client.output.load import LoadRow
 from vmpool.client.output.views import PoolView, TaskRow, VmRow
 from vmpool.machine.doctor.findings import Finding
@@ -56,6 +57,7 @@ SHAPES: Final = Path(__file__).parent / "shapes.json"
 # Dataclasses that are serialized by reflection. All others are found in Structs or decoding calls.
 DATACLASSES: Final = (
     *(Candidate, Member, OtherZoneSchedule, LoadRow, PoolView, TaskRow, VmRow, Finding),  # --json
+    ListedVm,  # --json
     Manifest,  # in backups of the pool
     Targets,  # sent to the watchdog process, which outlives the agent
     PackingJob,  # pickled for a subprocess

@@ -6,6 +6,8 @@ from typing import Any, Final
 
 _VCPU_TIME: Final = re.compile(r"vcpu\.(\d+)\.time")
 _KIB: Final = 1024
+# QEMU retains the last statistics of a guest that is paused or hangs. It requests them every 5 s.
+BALLOON_STATS_AGE_S_MAX: Final = 30
 
 
 def guest_counts(stats: Mapping[str, Any]) -> dict[str, float]:
@@ -31,15 +33,24 @@ def guest_counts(stats: Mapping[str, Any]) -> dict[str, float]:
     return counts
 
 
-def guest_levels(stats: Mapping[str, Any]) -> dict[str, float]:
-    """Return a guest's gauges: `memory` in bytes, and `memory_internal_free` in KiB.
+def guest_levels(stats: Mapping[str, Any], now_s: float) -> dict[str, float]:
+    """Return a guest's gauges: `memory` and `memory_used` in bytes, `memory_internal_free` in KiB.
 
-    Each is present only if `stats` has it. Free memory needs the guest's balloon driver.
+    `memory_used` is the guest's total memory less the memory that it can make available, so it does
+    not include the page cache. It and the free memory come from the guest's balloon driver. They
+    are left out if they are missing, impossible, or outdated at the Unix time `now_s`.
     """
     levels: dict[str, float] = {}
     if (memory_kib := stats.get("balloon.current")) is not None:
         levels["memory"] = memory_kib * _KIB
-    free_kib = stats.get("balloon.usable", stats.get("balloon.unused"))
-    if free_kib is not None:
+    if abs(now_s - stats.get("balloon.last-update", 0)) > BALLOON_STATS_AGE_S_MAX:
+        return levels
+    maximum_kib = stats.get("balloon.maximum", 0)
+    # libvirt's `available` is Linux's MemTotal, `usable` is MemAvailable, and `unused` is MemFree.
+    total_kib, usable_kib = stats.get("balloon.available"), stats.get("balloon.usable")
+    free_kib = stats.get("balloon.unused") if usable_kib is None else usable_kib
+    if free_kib is not None and 0 <= free_kib <= maximum_kib:
         levels["memory_internal_free"] = free_kib
+    if total_kib and usable_kib is not None and 0 <= usable_kib <= total_kib <= maximum_kib:
+        levels["memory_used"] = (total_kib - usable_kib) * _KIB
     return levels

@@ -16,6 +16,8 @@ from host_agent.core.domains.guest_agent import (
     parse_agent_version,
     read_guest_info,
 )
+from host_agent.core.metrics.filesystems import parse_filesystems
+from shared.protocol.filesystems import Filesystem
 from shared.protocol.messages import GuestInfo
 
 GUEST_AGENT_TIMEOUT_S: Final = 5
@@ -48,13 +50,24 @@ def _guest_info(domain: Any) -> dict[str, object]:
 
 def _agent_version(domain: Any) -> str:
     """Return the guest agent's version, or "" if unavailable. libvirt has no API for it."""
+    return parse_agent_version(_execute(domain, "guest-info"))
+
+
+def query_filesystems(domain: Any) -> tuple[Filesystem, ...] | None:
+    """Return the guest's fullest file systems, or None if the guest agent does not list them.
+
+    libvirt's own API for this fails for a guest with a few hundred mounts, and locks the domain.
+    """
+    return parse_filesystems(_execute(domain, "guest-get-fsinfo"))
+
+
+def _execute(domain: Any, command: str) -> str:
+    """Return the guest agent's JSON response to a command without arguments, or "" on failure."""
+    request = json.dumps({"execute": command})
     try:
-        response = libvirt_qemu.qemuAgentCommand(
-            domain, json.dumps({"execute": "guest-info"}), GUEST_AGENT_TIMEOUT_S, 0
-        )
+        return libvirt_qemu.qemuAgentCommand(domain, request, GUEST_AGENT_TIMEOUT_S, 0) or ""
     except (libvirt.libvirtError, *UNDECODABLE):
         return ""
-    return parse_agent_version(response)
 
 
 def vcpu_times(domain: Any) -> tuple[float, ...]:

@@ -34,7 +34,7 @@ from host_agent.shell.libvirt.connection import LibvirtConnection
 from host_agent.shell.libvirt.devices import change_device
 from host_agent.shell.libvirt.disk_errors import DiskErrorRecovery
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
-from host_agent.shell.libvirt.guest import query_guest_info, vcpu_times
+from host_agent.shell.libvirt.guest import query_filesystems, query_guest_info, vcpu_times
 from host_agent.shell.libvirt.image_chains import job_steps
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, SAVES_MEMORY
 from host_agent.shell.libvirt.local_vtpms import create_local_vtpms
@@ -74,6 +74,7 @@ from host_agent.shell.qemu.firmware import read_nvram
 from host_agent.shell.qemu.pid_files import embedded_root
 from host_agent.shell.qemu.processes import freeze_guests, kill_guests, signal_frozen_guests
 from shared.process.backoff import Backoff
+from shared.protocol.filesystems import Filesystem
 from shared.protocol.found_domains import DomainsFound, FindDomains
 from shared.protocol.messages import (
     ConnectNetwork,
@@ -481,6 +482,15 @@ class LibvirtHypervisor:
             return None
         with contextlib.suppress(XenApiError):
             return await self.query_domain(vm_uuid, incarnation, query_guest_info)
+        return None
+
+    async def query_filesystems(
+        self, vm_uuid: str, incarnation: int
+    ) -> tuple[Filesystem, ...] | None:
+        """Query the guest agent for its file systems, without taking the VM's lock."""
+        if self._emulation.driver == "qemu":
+            with contextlib.suppress(XenApiError):
+                return await self.query_domain(vm_uuid, incarnation, query_filesystems)
         return None
 
     async def query_domain(self, vm_uuid: str, incarnation: int, query: Callable[[Any], T]) -> T:

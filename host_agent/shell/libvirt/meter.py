@@ -1,6 +1,7 @@
 """Reads the statistics of all domains in one libvirt call, and those of the host."""
 
 import asyncio
+import time
 from typing import Any, Final
 
 import libvirt
@@ -47,14 +48,14 @@ class LibvirtMeter:
         if isinstance(found, libvirt.libvirtError):
             raise HypervisorUnavailable(str(found)) from found
         guests, memory = found
-        at_s = loop_time()
+        at_s, now_s = loop_time(), time.time()
         counts = await asyncio.to_thread(machine_counters)
         return Reading(
             at_s=at_s,
             counts={HOST: counts, **{uuid: guest_counts(stats) for uuid, stats in guests.items()}},
             levels={
                 HOST: {**memory, **machine_gauges()},
-                **{uuid: guest_levels(stats) for uuid, stats in guests.items()},
+                **{uuid: guest_levels(stats, now_s) for uuid, stats in guests.items()},
             },
         )
 

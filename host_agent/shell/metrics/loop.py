@@ -7,7 +7,7 @@ is reported to the leader, because `host_metrics` shows it, and only after a sig
 import asyncio
 import sqlite3
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 import structlog
@@ -16,26 +16,52 @@ from host_agent.core.metrics.rates import MetricValues, Reading, metrics_between
 from host_agent.shell.metrics.archive import MetricsArchive
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.ports.meter import Meter
+from shared.protocol.codec import encode
+from shared.protocol.filesystems import (
+    FILESYSTEMS_MAX,
+    FULLEST,
+    SIZE_PREFIX,
+    USED_PREFIX,
+    Filesystem,
+)
 from shared.protocol.messages import FreeMemoryChanged
-from shared.protocol.metrics import ARCHIVE_ROWS, HOST, SAMPLE_INTERVAL_S, MetricRows, ReadMetrics
+from shared.protocol.metrics import (
+    ARCHIVE_ROWS,
+    HOST,
+    SAMPLE_INTERVAL_S,
+    Column,
+    MetricRows,
+    ReadMetrics,
+    Row,
+)
 
 # Free memory is reported only when it has changed by this fraction of the total memory, because
 # each report becomes an event in the event log.
 MEMORY_CHANGE_THRESHOLD: Final = 1 / 256
+# The share of a NATS message (1 MB) for the file systems of all guests, and the size of one file
+# system in it without its mount point.
+FILESYSTEM_BYTES_MAX: Final = 400_000
+_BYTES_PER_FILESYSTEM: Final = 130
 _KIB: Final = 1024
 
 log = structlog.get_logger(__name__)
 
 
 class MetricsCollector:
-    """Collects the metrics of one host into its archive, and answers the masters' queries."""
+    """Collects the metrics of one host into its archive, and answers the masters' queries.
+
+    `filesystems` returns the guests' file systems by VM UUID, fullest first, and must not block.
+    """
 
     def __init__(
         self,
         meter: Meter,
         archive: MetricsArchive,
         report: Callable[[FreeMemoryChanged], Awaitable[object]],
+        *,
+        filesystems: Callable[[], Mapping[str, Sequence[Filesystem]]],
     ) -> None:
+        self._filesystems = filesystems
         self._meter = meter
         self._archive = archive
         self._report = report
@@ -69,6 +95,8 @@ class MetricsCollector:
         now = await self._meter.read()
         values, self._last = metrics_between(self._last, now), now
         await self._report_memory(values)
+        fullest = {uuid: {FULLEST: found[0].usage} for uuid, found in self._filesystems().items()}
+        values = {uuid: {**found, **fullest.get(uuid, {})} for uuid, found in values.items()}
         await asyncio.to_thread(self._archive.add, at_s, values)
 
     async def _report_memory(self, values: MetricValues) -> None:
@@ -83,10 +111,28 @@ class MetricsCollector:
         await self._report(FreeMemoryChanged(memory_free=int(free_kib) * _KIB))
 
     async def query(self, request: ReadMetrics) -> MetricRows:
-        """Return the requested metrics from the archive.
+        """Return the requested metrics. The latest sample includes the guests' file systems."""
+        if not request.is_latest:
+            return await self._read_archive(request)
+        table = MetricRows() if request.only_filesystems else await self._read_archive(request)
+        guests = self._filesystems()
+        if request.vm_uuids is not None:
+            guests = {uuid: guests[uuid] for uuid in request.vm_uuids if uuid in guests}
+        if not request.only_filesystems:
+            # Clients expect all of a new VM's data sources to appear together.
+            sampled = {column.vm_uuid for column in table.columns}
+            guests = {uuid: found for uuid, found in guests.items() if uuid in sampled}
+        if not (extra := _filesystem_columns(guests)):
+            return table
+        # Merged tables are aligned by time, so the row must have the time of a sample.
+        now_s = int(time.time()) // SAMPLE_INTERVAL_S * SAMPLE_INTERVAL_S
+        row = table.rows[-1] if table.rows else Row(now_s, ())
+        return MetricRows(
+            columns=(*table.columns, *extra), rows=(Row(row.at_s, (*row.values, *extra.values())),)
+        )
 
-        The result has no rows if the archive has no such resolution (`step_s`), or cannot be read.
-        """
+    async def _read_archive(self, request: ReadMetrics) -> MetricRows:
+        """Return the requested rows; none if the archive lacks the resolution or cannot be read."""
         if request.step_s not in ARCHIVE_ROWS:
             return MetricRows()
         try:
@@ -94,3 +140,21 @@ class MetricsCollector:
         except sqlite3.Error as error:
             log.warning("metrics.read_failed", why=str(error))
             return MetricRows()
+
+
+def _filesystem_columns(guests: Mapping[str, Sequence[Filesystem]]) -> dict[Column, float]:
+    """Return the metrics of the guests' file systems, within FILESYSTEM_BYTES_MAX.
+
+    Each guest's fullest file system comes first, so that no guest can displace another.
+    """
+    columns: dict[Column, float] = {}
+    byte_count = 0
+    for rank in range(FILESYSTEMS_MAX):
+        for uuid, filesystems in guests.items():
+            for name, used, size in filesystems[rank : rank + 1]:
+                byte_count += _BYTES_PER_FILESYSTEM + 2 * len(encode(name))
+                if byte_count > FILESYSTEM_BYTES_MAX:
+                    return columns
+                columns[Column(uuid, USED_PREFIX + name)] = used
+                columns[Column(uuid, SIZE_PREFIX + name)] = size
+    return columns

@@ -17,6 +17,7 @@ from typing import Final, Protocol
 
 from host_agent.shell.ports.clocks import GuestClocks
 from host_agent.shell.ports.storage import CommandControl
+from shared.protocol.filesystems import Filesystem
 from shared.protocol.found_domains import DomainsFound, FindDomains
 from shared.protocol.messages import (
     AttachDisk,
@@ -347,6 +348,12 @@ class Hypervisor(Protocol):
 
     async def query_guest_agent(self, vm_uuid: str, incarnation: int) -> GuestInfo | None:
         """Return the guest agent's report, or None if there is no guest agent or it times out."""
+        ...
+
+    async def query_filesystems(
+        self, vm_uuid: str, incarnation: int
+    ) -> tuple[Filesystem, ...] | None:
+        """Return the guest's fullest file systems, or None if no guest agent lists them in time."""
         ...
 
     async def vcpu_times(self, vm_uuid: str, incarnation: int) -> tuple[float, ...]:

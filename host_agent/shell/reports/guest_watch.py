@@ -18,6 +18,7 @@ from msgspec import structs
 from host_agent.core.domains.agent_silence import REBOOTING, RESPONDING, AgentSilence
 from host_agent.core.domains.guest_load import LoadSample, is_worth_reporting, load_between
 from host_agent.shell.ports.hypervisor import Hypervisor, HypervisorUnavailable
+from host_agent.shell.reports.filesystem_usage import FilesystemUsage
 from shared.process.internal_errors import InternalErrorHandler
 from shared.protocol.guest_limits import (
     AGENT_REPORTS,
@@ -100,7 +101,8 @@ class _Buckets:
 class GuestWatch:
     """Polls the guest agents, VCPU load and UEFI variables of one host's guests.
 
-    Changes are passed to `report`, subject to a rate limit per VM.
+    Changes are passed to `report`, subject to a rate limit per VM. Guest agents that respond are
+    also queried for `filesystems`, which are metrics and are not reported.
     """
 
     def __init__(
@@ -110,7 +112,9 @@ class GuestWatch:
         internal_errors: InternalErrorHandler,
         *,
         period_s: float,
+        filesystems: FilesystemUsage | None = None,
     ) -> None:
+        self._filesystems = filesystems
         self._hypervisor = hypervisor
         self._report = report
         self._internal_errors = internal_errors
@@ -180,6 +184,8 @@ class GuestWatch:
         active = [seen for seen in await self._hypervisor.inventory() if seen.domid >= 0]
         self._guests = {(seen.vm_uuid, seen.incarnation): self._guest(seen) for seen in active}
         self._buckets = {vm: each for vm, each in self._buckets.items() if not each.are_full()}
+        if self._filesystems:
+            self._filesystems.retain(self._guests)
         for seen in active:
             guest = self._guest(seen)
             with self._internal_errors.isolate(f"the observation of VM {seen.vm_uuid}"):
@@ -243,6 +249,8 @@ class GuestWatch:
         async with self._slow_lane if is_slow else self._fast_lane:
             started_at = anyio.current_time()
             info = await self._hypervisor.query_guest_agent(seen.vm_uuid, seen.incarnation)
+            if info is not None and self._filesystems:
+                await self._filesystems.refresh(seen.vm_uuid, seen.incarnation)
         if anyio.current_time() - started_at > SLOW_QUERY_THRESHOLD_S:
             guest.slow_until = anyio.current_time() + SLOW_LANE_DURATION_S
         guest.silence = RESPONDING if info else guest.silence.after_failure(anyio.current_time())

@@ -27,6 +27,7 @@ from host_agent.shell.simulated.fabric import (
     with_disks,
 )
 from host_agent.shell.simulated.fabric_store import SimulatedDomain
+from shared.protocol.filesystems import Filesystem
 from shared.protocol.messages import (
     AttachDisk,
     AttachedDisk,
@@ -60,6 +61,7 @@ from shared.xenapi.errors import (
 REFUSES_UNPLUG: Final = "vmpool-holds-on-to-devices"
 HAS_AGENT: Final = "vmpool-has-agent"
 IS_BUSY: Final = "vmpool-is-busy"
+IS_FULL: Final = "vmpool-is-full"
 # "true", or the number of power button presses that the guest ignores while it boots.
 IGNORES_SHUTDOWN: Final = "vmpool-ignores-shutdown"
 
@@ -273,6 +275,19 @@ def guest_info(
         hostname=domain.config.name_label,
         addresses={nic.mac.lower(): _addresses_for_mac(nic.mac) for nic in domain.config.nics},
     )
+
+
+def guest_filesystems(
+    domain: SimulatedDomain | None, incarnation: int, *, has_agent: bool
+) -> tuple[Filesystem, ...] | None:
+    """Return a root file system of 10 GiB, or None if `guest_info` returns None.
+
+    The file system is 40% full, or completely full if the `platform` key vmpool-is-full is true.
+    """
+    if domain is None or guest_info(domain, incarnation, has_agent=has_agent) is None:
+        return None
+    used_gib = 10 if domain.config.platform.get(IS_FULL) == "true" else 4
+    return (Filesystem("/", used_gib << 30, 10 << 30),)
 
 
 def _addresses_for_mac(mac: str) -> tuple[str, str]:

@@ -32,6 +32,7 @@ from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.simulated.actions import (
     apply_signal,
     assert_has_job_disks,
+    guest_filesystems,
     guest_info,
     observe_domain,
     press_power_button,
@@ -58,6 +59,7 @@ from host_agent.shell.simulated.machine import (
     SimulatedMachine,
     SimulatedTimings,
 )
+from shared.protocol.filesystems import Filesystem
 from shared.protocol.found_domains import DomainsFound, FindDomains
 from shared.protocol.messages import (
     ConnectNetwork,
@@ -430,6 +432,13 @@ class SimulatedHypervisor:
         await self._simulate_call("query_guest_agent")
         domain = self._fabric.get(self._host, vm_uuid)
         return guest_info(domain, incarnation, has_agent=self._machine.guests_have_agents)
+
+    async def query_filesystems(
+        self, vm_uuid: str, incarnation: int
+    ) -> tuple[Filesystem, ...] | None:
+        """Return the guest's root file system, or None if the guest has no running agent."""
+        domain = self._fabric.get(self._host, vm_uuid)
+        return guest_filesystems(domain, incarnation, has_agent=self._machine.guests_have_agents)
 
     async def vcpu_times(self, vm_uuid: str, incarnation: int) -> tuple[float, ...]:
         """Return each VCPU's seconds at 50 % load since time 0, or () if the guest is not busy."""

@@ -93,6 +93,8 @@ def _guest_metrics(domain: SimulatedDomain, now: float) -> dict[str, float]:
         "memory": config.memory_target,
         "memory_internal_free": config.memory_target * (1 - load("memory")) // _KIB,
     }
+    if is_running:
+        metrics["memory_used"] = round(config.memory_target * load("memory"))
     for number in range(len(config.nics)):
         for direction in ("rx", "tx"):
             metrics[f"vif_{number}_{direction}"] = load(f"vif {number} {direction}") * _BYTES_PER_S

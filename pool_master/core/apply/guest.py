@@ -13,6 +13,7 @@ from pool_master.core.log.live_events import (
     VmWatchdogExpired,
 )
 from pool_master.core.rules.placement import adjust_committed_cpu, cpu_used
+from pool_master.core.state.guest_alerts import VmGuestAlertsChanged
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.vm import Vm, VmGuestMetrics
 from pool_master.core.state.with_changes import with_changes
@@ -62,6 +63,12 @@ def _(
 @applies_placement_neutral
 def _(_pool: Pool, _event: VmWatchdogExpired, _recorded: ev.RecordedEvent) -> Touched:
     return []
+
+
+@applies_placement_neutral
+def _(pool: Pool, event: VmGuestAlertsChanged, _recorded: ev.RecordedEvent, vm: Vm) -> Touched:
+    # The VM counts as touched, so that `vms_where` sees the change.
+    return pool.put(with_changes(vm, guest_alerts=event.alerts))
 
 
 def ensure_guest_metrics(pool: Pool, vm: Vm, recorded: ev.RecordedEvent) -> tuple[Vm, Touched]:

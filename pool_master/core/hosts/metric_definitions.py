@@ -4,6 +4,8 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from shared.protocol.filesystems import FULLEST, SIZE_PREFIX, USED_PREFIX
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetricDefinition:
@@ -43,6 +45,30 @@ GUEST_METRICS: Final = (
         "KiB",
         "vmpool_vm_memory_free_bytes",
         1024,
+    ),
+    _define(
+        r"memory_used",
+        "Memory that the guest uses, without its page cache, if its balloon driver reports it",
+        "B",
+        "vmpool_vm_memory_used_bytes",
+    ),
+    _define(
+        FULLEST,
+        "Usage of the guest's fullest file system, 0 to 1, if its guest agent reports it",
+        FRACTION,
+        "vmpool_vm_fullest_filesystem_ratio",
+    ),
+    _define(
+        rf"{USED_PREFIX}(?P<mountpoint>.+)",
+        "Used space of a file system in the guest",
+        "B",
+        "vmpool_vm_filesystem_used_bytes",
+    ),
+    _define(
+        rf"{SIZE_PREFIX}(?P<mountpoint>.+)",
+        "Size of a file system in the guest, without the free space that is reserved for root",
+        "B",
+        "vmpool_vm_filesystem_size_bytes",
     ),
     _define(
         r"vbd_(?P<device>\w+)_(?P<direction>read|write)",

@@ -62,6 +62,7 @@ from pool_master.shell.leader.clock_monitor import ClockMonitor
 from pool_master.shell.leader.credentials import PoolSecrets
 from pool_master.shell.leader.floods import report_floods
 from pool_master.shell.leader.frame_filter import FrameFilterSync
+from pool_master.shell.leader.guest_alerts import check_addresses, check_filesystems
 from pool_master.shell.leader.log_check import report_foreign_records, report_log_damage
 from pool_master.shell.leader.notifier import Notifier
 from pool_master.shell.leader.outgoing import OutgoingVms
@@ -469,6 +470,8 @@ class Master:
             jobs.runner(run_backup_schedules, writer, {}),
             jobs.runner(probe_readiness, writer, hosts),
             jobs.runner(sweep_console_logs, writer, hosts),
+            jobs.runner(check_filesystems, writer, hosts),
+            jobs.runner(check_addresses, writer),
             jobs.runner(record_certificate, writer, parts.certificate),
             jobs.runner(report_expiry, writer, parts.host_ca, parts.certificate),
             jobs.runner(report_foreign_records, parts.event_log, writer, self._follower.foreign),

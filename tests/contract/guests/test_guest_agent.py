@@ -15,6 +15,8 @@ async def test_a_guest_without_an_agent_reports_nothing(kind: str) -> None:
 
         assert await hypervisor.query_guest_agent(guest.vm_uuid, 1) is None
         assert await hypervisor.query_guest_agent(guest.vm_uuid, 2) is None
+        assert await hypervisor.query_filesystems(guest.vm_uuid, 1) is None
+        assert await hypervisor.query_filesystems(config().vm_uuid, 1) is None
         assert await hypervisor.query_guest_agent(config().vm_uuid, 1) is None
 
 

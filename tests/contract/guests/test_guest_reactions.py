@@ -75,6 +75,7 @@ async def its_agent_answers(guest: Guest) -> None:
         hostname="lab-guest",
         addresses={MAC: ("192.0.2.7",)},
     )
+    assert await guest.hypervisor.query_filesystems(guest.config.vm_uuid, 1) == (("/", 4, 10),)
     await guest.hypervisor.pause(guest.config.vm_uuid, 1)
     assert await guest.hypervisor.query_guest_agent(guest.config.vm_uuid, 1) is None
     await guest.hypervisor.unpause(guest.config.vm_uuid, 1)

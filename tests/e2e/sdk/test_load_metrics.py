@@ -107,3 +107,29 @@ def test_a_running_vm_has_data_sources_and_an_archive_and_is_seen_by_prometheus_
     assert row["cpu"] > 0
     assert "watched" in vmpool(pool, "top", "--once", "--sort", "memory").stdout
     assert "%" in vmpool(pool, "vm", "show", uuid).stdout
+
+
+def test_a_full_file_system_is_shown_and_raises_an_alert(
+    pool: RunningPool, xenapi: Any, make_vm: MakeVm
+) -> None:
+    vm = make_vm("full", platform={"vmpool-is-full": "true"})
+    xenapi.VM.start(vm, False, False)
+    uuid = xenapi.VM.get_uuid(vm)
+
+    def alerts() -> list[str]:
+        found = xenapi.message.get_all_records().values()
+        return [
+            x["about"] for x in found if (x["name"], x["obj_uuid"]) == ("VM_FILESYSTEM_FULL", uuid)
+        ]
+
+    def usage() -> list[dict[str, Any]]:
+        rows = json.loads(vmpool(pool, "top", "--json").stdout)
+        return [row for row in rows if row["uuid"] == uuid and row["filesystem_usage"]]
+
+    assert until(alerts, what="the alert is raised", timeout_s=90.0) == ["/"]
+    (row,) = until(usage, what="a sample has the usage")
+    assert row["filesystem_usage"] == 1
+    assert 0 < row["memory_used"] <= row["memory"]
+    labels = {"mountpoint": "/", "vm": "full", "uuid": uuid}
+    assert measured(pool, "vmpool_vm_filesystem_used_bytes", **labels) == 10 * GIB
+    assert "10 GiB of 10 GiB (100%)" in vmpool(pool, "vm", "show", uuid).stdout

@@ -20,7 +20,8 @@ export interface Chart {
   min?: number;
   /** The time range of the x-axis, regardless of how much data is available. */
   seconds?: number;
-  lines: { label: string; values: Values }[];
+  /** `isFromGuest` marks values that are missing whenever the guest does not report them. */
+  lines: { label: string; values: Values; isFromGuest?: boolean }[];
 }
 
 export interface ChartHandle {

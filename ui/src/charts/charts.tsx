@@ -15,6 +15,8 @@ const TIME_RANGES = [
   { label: "1 year", seconds: 31_536_000 },
 ];
 const POLL_INTERVAL_MS = 5_000;
+/** A value from the guest is unknown if it is missing from this many of the latest samples. */
+const RECENT_SAMPLES = 2;
 const loadChart = registerPreload(() => import("./chart"));
 
 const percent = (value: number) => `${Math.round(100 * value)} %`;
@@ -49,14 +51,15 @@ function buildCharts({ series, times }: Metrics, uuid: string, kind: "vm" | "hos
     const matching = objectSeries.flatMap(([name, values]) => (pattern.test(name) ? [values] : []));
     return times.map((_, index) => total(matching.map((values) => values[index] ?? null)));
   };
-  const memory = (): Values => {
-    if (kind === "vm") return sum(/^memory$/);
+  const memoryLines = (): Chart["lines"] => {
+    if (kind === "vm") return [{ label: "used", values: sum(/^memory_used$/), isFromGuest: true }, { label: "total", values: sum(/^memory$/) }];
     const [all, free] = [sum(/^memory_total_kib$/), sum(/^memory_free_kib$/)];
-    return all.map((value, index) => (value === null ? null : 1_024 * (value - (free[index] ?? 0))));
+    return [{ label: "used", values: all.map((value, index) => (value === null ? null : 1_024 * (value - (free[index] ?? 0)))) }];
   };
   return [
     { label: "CPU", format: percent, max: 1, lines: [{ label: "busy", values: sum(/^cpu_avg$/) }] },
-    { label: "Memory", format: formatBytes, max: 1_024 * (sum(/^memory_total_kib$/).findLast((value) => value !== null) ?? 0), min: 2 ** 20, lines: [{ label: "used", values: memory() }] },
+    { label: "Memory", format: formatBytes, max: 1_024 * (sum(/^memory_total_kib$/).findLast((value) => value !== null) ?? 0), min: 2 ** 20, lines: memoryLines() },
+    { label: "File systems", format: percent, max: 1, lines: [{ label: "fullest", values: sum(/^fs_usage$/), isFromGuest: true }] },
     {
       label: "Disks",
       format: rate,
@@ -90,10 +93,11 @@ function total(values: Values): number | null {
 function ChartFrame({ chart, times }: { chart: Chart; times: number[] }) {
   const frame = useRef<HTMLDivElement>(null);
   const handle = useRef<ChartHandle | null>(null);
-  const latest = chart.lines.flatMap(({ label, values }) => {
-    const last = values.findLast((value) => value !== null) ?? null;
-    if (last === null) return [];
-    return chart.lines.length > 1 ? <span key={label} class="line">{chart.format(last)} {label}</span> : <span key={label}>{chart.format(last)}</span>;
+  const latest = chart.lines.flatMap(({ label, values, isFromGuest }) => {
+    const last = (isFromGuest ? values.slice(-RECENT_SAMPLES) : values).findLast((value) => value !== null) ?? null;
+    if (last === null && !isFromGuest) return [];
+    const text = last === null ? `${label}: unknown` : `${chart.format(last)} ${chart.lines.length > 1 || isFromGuest ? label : ""}`.trim();
+    return <span key={label} class={chart.lines.length > 1 ? "line" : undefined}>{text}</span>;
   });
 
   useEffect(() => {

@@ -10,10 +10,13 @@ const INFORMATION_PRIORITY = 5;
 export const isAlert = (message: Alert): boolean => message.priority < INFORMATION_PRIORITY;
 
 /** Alerts that report a recovery, or a change that requires no action. */
-const INFORMATIONAL_ALERTS = ["HA_HOST_WAS_FENCED", "HOST_RESPONDS", "MASTER_WORKS", "POOL_CLOCK_OK", "HOST_CLOCK_OK", "POOL_MASTER_TRANSITION", "VM_BACKED_UP", "VM_BACKUP_DAMAGE_CLEARED", "HA_PAUSE_ENDED", "LOG_STORE_MENDED", "VM_STORAGE_RESPONDS", "HA_PROTECTED_VM_DOWNTIME_ENDED"];
+const INFORMATIONAL_ALERTS = ["HA_HOST_WAS_FENCED", "HOST_RESPONDS", "MASTER_WORKS", "POOL_CLOCK_OK", "HOST_CLOCK_OK", "POOL_MASTER_TRANSITION", "VM_BACKED_UP", "VM_BACKUP_DAMAGE_CLEARED", "HA_PAUSE_ENDED", "LOG_STORE_MENDED", "VM_FILESYSTEM_OK", "VM_DUPLICATE_ADDRESS_ENDED", "VM_STORAGE_RESPONDS", "HA_PROTECTED_VM_DOWNTIME_ENDED"];
+
+/** Alerts that are also resolved when their VM is destroyed. */
+const ENDS_WITH_VM = ["HA_PROTECTED_VM_DOWN", "VM_FILESYSTEM_FULL", "VM_DUPLICATE_ADDRESS"];
 
 /** Maps an alert to the later alert that resolves it. */
-const RESOLVED_BY: Record<string, string> = { HA_PROTECTED_VM_DOWN: "HA_PROTECTED_VM_DOWNTIME_ENDED", MASTER_FAILS: "MASTER_WORKS", HOST_CLOCK_WRONG: "HOST_CLOCK_OK", VM_BACKUP_FAILED: "VM_BACKED_UP", VM_BACKUP_LATE: "VM_BACKED_UP", VM_BACKUP_DAMAGED: "VM_BACKUP_DAMAGE_CLEARED" };
+const RESOLVED_BY: Record<string, string> = { HA_PROTECTED_VM_DOWN: "HA_PROTECTED_VM_DOWNTIME_ENDED", MASTER_FAILS: "MASTER_WORKS", VM_FILESYSTEM_FULL: "VM_FILESYSTEM_OK", VM_DUPLICATE_ADDRESS: "VM_DUPLICATE_ADDRESS_ENDED", HOST_CLOCK_WRONG: "HOST_CLOCK_OK", VM_BACKUP_FAILED: "VM_BACKED_UP", VM_BACKUP_LATE: "VM_BACKED_UP", VM_BACKUP_DAMAGED: "VM_BACKUP_DAMAGE_CLEARED" };
 
 /**
  * Return whether an alert needs no action: it is informational, or its cause has ended (for
@@ -24,7 +27,7 @@ export function isResolved({ name, about, obj_uuid: uuid, ref }: Alert): boolean
   if (name === "HA_HOST_FAILED") return hosts.value.some((host) => host.uuid === uuid && host.live);
   if (name === "POOL_CLOCK_SUSPECT") return !pool.value?.retention_hold;
   if (name === "HA_POOL_OVERCOMMITTED") return !pool.value?.ha_overcommitted;
-  if (name === "HA_PROTECTED_VM_DOWN" && !guests.value.some((vm) => vm.uuid === uuid)) return true;
+  if (ENDS_WITH_VM.includes(name) && !guests.value.some((vm) => vm.uuid === uuid)) return true;
   if (!(name in RESOLVED_BY)) return INFORMATIONAL_ALERTS.includes(name);
   // Compare by position, not by timestamp: the table is in creation order, whereas the clock may have been wrong.
   const resolvesIt = (other: Alert) => other.name === RESOLVED_BY[name] && other.obj_uuid === uuid && other.about === about;

@@ -1,5 +1,6 @@
 """`vmpool top`: shows the current resource usage of hosts and VMs."""
 
+import math
 import select
 import sys
 import termios
@@ -26,6 +27,8 @@ REFRESH_INTERVAL_S: Final = 5.0
 # Hosts take a sample every 5 s, and store it with a short delay.
 _SAMPLE_WINDOW_S: Final = 12
 _SORT_SHORTCUTS: Final = {name[0]: name for name in SORT_KEYS if name != "name"} | {"a": "name"}
+_UNKNOWN: Final = Text("unknown", style="dim")
+_BAR_WIDTH: Final = 8
 _HELP: Final = "Sort: c CPU, m memory, d disk, n network, a name. Quit: q"
 
 
@@ -40,7 +43,8 @@ def top(
 ) -> None:
     """Show the live CPU, memory, disk and network usage of hosts and VMs.
 
-    Press q or Ctrl-C to exit.
+    For VMs, USED is the part of the assigned MEMORY that the guest uses, and FS is the usage of
+    its fullest file system. Press q or Ctrl-C to exit.
     """
     if sort not in SORT_KEYS:
         raise UsageError(f"invalid --sort {sort}: use one of {', '.join(SORT_KEYS)}")
@@ -104,10 +108,20 @@ def _render_tables(rows: list[LoadRow]) -> Group:
 def _table(kind: str, rows: list[LoadRow]) -> Table | Text:
     if not rows:
         return Text(f"No {kind.lower()} metrics are available yet.", style="dim")
-    numbers = ("CPU", "MEMORY", "DISK/s", "NETWORK/s")
+    numbers: tuple[str, ...] = ("CPU", "MEMORY", "DISK/s", "NETWORK/s")
+    if kind == "VM":
+        numbers = ("CPU", "USED", "MEMORY", "DISK/s", "NETWORK/s", "FS")
     listing = table(kind, "", *numbers, *(["HOST"] if kind == "VM" else []), right=numbers)
     for row in rows:
-        sizes = (format_size(round(x)) for x in (row.memory, row.disk, row.network))
-        host_cell = [Text(row.host)] if kind == "VM" else []
-        listing.add_row(Text(row.name), usage_bar(row.cpu), f"{row.cpu:.0%}", *sizes, *host_cell)
+        cells = [Text(format_size(round(x))) for x in (row.memory, row.disk, row.network)]
+        if kind == "VM":
+            used, fullest = row.memory_used, row.filesystem_usage
+            cells = [
+                _UNKNOWN if used is None else Text(format_size(round(used))),
+                *cells,
+                # Rounded up, as by `df`.
+                _UNKNOWN if fullest is None else Text(f"{math.ceil(round(100 * fullest, 6))}%"),
+                Text(row.host),
+            ]
+        listing.add_row(Text(row.name), usage_bar(row.cpu, _BAR_WIDTH), f"{row.cpu:.0%}", *cells)
     return listing

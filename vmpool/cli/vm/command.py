@@ -21,6 +21,7 @@ from vmpool.cli.vm.actions import (
     storage_errors,
 )
 from vmpool.cli.vm.devices import device_rows
+from vmpool.cli.vm.listing import TABLES, ListedVm, guest_addresses, listed_vm
 from vmpool.cli.vm.replicas import (
     describe_replication,
     replica_time,
@@ -33,7 +34,7 @@ from vmpool.client.errors import ApiError, ClientError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, NoWaitFlag, VmName, VmNames, pool_session
 from vmpool.client.output import views as view
-from vmpool.client.output.load import charts, series_of
+from vmpool.client.output.load import charts, guest_usage, series_of
 from vmpool.client.output.render import Terminal, details_table, state_text, table, uuid_slice
 from vmpool.client.output.sizes import format_size, parse_capacity
 from vmpool.client.output.tasks import run_command_task
@@ -69,21 +70,25 @@ def list_vms(
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """List VMs."""
+    """List VMs with their current VCPUs and memory, and the addresses that their guests report."""
     if templates and snapshots:
         raise UsageError("--templates cannot be combined with --snapshots")
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         host_ref = find(client, "host", host) if host else ""
-        fields = (*view.VM_FIELDS, "replication", "other_config")
-        vms = read_tables(client, {"vm": fields})["vm"]
+        tables = read_tables(
+            client, {**TABLES, "vm": (*TABLES["vm"], "replication", "other_config")}
+        )
+        vms = tables["vm"]
         if host_ref:
             vms = {ref: vm for ref, vm in vms.items() if vm["resident_on"] == host_ref}
-        rows = view.vm_rows(vms, *fetch_hosts(client))
+        all_rows = view.vm_rows(vms, *fetch_hosts(client))
         storage_failures = storage_errors(client)
     rows = tuple(
-        _with_notes(row, storage_failures.get(row.uuid, ""), _replica_note(vms[row.ref]))
-        for row in rows
+        _with_notes(
+            listed_vm(row, tables), storage_failures.get(row.uuid, ""), _replica_note(vms[row.ref])
+        )
+        for row in all_rows
         if (row.is_template, row.is_snapshot) == (templates, snapshots)
         and state.lower() in {"", row.power_state.lower()}
     )
@@ -103,7 +108,7 @@ def list_vms(
     terminal.out.print(_vm_table(rows, terminal))
 
 
-def _with_notes(row: view.VmRow, storage_error: str, copy: str) -> view.VmRow:
+def _with_notes(row: ListedVm, storage_error: str, copy: str) -> ListedVm:
     return replace(row, storage_error=storage_error, copy=copy) if storage_error or copy else row
 
 
@@ -117,9 +122,11 @@ def _replica_note(vm: dict[str, Any]) -> str:
     return "" if vm["is_a_snapshot"] else describe_replica_source(vm["other_config"])
 
 
-def _vm_table(rows: tuple[view.VmRow, ...], terminal: Terminal) -> Any:
+def _vm_table(rows: tuple[ListedVm, ...], terminal: Terminal) -> Any:
+    sizes = ("VCPUS", "MEMORY")
+    address_column = ["ADDRESS"] if any(row.addresses for row in rows) else []
     vm_table = table(
-        "NAME", "STATE", "HOST", "VCPUS", "MEMORY", "UUID", "ACTIVITY", right=("VCPUS", "MEMORY")
+        "NAME", "STATE", "HOST", *sizes, *address_column, "UUID", "ACTIVITY", right=sizes
     )
     uuid_part = uuid_slice(terminal.out)
     for row in rows:
@@ -128,8 +135,9 @@ def _vm_table(rows: tuple[view.VmRow, ...], terminal: Terminal) -> Any:
             row.name,
             state_text(row.style, row.state),
             row.host,
-            str(row.vcpus),
-            format_size(row.memory),
+            str(row.current_vcpus),
+            format_size(row.current_memory),
+            *([Text(row.address_summary)] if address_column else []),
             Text(row.uuid[uuid_part], style="dim"),
             Text(", ".join([*row.operations, *waits, *filter(None, [row.copy])]), style="cyan"),
         )
@@ -151,7 +159,7 @@ def show(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> No
             metrics = client.call("VM_metrics.get_record", record["metrics"])
         consoles = [client.call("console.get_location", console) for console in record["consoles"]]
         devices = device_rows(client, record)
-        load = _load_charts(client, record["uuid"]) if record["power_state"] == "Running" else []
+        load = _guest_rows(client, ref, record) if record["power_state"] == "Running" else []
         storage_failures = storage_errors(client)
         restarts = pending_restarts(client) if record["power_state"] == "Halted" else {}
         replicas = replicas_of(client, ref) if record["snapshots"] else []
@@ -178,17 +186,22 @@ def show(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> No
     )
 
 
-def _load_charts(client: PoolClient, uuid: str) -> list[tuple[str, str]]:
-    """Return (label, chart) rows of a VM's metrics for the last ten minutes.
+def _guest_rows(client: PoolClient, ref: str, record: dict[str, Any]) -> list[tuple[str, str]]:
+    """Return (label, text) rows with a running VM's addresses, charts and current usage.
 
-    The result is [] if the VM has no metrics or the request fails.
+    The charts cover the last ten minutes. If a request fails, its values are omitted or unknown.
     """
     from vmpool.client.metrics import read_metrics
 
+    uuid, networks, series, latest = record["uuid"], {}, {}, {}
     with suppress(ClientError):
-        found = series_of(read_metrics(client, last_s=600, vm_uuid=uuid))
-        return charts(found.get(("vm", uuid), {}))
-    return []
+        networks = client.call("VM_guest_metrics.get_networks", record["guest_metrics"])
+    with suppress(ClientError):
+        series = series_of(read_metrics(client, last_s=600, vm_uuid=uuid)).get(("vm", uuid), {})
+        sources = client.call("VM.get_data_sources", ref) if series else []
+        latest = {source["name_label"]: source["value"] for source in sources}
+    addresses = ", ".join(guest_addresses(networks))
+    return [("addresses", addresses), *charts(series), *guest_usage(series, latest)]
 
 
 def _detail_rows(

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from shared.protocol.filesystems import FULLEST, filesystems_in
 from vmpool.client.output.sizes import format_size
 
 BLOCKS: Final = "▁▂▃▄▅▆▇█"
@@ -19,7 +20,9 @@ class LoadRow:
     """The current resource usage of a host or VM.
 
     `kind` is "host" or "vm". `cpu` ranges from 0 to 1, `memory` is in bytes, and `disk` and
-    `network` are in bytes per second.
+    `network` are in bytes per second. For a VM, `memory` is the assigned memory, `memory_used` is
+    the part that the guest uses, and `filesystem_usage` is the usage of its fullest file system
+    from 0 to 1. The last two are None if they are unknown.
     """
 
     kind: str
@@ -30,6 +33,8 @@ class LoadRow:
     memory: float
     disk: float
     network: float
+    memory_used: float | None = None
+    filesystem_usage: float | None = None
 
 
 def series_of(response: Mapping[str, Any]) -> dict[tuple[str, str], dict[str, list[float]]]:
@@ -56,12 +61,15 @@ def load_rows(
         names: The name and the host name of each object, by UUID. An object that is missing here is
             named by its UUID.
         by: One of SORT_KEYS. Names are sorted in ascending order, and usage in descending order.
+            VMs whose used memory is unknown come last, by their assigned memory.
     """
     rows = [_row(kind, uuid, series, names) for (kind, uuid), series in series_of(response).items()]
     if by == "name":
         rows.sort(key=lambda row: (row.kind, row.name.casefold(), row.uuid))
     else:
         rows.sort(key=lambda row: (row.kind, -getattr(row, by), row.name.casefold(), row.uuid))
+    if by == "memory":
+        rows.sort(key=lambda row: (row.kind, -(row.memory_used or 0)))
     return rows
 
 
@@ -79,6 +87,8 @@ def _row(kind: str, uuid: str, series: Series, names: Mapping[str, tuple[str, st
         host=host,
         cpu=latest_sample(series, "cpu_avg"),
         memory=memory,
+        memory_used=memory if kind == "host" else _latest_or_none(series, "memory_used"),
+        filesystem_usage=_latest_or_none(series, FULLEST),
         disk=sum(
             latest_sample(series, name) for name in series if name.startswith(("vbd_", "disk_"))
         ),
@@ -92,6 +102,27 @@ def latest_sample(series: Series, name: str) -> float:
     """Return the latest sample of a metric, or 0 if there is none."""
     values = series.get(name, ())
     return values[-1] if values else 0.0
+
+
+def _latest_or_none(series: Series, name: str) -> float | None:
+    return latest_sample(series, name) if series.get(name) else None
+
+
+def guest_usage(series: Series, latest: Mapping[str, float]) -> list[tuple[str, str]]:
+    """Return (label, text) rows for the memory and the file systems that a running guest uses.
+
+    The values come from the `latest` sample. The older ones in `series` give only the sparkline.
+    """
+    memory = "unknown (no data from the balloon driver)"
+    if (used := latest.get("memory_used")) is not None:
+        size = latest.get("memory", used)
+        history = sparkline(series.get("memory_used", ()), highest=size)
+        memory = f"{history} {format_size(round(used))} of {format_size(round(size))}".lstrip()
+    filesystems = [
+        f"{x.mount_point}  {format_size(x.used)} of {format_size(x.size)} ({x.percent}%)"
+        for x in sorted(filesystems_in(latest))
+    ] or ["unknown (no data from the guest agent)"]
+    return [("memory used", memory), *(("file system", text) for text in filesystems)]
 
 
 def sum_series(series: Series, prefix: str) -> list[float]:

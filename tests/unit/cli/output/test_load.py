@@ -1,6 +1,6 @@
 """How `vmpool top` and `vmpool vm show` display metrics."""
 
-from vmpool.client.output.load import charts, load_rows, series_of, sparkline
+from vmpool.client.output.load import charts, guest_usage, load_rows, series_of, sparkline
 
 FOUND = {
     "meta": {
@@ -37,3 +37,15 @@ def test_a_chart_runs_from_the_oldest_to_the_latest_value() -> None:
     assert sparkline([]) == ""
     assert charts(series_of(FOUND)["vm", "a"]) == [("CPU", "▃▅ 50%"), ("disks", "▅█ 2 KiB/s")]
     assert charts({}) == []
+
+
+def test_usage_that_the_guest_no_longer_reports_is_unknown() -> None:
+    history = {"memory_used": [512.0]}
+    latest = {"memory": 1_024, "memory_used": 512, "fs_used_C:\\": 1, "fs_size_C:\\": 3}
+    assert guest_usage(history, latest) == [
+        ("memory used", "▅ 512 B of 1 KiB"),
+        ("file system", "C:\\  1 B of 3 B (34%)"),
+    ]
+    assert all(text.startswith("unknown") for _, text in guest_usage(history, {"memory": 1_024}))
+    row = load_rows(FOUND, NAMES, by="memory")[-1]
+    assert (row.memory_used, row.filesystem_usage) == (None, None)

@@ -2,6 +2,7 @@
 
 import io
 import json
+from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -20,6 +21,7 @@ from pool_master.shell.log.sentences import BOOKKEEPING_EVENTS, sentence_of
 from shared.process.control_characters import REPLACEMENT, sanitize_line
 from shared.xenapi import errors
 from vmpool.cli.vm import command as vm
+from vmpool.cli.vm.listing import ListedVm
 from vmpool.client.errors import ApiError, UsageError
 from vmpool.client.output import views as view
 from vmpool.client.output.advice import ADVICE, explain
@@ -304,7 +306,8 @@ def printed(renderable: Any, width: int = 120) -> str:
 
 
 def test_a_name_is_never_read_as_markup() -> None:
-    rows = view.vm_rows({"1": vm_of("[bold red]x[/]", "h1")}, HOSTS, frozenset())
+    (row,) = view.vm_rows({"1": vm_of("[bold red]x[/]", "h1")}, HOSTS, frozenset())
+    rows = (ListedVm(**asdict(row), current_vcpus=1, current_memory=1, addresses=()),)
     assert "[bold red]x[/]" in printed(vm._vm_table(rows, Terminal()))
 
 

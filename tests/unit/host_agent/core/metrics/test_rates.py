@@ -51,7 +51,8 @@ def test_libvirts_statistics_have_xenservers_names_and_units() -> None:
         "vbd_xvda_read": 30,
         "vbd_xvda_write": 40,
     }
-    assert guest_levels(stats) == {"memory": 64 << 20, "memory_internal_free": 200}
+    stats |= {"balloon.maximum": 64 << 10, "balloon.last-update": 100}
+    assert guest_levels(stats, 105) == {"memory": 64 << 20, "memory_internal_free": 200}
 
 
 def test_a_machines_counters_are_those_of_its_hardware() -> None:

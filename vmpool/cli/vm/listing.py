@@ -1,0 +1,59 @@
+"""The rows of `vmpool vm list`, which add a VM's current size and IP addresses to the common row."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Any, Final
+
+from vmpool.client.output.views import VM_FIELDS, Records, VmRow
+
+# The fields that `listed_vm` reads, by class.
+TABLES: Final = {
+    "vm": (*VM_FIELDS, "metrics", "guest_metrics", "VCPUs_at_startup", "memory_dynamic_max"),
+    "vm_metrics": ("memory_actual", "VCPUs_number"),
+    "vm_guest_metrics": ("networks",),
+}
+_LINK_LOCAL_PREFIXES: Final = ("169.254.", "fe80:")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListedVm(VmRow):
+    """One row of `vmpool vm list`. The field names are keys of the JSON output.
+
+    Attributes:
+        current_vcpus: the number of VCPUs that the guest has, or will start with. `vcpus` is the
+            maximum.
+        current_memory: the same for memory, in bytes. `memory` is the maximum.
+        addresses: the IP addresses that the guest agent has last reported, without link-local ones.
+    """
+
+    current_vcpus: int
+    current_memory: int
+    addresses: tuple[str, ...]
+
+    @property
+    def address_summary(self) -> str:
+        """The first address and the number of others, such as "192.0.2.7 +2"."""
+        others = len(self.addresses) - 1
+        return f"{self.addresses[0]} +{others}" if others > 0 else "".join(self.addresses)
+
+
+def listed_vm(row: VmRow, tables: Mapping[str, Records]) -> ListedVm:
+    """Return `row` with the VM's current size and addresses. `tables` has the fields in TABLES."""
+    vm, is_active = tables["vm"][row.ref], row.power_state in {"Running", "Paused"}
+    has_memory = row.power_state != "Halted"
+    metrics = tables["vm_metrics"].get(vm["metrics"], {}) if has_memory else {}
+    guest = tables["vm_guest_metrics"].get(vm["guest_metrics"], {}) if is_active else {}
+    boot_memory = min(int(vm["memory_dynamic_max"]), row.memory) or row.memory
+    return ListedVm(
+        **{field.name: getattr(row, field.name) for field in fields(row)},
+        current_vcpus=int(metrics.get("VCPUs_number", 0)) or int(vm["VCPUs_at_startup"]),
+        current_memory=int(metrics.get("memory_actual", 0)) or boot_memory,
+        addresses=guest_addresses(guest.get("networks", {})),
+    )
+
+
+def guest_addresses(networks: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the addresses in `VM_guest_metrics.networks`, IPv4 first, without link-local ones."""
+    found = dict.fromkeys(networks[key] for key in sorted(networks))
+    usable = (x for x in found if not x.startswith(_LINK_LOCAL_PREFIXES))
+    return tuple(sorted(usable, key=lambda address: ":" in address))
