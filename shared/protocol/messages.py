@@ -34,6 +34,7 @@ from shared.protocol.guest import GuestInfo as GuestInfo
 from shared.protocol.guest import GuestLoaded as GuestLoaded
 from shared.protocol.guest import GuestsThawed as GuestsThawed
 from shared.protocol.guest import StorageStalled as StorageStalled
+from shared.protocol.hotplug import GrowDomain as GrowDomain
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.memory_images import CommitResume as CommitResume
 from shared.protocol.memory_images import DiscardImage as DiscardImage
@@ -104,6 +105,8 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         memory_static_max: The guest's maximum memory.
         memory_target: The memory with which the guest starts.
+        memory_limit: The memory to which DIMMs can grow the guest, or 0 for no DIMM slots.
+        vcpus_limit: The number of VCPUs to which the guest can grow, or 0 for `vcpus_max`.
         vcpus_params: The scheduler parameters weight, cap and mask.
         kernel: The kernel for a direct boot. Without one, the firmware boots, or on Xen
             `bootloader`.
@@ -129,6 +132,8 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     memory_target: int
     vcpus_max: int
     vcpus_at_startup: int
+    memory_limit: int = 0
+    vcpus_limit: int = 0
     vcpus_params: dict[str, str] = field(default_factory=dict)
     kernel: str = ""
     ramdisk: str = ""
@@ -273,7 +278,7 @@ class SendTrigger(Action, frozen=True, kw_only=True):
     trigger: VmTrigger
 
 
-DomainTuning = SetDomainVcpus | SetDomainMemory | SetDomainScheduler
+DomainTuning = SetDomainVcpus | SetDomainMemory | SetDomainScheduler | GrowDomain
 DomainSignal = SendSysrq | SendTrigger
 
 HostAction = (
@@ -331,6 +336,7 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         domid: The hypervisor's domain ID, or -1 if the domain is not running.
+        memory_size: Its boot memory plus its DIMMs, or 0 if it has no DIMM slots.
         nics: The MAC addresses of its NICs, in lower case.
         disks: Its disks, or None if they were not read.
         addresses: The addresses of its devices (device_addresses.py). Older agents report none.
@@ -344,6 +350,7 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
     state: DomainState
     domid: int = -1
     memory_actual: int = 0
+    memory_size: int = 0
     vcpus: int = 0
     console_rfb: str = ""
     console_vt100: str = ""
@@ -359,7 +366,8 @@ class CommandSucceeded(Struct, frozen=True, kw_only=True, omit_defaults=True, ta
     """A report that a command succeeded.
 
     `observation` is the domain's state afterwards, or None if there is no domain. For a storage
-    command, `storage` is the result and `vm_uuid` is the UUID of the disk or SR.
+    command, `storage` is the result and `vm_uuid` is the UUID of the disk or SR. `remark` has
+    sentences for the user about a partial success.
     """
 
     command_id: str
@@ -368,6 +376,7 @@ class CommandSucceeded(Struct, frozen=True, kw_only=True, omit_defaults=True, ta
     incarnation: int
     observation: DomainObservation | None = None
     storage: StorageObservation | None = None
+    remark: str = ""
 
 
 class CommandFailed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

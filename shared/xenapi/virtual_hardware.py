@@ -99,6 +99,7 @@ HARDWARE_CHANGES: Final[tuple[str, ...]] = (
     "Disks use io_uring where the host and the storage allow it.",
     "With platform:viridian, Windows gets more Hyper-V enlightenments, and loses its HPET.",
     "A watchdog device is added. It resets a hung guest only if the guest has armed it.",
+    "Memory and CPUs can be added while the VM runs. The guest sees empty slots for both.",
 )
 # With "true", `actions_after_crash` also restarts a guest that crashes soon after its boot.
 CRASH_BACKOFF: Final = "crash-backoff"

@@ -6,6 +6,7 @@ Like events, each kind is stored in the event log and must remain readable forev
 from typing import Final
 
 from pool_master.core.state import arguments as args
+from pool_master.core.state.size import VmSize
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostCa
 from shared.protocol.migration import MigrateDomain
@@ -56,6 +57,8 @@ VM_ARGUMENTS: Final[tuple[args.VmArguments, ...]] = (
     args.Scheduler(params={"weight": "9"}),
     args.Memory(memory_dynamic_min=1, memory_dynamic_max=2),
     args.Balloon(target=1),
+    args.Growth(size=VmSize(memory=2, vcpus=3), remark="why"),
+    args.Reboot(size=VmSize(memory=2, vcpus=3)),
     args.Sysrq(key="b"),
     args.Trigger(trigger=VmTrigger.NMI),
 )

@@ -87,6 +87,8 @@ SUBCOMMANDS: Final = {
         "protect": "commands.ha:protect",
         "set": "vm.settings:set_vm",
         "update-certificates": "vm.certificates:update_certificates",
+        "memory": "vm.resize:memory",
+        "vcpus": "vm.resize:vcpus",
         "upgrade-hardware": "vm.hardware:upgrade_hardware",
         "rename": "vm.settings:rename",
         "add-disk": "vm.hotplug:add_disk",

@@ -5,6 +5,7 @@ from xml.etree.ElementTree import Element, tostring
 
 import defusedxml.ElementTree
 
+from shared.protocol.hotplug import ADDRESS_BITS
 from shared.protocol.machine_types import format_ranges
 from shared.xenapi.virtual_hardware import CPU_FEATURES, CPU_MISSING_FEATURES, CPU_MODEL
 
@@ -15,14 +16,16 @@ def read_host_cpu(capabilities: str) -> dict[str, str]:
     """Return XenAPI's `host.cpu_info` fields from libvirt's host capabilities XML.
 
     The result has the vendor, model, signature and features, but not the speed. A value is "" if
-    libvirt does not report it.
+    libvirt does not report it. ADDRESS_BITS is present only if libvirt reports it.
     """
     cpu = defusedxml.ElementTree.fromstring(capabilities).find("host/cpu")
     if cpu is None:
         return dict.fromkeys(("vendor", "modelname", *_SIGNATURE, "features"), "")
     signature = cpu.find("signature")
     features = (feature.get("name", "") for feature in cpu.findall("feature"))
+    width = cpu.find("maxphysaddr")
     return {
+        **({} if width is None else {ADDRESS_BITS: width.get("bits", "")}),
         "vendor": cpu.findtext("vendor", ""),
         "modelname": cpu.findtext("model", ""),
         **{key: "" if signature is None else signature.get(key, "") for key in _SIGNATURE},

@@ -34,6 +34,7 @@ from host_agent.core.domains.hardware_xml import (
     has_sata_disks,
     is_q35,
 )
+from host_agent.core.domains.hotplug import add_memory_slots
 from host_agent.core.domains.hyperv import add_enlightenments
 from host_agent.core.domains.nic_locks import add_nic_lock, add_nic_source
 from host_agent.core.domains.platform_xml import add_firmware_tables, add_platform
@@ -171,6 +172,7 @@ def domain_xml(config: DomainConfig, emulation: DomainEmulation, *, first_disk: 
     _add_boot(domain, config, emulation)
     add_platform(domain, config.platform, domain_type, config.cpu)
     if emulation.driver == "qemu":
+        add_memory_slots(domain, config)
         add_firmware_tables(domain, config.platform, config.bios_strings)
         add_enlightenments(domain, config)
     _add_text(domain, "on_poweroff", "destroy")
@@ -339,7 +341,8 @@ def add_metadata(domain: Element, config: DomainConfig) -> None:
 
 def _add_vcpus(domain: Element, config: DomainConfig, emulation: DomainEmulation) -> None:
     params = config.vcpus_params
-    vcpu = _add_text(domain, "vcpu", str(config.vcpus_max), placement="static")
+    possible = max(config.vcpus_max, config.vcpus_limit if emulation.driver == "qemu" else 0)
+    vcpu = _add_text(domain, "vcpu", str(possible), placement="static")
     vcpu.set("current", str(config.vcpus_at_startup))
     if mask := params.get("mask"):
         assert_cpuset(mask)

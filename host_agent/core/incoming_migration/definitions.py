@@ -176,7 +176,11 @@ def _validate_domain(domain: Element, arrival: IncomingVmPermit, console: str) -
             raise NotAllowed("the definition overrides the guest's security label")
     for device in domain.iterfind("devices/*"):
         is_usual = device.get("type", "") in _CONNECTED.get(device.tag, ())
-        if not is_usual and not (device.tag in DEVICES and is_harmless(device)):
+        if (
+            not is_usual
+            and not _is_plain_dimm(device)
+            and not (device.tag in DEVICES and is_harmless(device))
+        ):
             raise NotAllowed(
                 f"the device {device.tag} of type {device.get('type', '')!r} is not allowed"
             )
@@ -193,18 +197,28 @@ def _validate_domain(domain: Element, arrival: IncomingVmPermit, console: str) -
         _assert_memory_reserved(domain, arrival.memory_max)
 
 
+def _is_plain_dimm(device: Element) -> bool:
+    """Return whether a device is a DIMM in ordinary host memory, without a file or huge pages."""
+    is_dimm = device.tag == "memory" and device.attrib == {"model": "dimm"}
+    return is_dimm and all(part.tag in {"target", "address", "alias"} for part in device)
+
+
 def _assert_memory_reserved(domain: Element, memory_max: int) -> None:
     """Raise NotAllowed if the guest has more memory than its static maximum (ADR 75).
 
-    The guest's memory is the larger of `<memory>` and the sum of its NUMA cells. A size that is not
-    a number of KiB is rejected too. `memory_max` is in bytes. An excess of 1 MiB is tolerated, for
-    libvirt's rounding.
+    The guest's memory is the larger of `<memory>` and the sum of its NUMA cells and DIMMs. A size
+    that is not a number of KiB is rejected too. `memory_max` is in bytes. An excess of 1 MiB is
+    tolerated, for libvirt's rounding.
     """
     sizes = [_memory_bytes(each, "".join(each.itertext())) for each in domain.iterfind("memory")]
     cells = [
         _memory_bytes(each, each.get("memory", "")) for each in domain.iterfind("cpu/numa/cell")
     ]
-    size = max([*sizes, sum(cells)])
+    dimms = [
+        _memory_bytes(each, "".join(each.itertext()))
+        for each in domain.iterfind("devices/memory/target/size")
+    ]
+    size = max([*sizes, sum(cells) + sum(dimms)])
     if size > memory_max + _ROUNDING_BYTES:
         raise NotAllowed(
             f"the guest has {size} bytes of memory, but its memory_static_max is {memory_max}:"

@@ -8,9 +8,11 @@ from typing import Final
 
 import anyio
 
+from host_agent.shell.commands.growth import grow_guest
 from host_agent.shell.commands.handlers import Host, Result, command_handler
 from host_agent.shell.commands.lifecycle import ALIVE
 from host_agent.shell.commands.pending_command import PendingCommand
+from shared.protocol.hotplug import GrowDomain
 from shared.protocol.messages import (
     ConnectNetwork,
     DetachDisk,
@@ -38,6 +40,8 @@ async def _(host: Host, pending: PendingCommand, change: DomainTuning | DeviceCh
         DeviceDetachTimeout: the guest has not released a device in time.
         VmsFailedToCooperate: its memory did not change at all. It may lack a balloon driver.
     """
+    if isinstance(change, GrowDomain):
+        return await grow_guest(host, pending, change)
     if isinstance(change, SetDomainMemory) and change.is_awaited:
         return await _set_memory_and_wait(host, pending, change)
     seen = await host.hypervisor.change(*pending.domain, change)

@@ -14,6 +14,8 @@ from host_agent.core.domains.scheduling import (
     shares_of,
 )
 from host_agent.core.domains.xml import DomainEmulation
+from host_agent.shell.libvirt.hotplug import grow
+from shared.protocol.hotplug import GrowDomain
 from shared.protocol.messages import (
     DomainSignal,
     DomainTuning,
@@ -39,10 +41,11 @@ KEYCODES: Final = {key: first + index for row, first in _KEY_ROWS for index, key
 
 
 def tune(domain: Any, tuning: DomainTuning, emulation: DomainEmulation) -> None:
-    """Set the VCPU count, memory target or scheduler parameters of a running domain.
+    """Set the VCPU count, memory, memory target or scheduler parameters of a running domain.
 
     Raises:
-        OperationNotAllowed: the host's scheduler does not support one of the parameters.
+        OperationNotAllowed: the host's scheduler does not support one of the parameters, or the
+            domain has no headroom.
     """
     match tuning:
         case SetDomainVcpus(vcpus=vcpus):
@@ -51,6 +54,8 @@ def tune(domain: Any, tuning: DomainTuning, emulation: DomainEmulation) -> None:
             domain.setMemoryFlags(target // 1024, _LIVE)
         case SetDomainScheduler(params=params):
             _set_scheduler(domain, params, emulation)
+        case GrowDomain():
+            grow(domain, tuning)
 
 
 def _set_scheduler(domain: Any, params: dict[str, str], emulation: DomainEmulation) -> None:

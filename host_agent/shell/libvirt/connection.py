@@ -23,6 +23,7 @@ from host_agent.core.domains.capabilities import (
     read_machine_types,
 )
 from host_agent.core.domains.errors import NO_DOMAIN, Operation, translate_error
+from host_agent.core.domains.hotplug import memory_size
 from host_agent.core.domains.hyperv import read_offered_enlightenments, read_used_enlightenments
 from host_agent.core.domains.nic_locks import FILTERS
 from host_agent.core.domains.state import (
@@ -577,6 +578,7 @@ class LibvirtConnection:
             state=state_of(state, reason, is_leaving=is_leaving),
             domid=domid if is_active else -1,
             memory_actual=memory_kib * KIB if is_active else 0,
+            memory_size=memory_size(xml, metadata.config) if is_active else 0,
             vcpus=vcpus if is_active else 0,
             console_rfb=consoles.rfb if is_active else "",
             console_vt100=consoles.vt100 if is_active else "",

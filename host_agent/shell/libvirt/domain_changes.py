@@ -34,6 +34,7 @@ class DomainChangeTracker:
         self._lost_locks: dict[str, int] = {}
         self._rebooted_at: dict[str, float] = {}
         self._expired_watchdogs: set[str] = set()
+        self._responded: dict[str, int] = {}
         self._disk_retry_at = 0.0
         self._pending: dict[str, DomainChange | None] = {}
         self._wake = asyncio.Event()
@@ -94,12 +95,19 @@ class DomainChangeTracker:
             self._lost_locks.pop(vm_uuid, None)
             self._rebooted_at.pop(vm_uuid, None)
             self._expired_watchdogs.discard(vm_uuid)
+            self._responded.pop(vm_uuid, None)
         else:
             self._reported[vm_uuid] = seen
 
     def mark_watchdog_expired(self, vm_uuid: str) -> None:
         """Record that a guest's watchdog has expired, so that its next reboot names that cause."""
         self._expired_watchdogs.add(vm_uuid)
+
+    def is_first_response(self, vm_uuid: str, incarnation: int) -> bool:
+        """Record a guest agent's response, and return whether it is the first since a reboot."""
+        is_first = self._responded.get(vm_uuid) != incarnation
+        self._responded[vm_uuid] = incarnation
+        return is_first
 
     def mark_fenced(self, unbound: UnboundGuests) -> None:
         """Mark the active and crashed guests, except `unbound`, as being fenced.
@@ -220,4 +228,5 @@ class DomainChangeTracker:
             now - self._rebooted_at.get(vm_uuid, -_REBOOT_DEBOUNCE_S) < _REBOOT_DEBOUNCE_S
         )
         self._rebooted_at[vm_uuid] = now
+        self._responded.pop(vm_uuid, None)
         return None if is_duplicate else DomainChange.REBOOTED

@@ -22,6 +22,7 @@ from pathlib import Path
 from signal import SIGCONT, SIGKILL
 from typing import Any, Final, TypeVar
 
+from host_agent.core.domains.hotplug import OnlineResources
 from host_agent.core.domains.state import DomainStatus
 from host_agent.core.domains.xml import DomainEmulation, domain_name, domain_xml
 from host_agent.shell.images.boot_sectors import bootable_disk_index
@@ -35,6 +36,7 @@ from host_agent.shell.libvirt.devices import change_device
 from host_agent.shell.libvirt.disk_errors import DiskErrorRecovery
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
 from host_agent.shell.libvirt.guest import query_filesystems, query_guest_info, vcpu_times
+from host_agent.shell.libvirt.hotplug import bring_dimms_online, bring_online
 from host_agent.shell.libvirt.image_chains import job_steps
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, SAVES_MEMORY
 from host_agent.shell.libvirt.local_vtpms import create_local_vtpms
@@ -476,12 +478,15 @@ class LibvirtHypervisor:
         """Query the guest agent without taking the VM's lock.
 
         Returns None if the driver is not QEMU, no guest agent is connected, or the query fails with
-        a XenApiError.
+        a XenApiError. The first response after a reboot brings the guest's DIMMs online.
         """
         if self._emulation.driver != "qemu":
             return None
         with contextlib.suppress(XenApiError):
-            return await self.query_domain(vm_uuid, incarnation, query_guest_info)
+            info = await self.query_domain(vm_uuid, incarnation, query_guest_info)
+            if info is not None and self._tracker.is_first_response(vm_uuid, incarnation):
+                await self.query_domain(vm_uuid, incarnation, bring_dimms_online)
+            return info
         return None
 
     async def query_filesystems(
@@ -492,6 +497,12 @@ class LibvirtHypervisor:
             with contextlib.suppress(XenApiError):
                 return await self.query_domain(vm_uuid, incarnation, query_filesystems)
         return None
+
+    async def bring_online(self, vm_uuid: str, incarnation: int) -> OnlineResources:
+        """Bring the guest's CPUs and memory online through its agent, without the VM's lock."""
+        with contextlib.suppress(XenApiError):
+            return await self.query_domain(vm_uuid, incarnation, bring_online)
+        return OnlineResources()
 
     async def query_domain(self, vm_uuid: str, incarnation: int, query: Callable[[Any], T]) -> T:
         """Call `query` with the libvirt domain, without the VM's lock, and return its result.

@@ -31,6 +31,7 @@ from host_agent.shell.networks.mtu import protect_bridges
 from host_agent.shell.ports.hypervisor import HostDescription
 from host_agent.shell.qemu.firmware import firmware_capabilities, write_nvram
 from host_agent.shell.qemu.io_uring import suits_io_uring
+from shared.protocol.hotplug import HOTPLUG
 from shared.protocol.machine_types import MACHINE_TYPES
 from shared.protocol.messages import DomainConfig, HostNetwork, MigrateDomain, NicConfig
 from shared.protocol.migration_checks import MIGRATION_CHECKS
@@ -50,6 +51,7 @@ QEMU_CAPABILITIES: Final = (
     "live-resize",
     "checkpoints",
     "storage-migration",
+    HOTPLUG,
 )
 _TRUE: Final = ("true", "on", "1", "yes")
 

@@ -15,6 +15,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final, Protocol
 
+from host_agent.core.domains.hotplug import OnlineResources
 from host_agent.shell.ports.clocks import GuestClocks
 from host_agent.shell.ports.storage import CommandControl
 from shared.protocol.filesystems import Filesystem
@@ -354,6 +355,13 @@ class Hypervisor(Protocol):
         self, vm_uuid: str, incarnation: int
     ) -> tuple[Filesystem, ...] | None:
         """Return the guest's fullest file systems, or None if no guest agent lists them in time."""
+        ...
+
+    async def bring_online(self, vm_uuid: str, incarnation: int) -> OnlineResources:
+        """Ask the guest agent to bring all CPUs and memory online, and return what is online.
+
+        The values are None if there is no guest agent, or if it does not report them.
+        """
         ...
 
     async def vcpu_times(self, vm_uuid: str, incarnation: int) -> tuple[float, ...]:

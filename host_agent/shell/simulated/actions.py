@@ -28,6 +28,7 @@ from host_agent.shell.simulated.fabric import (
 )
 from host_agent.shell.simulated.fabric_store import SimulatedDomain
 from shared.protocol.filesystems import Filesystem
+from shared.protocol.hotplug import GrowDomain, assert_vcpus_fit, dimm_size
 from shared.protocol.messages import (
     AttachDisk,
     AttachedDisk,
@@ -158,6 +159,8 @@ def with_change(domain: SimulatedDomain, change: LiveChange) -> SimulatedDomain:
         OperationNotAllowed: A VCPU count or memory target is out of range, a drive or disk to
             change is missing, or the device name of a new disk is taken.
     """
+    if isinstance(change, GrowDomain):
+        return _grow(domain, change)
     if isinstance(change, DomainTuning):
         return replace(domain, config=_apply_tuning(domain.config, change))
     config = domain.config
@@ -194,7 +197,23 @@ def with_change(domain: SimulatedDomain, change: LiveChange) -> SimulatedDomain:
     return replace(domain, config=config)
 
 
-def _apply_tuning(config: DomainConfig, tuning: DomainTuning) -> DomainConfig:
+def _grow(domain: SimulatedDomain, growth: GrowDomain) -> SimulatedDomain:
+    """Return the domain with more memory and VCPUs, or raise OperationNotAllowed."""
+    config, size = domain.config, 0
+    if growth.memory:
+        memory = config.memory_static_max
+        size = dimm_size(memory, growth.memory, limit=config.memory_limit, slots_used=domain.dimms)
+        config = replace(config, memory_static_max=memory + size, memory_target=memory + size)
+    if growth.vcpus > config.vcpus_at_startup:
+        assert_vcpus_fit(growth.vcpus, max(config.vcpus_max, config.vcpus_limit))
+        most = max(config.vcpus_max, growth.vcpus)
+        config = replace(config, vcpus_at_startup=growth.vcpus, vcpus_max=most)
+    return replace(domain, config=config, dimms=domain.dimms + bool(size))
+
+
+def _apply_tuning(
+    config: DomainConfig, tuning: SetDomainVcpus | SetDomainMemory | SetDomainScheduler
+) -> DomainConfig:
     match tuning:
         case SetDomainVcpus(vcpus=vcpus):
             if not 0 < vcpus <= config.vcpus_max:
@@ -243,6 +262,7 @@ def observe_domain(domain: SimulatedDomain, vendor: str, features: str) -> Domai
         state=domain.state,
         domid=domain.domid,
         memory_actual=config.memory_target if is_active else 0,
+        memory_size=config.memory_static_max if is_active and config.memory_limit else 0,
         vcpus=config.vcpus_at_startup if is_active else 0,
         console_vt100="simulated" if is_active else "",
         cpu_flags={"vendor": vendor, "features": features} if is_active else {},

@@ -40,6 +40,7 @@ class SimulatedDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
         has_run: Its VCPUs have run on this host. If not, it has written nothing here.
         watchdog_change: The value of `changes` after the last reset by the guest's watchdog.
         presses: The number of power button presses.
+        dimms: The number of hot-plugged DIMMs. `config` includes their memory.
         is_frozen: Its host has self-fenced. The guest executes nothing, whatever its `state`.
     """
 
@@ -47,6 +48,7 @@ class SimulatedDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
     state: DomainState
     domid: int
     changes: int = 0
+    dimms: int = 0
     last_change: DomainChange = DomainChange.STARTED
     powers_off_at: float = 0.0
     moves_to: str = ""

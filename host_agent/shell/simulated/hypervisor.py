@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from host_agent.core.domains.hotplug import OnlineResources
 from host_agent.shell.networks.bridges import free_interfaces
 from host_agent.shell.ports.hypervisor import (
     AS_SAVED,
@@ -439,6 +440,14 @@ class SimulatedHypervisor:
         """Return the guest's root file system, or None if the guest has no running agent."""
         domain = self._fabric.get(self._host, vm_uuid)
         return guest_filesystems(domain, incarnation, has_agent=self._machine.guests_have_agents)
+
+    async def bring_online(self, vm_uuid: str, incarnation: int) -> OnlineResources:
+        """Return the guest's whole size if it has a running agent."""
+        domain = self._fabric.get(self._host, vm_uuid)
+        has_agent = self._machine.guests_have_agents
+        if domain is None or guest_info(domain, incarnation, has_agent=has_agent) is None:
+            return OnlineResources()
+        return OnlineResources(domain.config.memory_static_max, domain.config.vcpus_at_startup)
 
     async def vcpu_times(self, vm_uuid: str, incarnation: int) -> tuple[float, ...]:
         """Return each VCPU's seconds at 50 % load since time 0, or () if the guest is not busy."""

@@ -53,6 +53,7 @@ class SimulatedMachine:
         "coalescing",
         "checkpoints",
         "storage-migration",
+        "memory-hotplug",
         "crash-detection",
         "vtpm",
         "uefi",

@@ -28,6 +28,7 @@ from pool_master.core.rules.protected import (
     role_of_actor,
 )
 from pool_master.core.rules.replicator import source_of
+from pool_master.core.rules.sizes import resized
 from pool_master.core.rules.vifs import VIF_LOCK_ROLE, has_locked_vif, vifs_of
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import ApiMethod, Kind
@@ -106,7 +107,11 @@ def _violations(
     if (config := getattr(new, "config", None)) is None:
         return
     origins = [origin, current_vm(before, origin)] if isinstance(origin, Vm) else [origin]
+    # Any user's start may apply a pending size, which was authorized when it was requested.
+    approved = resized(old.config, old.pending_size) if isinstance(old, Vm) else None
     for setting in forbidden_changes(role, config, old and old.config):
+        if approved is not None and not setting.differs(config, approved):
+            continue
         is_inherited = any(x and not setting.differs(config, x.config) for x in origins)
         if not (is_inherited and setting.name in RESTRICTIONS):
             yield setting

@@ -36,6 +36,7 @@ from pool_master.core.recovery.crashes import decide_crash, halt_and_restart
 from pool_master.core.recovery.restarts import decide_restart_after_stop, restarts_with_host
 from pool_master.core.rules.domains import ALIVE, is_domain_active
 from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
+from pool_master.core.rules.observed_size import record_growth
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.host import Host
@@ -151,16 +152,20 @@ def _reconcile_pause_state(vm: Vm, observed: DomainObservation) -> list[ev.Event
 
 
 def _reconcile_size(pool: Pool, vm: Vm, observed: DomainObservation) -> list[ev.Event]:
-    """Return the event for a change of the guest's memory or vCPU count, if any.
+    """Return the events for a change of the guest's memory or vCPU count, if any.
 
     A balloon keeps changing its size after the command that set its target has ended.
     """
     metrics = pool.vm_metrics.get(vm.metrics)
     if metrics is None or observed.memory_actual <= 0 or observed.vcpus <= 0:
         return []
+    grown = record_growth(pool, vm, observed)
     if (metrics.memory_actual, metrics.VCPUs_number) == (observed.memory_actual, observed.vcpus):
-        return []
-    return [ev.VmTuned(vm=vm.ref, memory_actual=observed.memory_actual, vcpus=observed.vcpus)]
+        return grown
+    return [
+        *grown,
+        ev.VmTuned(vm=vm.ref, memory_actual=observed.memory_actual, vcpus=observed.vcpus),
+    ]
 
 
 def _reconcile_unexpected_domain(

@@ -29,6 +29,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm import boot, live_changes, migration_steps, pause, shutdown, suspend
+from pool_master.core.vm.resizing import GROWTH
 from pool_master.core.vm.saga import SAGAS, CommandResult, Saga
 from pool_master.core.vm.waiting import is_waiting, release_waiting
 from shared.protocol.messages import (
@@ -47,6 +48,7 @@ SAGA_MODULES: Final = (boot, live_changes, migration_steps, pause, shutdown, sus
 SPECIAL_SAGAS: Final[Mapping[type[object], Saga]] = {
     args.Adoption: ADOPTION,
     args.Crash: CRASH,
+    args.Growth: GROWTH,
     args.Incoming: INCOMING_MIGRATION,
     args.Outgoing: OUTGOING_MIGRATION,
 }

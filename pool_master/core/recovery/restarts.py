@@ -36,6 +36,7 @@ Safety:
 """
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
 from enum import Enum
 from functools import partial
@@ -45,7 +46,7 @@ from typing import Final
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.desired_state import decide_always_run, starts_with_its_host
 from pool_master.core.ha.headroom import Headroom, lost_host_count
-from pool_master.core.ha.overcommit import decide_failover_plan
+from pool_master.core.ha.overcommit import decide_failover_plan, guard_failover_plan
 from pool_master.core.ha.planner import (
     ALIVE,
     BEST_EFFORT,
@@ -59,6 +60,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.live_events import VmWatchdogExpired
 from pool_master.core.recovery.crashes import restarts_after_crash, schedule_ha_crash_restart
 from pool_master.core.recovery.locked_disks import expects_release
+from pool_master.core.recovery.power_schedules import START_REASON
 from pool_master.core.recovery.reset import reset
 from pool_master.core.recovery.restart_waits import (
     delays_later_orders,
@@ -79,13 +81,14 @@ from pool_master.core.rules.placement import (
 )
 from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.scheduler import HostAssignments
+from pool_master.core.rules.sizes import resize_events
 from pool_master.core.rules.vm_operations import restart_error
 from pool_master.core.rules.waits import start_delay
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.restart import HELD_BACK, Restart
 from pool_master.core.state.vm import Vm
-from pool_master.core.vm.boot import accept_restart
+from pool_master.core.vm.boot import accept_restart, accept_start_on
 from pool_master.core.vm.replicas import decide_automatic_failover
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH
@@ -580,10 +583,29 @@ class _StartBatch:
         )
 
     def _start(self, restart: Restart, host: HostRef) -> None:
+        if restart.reason == START_REASON:
+            self._apply_pending_size(self._draft.pool.vms[restart.vm], host)
         vm = self._draft.pool.vms[restart.vm]
         accepted = accept_restart(vm, host, self._draft.context)
         tried = ev.VmRestartTried(vm=vm.ref, host=host, task=accepted.task)
         self._draft.add(accepted, tried)
+
+    def _apply_pending_size(self, vm: Vm, host: HostRef) -> None:
+        """Apply the VM's pending size if a user could start it on `host` with that size.
+
+        This is for scheduled starts only. A restart after a failure must not depend on a size with
+        which the guest has never run.
+        """
+        if not vm.pending_size:
+            return
+        pool, context = self._draft.pool, self._draft.context
+        with suppress(XenApiError):
+            sized = resize_events(vm, vm.pending_size)
+            trial = Draft(pool, context)
+            trial.add(*sized)
+            started = accept_start_on(trial.pool, context, trial.pool.vms[vm.ref], pool.hosts[host])
+            guard_failover_plan(pool, [*sized, *started], context)
+            self._draft.add(*sized)
 
     def _give_up(self, restart: Restart) -> None:
         task = self._draft.pool.tasks.get(restart.task)

@@ -100,6 +100,7 @@ TABLE: Final[Mapping[str, str]] = {
     "snapshot_schedule":             "none  none  own   none  here  none  none  none",
     "blocked_operations":            "none  none  own   none  kept  none  kept  kept",
     "replication":                   "none  none  own   none  none  none  none  none",
+    "pending_changes":               "none  none  none  none  none  none  none  none",
     # History: snapshots, and markers that vmpool has set.
     "snapshots":                     "none  none  own   none  none  none  none  none",
     "other_config:default_template": "none  kept  kept  none  kept  none  kept  kept",

@@ -8,6 +8,7 @@ from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.rules.disks import missing_disk_refs
+from pool_master.core.rules.sizes import resize_events
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
@@ -128,7 +129,13 @@ def _active_domain_events(
     if vm.power_state is PowerState.SUSPENDED:
         return [resumed_event(vm, host, seen)]
     stopped = ev.VmPaused(vm=vm.ref, disk_error=seen.disk_error)
-    return [started_event(vm, host, seen), *([stopped] if seen.disk_error else [])]
+    arguments = operation.arguments
+    sized = (
+        resize_events(vm, arguments.size)
+        if is_created and isinstance(arguments, args.Reboot)
+        else []
+    )
+    return [*sized, started_event(vm, host, seen), *([stopped] if seen.disk_error else [])]
 
 
 def is_halted(vm: Vm, effect: list[ev.Event]) -> bool:

@@ -45,6 +45,7 @@ from pool_master.core.state.host import HARDWARE_VERSIONS
 from pool_master.core.state.network import Vif
 from pool_master.core.state.pool import UNKNOWN_USAGE, HostUsage, Pool
 from pool_master.core.state.vm import Vm, VmConfig, platform_has
+from pool_master.core.state.with_changes import with_changes
 from shared.protocol.settings import ALLOWED_HOSTS
 from shared.xenapi.enums import OnCrashBehaviour
 from shared.xenapi.errors import (
@@ -81,7 +82,8 @@ def memory_overhead(vm: Vm) -> int:
     """Return the host memory that the VM needs in addition to the guest's own, in bytes."""
     config = vm.config
     video = extra_video_memory(config.platform) if config.platform else 0
-    return OVERHEAD_FLOOR + max(0, config.memory_static_max) // OVERHEAD_SHARE + video
+    memory = max(config.memory_static_max, vm.memory_promised)
+    return OVERHEAD_FLOOR + memory // OVERHEAD_SHARE + video
 
 
 def memory_needed(vm: Vm) -> int:
@@ -94,11 +96,11 @@ def guaranteed_memory(vm: Vm) -> int:
 
     QEMU does not enforce a balloon target, so a guest can always use its static maximum (ADR 75).
     An operator's `memory_overcommit` lowers the reservation, but not below the dynamic minimum.
-    While that minimum is being changed, the higher value counts.
+    While that minimum or the VM's size is being changed, the higher value counts.
     """
     config = vm.config
     limit = config.memory_static_max - vm.memory_overcommit
-    return max(0, boot_memory(config, max(limit, config.memory_dynamic_min, vm.memory_promised)))
+    return max(vm.memory_promised, boot_memory(config, max(limit, config.memory_dynamic_min)))
 
 
 def boot_memory(config: VmConfig, memory: int) -> int:
@@ -282,6 +284,14 @@ def host_error(
         or (None if needs.is_plain else firmware_error(vm, pool.hosts[host]))
         or (_memory_error(pool, needs, host) if is_memory_counted else None)
         or _pcpu_error(pool, needs, host)
+    )
+
+
+def size_error(pool: Pool, vm: Vm, config: VmConfig) -> XenApiError | None:
+    """Return an error if the VM's host lacks the additional memory or CPUs that `config` needs."""
+    needs, host = requirements_of(pool, with_changes(vm, config=config)), vm.resident_on
+    return (_memory_error(pool, needs, host) if needs.memory > memory_needed(vm) else None) or (
+        _pcpu_error(pool, needs, host) if config.VCPUs_max > vm.config.VCPUs_max else None
     )
 
 

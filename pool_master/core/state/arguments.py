@@ -7,6 +7,7 @@ format is permanent too (I20).
 from msgspec import Struct, field
 
 from pool_master.core.schema.datamodel import StringMap
+from pool_master.core.state.size import VmSize
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostCa
 from shared.protocol.migration import MigrateDomain
@@ -195,6 +196,21 @@ class Trigger(Arguments, frozen=True):
     trigger: VmTrigger
 
 
+class Growth(Arguments, frozen=True):
+    """The size to which a running guest grows. `remark` says why other changes stay pending."""
+
+    size: VmSize
+    remark: str = ""
+
+
+class Reboot(Arguments, frozen=True):
+    """Arguments of a reboot that gives the VM a new size."""
+
+    size: VmSize
+
+
+# The arguments of operations that reserve a new size for the VM.
+NewSize = Growth | Reboot
 # The arguments of operations that change a running guest.
 LiveArguments = Vcpus | Scheduler | Memory | Balloon | Sysrq | Trigger
 VmArguments = (
@@ -209,6 +225,7 @@ VmArguments = (
     | Outgoing
     | Incoming
     | LiveArguments
+    | NewSize
 )
 
 

@@ -1,6 +1,7 @@
 """VM.start, VM.start_on and reboots, which boot a new domain with the current settings."""
 
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from pool_master.core.ha.desired_state import decide_always_run_for_operation
@@ -21,6 +22,7 @@ from pool_master.core.rules.domains import stale_domain_event
 from pool_master.core.rules.hardware_version import hardware_version_error
 from pool_master.core.rules.placement import boot_error, choose_host
 from pool_master.core.rules.rtc import platform_at_boot
+from pool_master.core.rules.sizes import memory_limit, resized, vcpus_limit
 from pool_master.core.rules.usb import usb_devices_of, usb_error
 from pool_master.core.rules.vifs import network_error, nics_on
 from pool_master.core.rules.virtual_hardware import uefi_config
@@ -31,8 +33,10 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import BOOT_ORDER_DEFAULT, Vm, generation_uuid
+from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.disk_configs import boot_images, disk_configs
 from pool_master.core.vm.operations import accept, cancel_preempted, host_for_operation
+from pool_master.core.vm.resizing import size_for_reboot, start_with_pending_size
 from pool_master.core.vm.saga import Saga, fail_on_host_loss
 from pool_master.core.vm.shutdown import SHUTDOWN_TIMEOUT_S
 from shared.protocol.messages import DomainConfig, RestartDomain, StartDomain
@@ -57,11 +61,18 @@ def start(pool: Pool, context: Context, vm: Vm, start_paused: bool, force: bool)
 
     `force` is ignored. XenAPI reference 1.3 and 1.7.
     """
+    return start_with_pending_size(
+        pool, vm, context, partial(_decide_start, context, is_paused=start_paused)
+    )
+
+
+def _decide_start(context: Context, pool: Pool, vm: Vm, *, is_paused: bool) -> list[ev.Event]:
+    """Validate VM.start with the VM's current settings, and return its events."""
     assert_vm_operation_allowed(vm, VmOperation.START)
     if error := attach_error(pool, vm):
         raise error
     host = choose_host(pool, vm, context.chance)
-    accepted = _accept_start(vm, VmOperation.START, context, host=host, is_paused=start_paused)
+    accepted = _accept_start(vm, VmOperation.START, context, host=host, is_paused=is_paused)
     return guard_failover_plan(
         pool, [accepted, *decide_always_run_for_operation(vm, VmOperation.START)], context
     )
@@ -75,8 +86,12 @@ def start_on(
 
     `force` is ignored. XenAPI reference 1.3 and 1.6.
     """
-    events = accept_start_on(pool, context, vm, host, is_paused=start_paused)
-    return guard_failover_plan(pool, events, context)
+
+    def decide(pool: Pool, vm: Vm) -> list[ev.Event]:
+        events = accept_start_on(pool, context, vm, host, is_paused=start_paused)
+        return guard_failover_plan(pool, events, context)
+
+    return start_with_pending_size(pool, vm, context, decide)
 
 
 def accept_start_on(
@@ -173,8 +188,10 @@ def _accept_reboot(pool: Pool, vm: Vm, kind: VmOperation, context: Context) -> l
     for vbd in disks_of(pool, vm):
         if not can_access_sr(pool, host, sr := vdi_in(pool, vbd).config.SR):
             raise VmRequiresSr(vm.ref, sr)
-    accepted = accept(vm, kind, context, host=host, incarnation=vm.last_incarnation + 1)
-    return [*cancel_preempted(pool, vm, kind), accepted]
+    size, alerts = size_for_reboot(pool, vm, context)
+    arguments, incarnation = args.Reboot(size=size) if size else None, vm.last_incarnation + 1
+    accepted = accept(vm, kind, context, host=host, incarnation=incarnation, arguments=arguments)
+    return [*cancel_preempted(pool, vm, kind), accepted, *alerts]
 
 
 # --- Steps of an accepted operation
@@ -189,6 +206,8 @@ def start_action(pool: Pool, operation: Operation, vm: Vm) -> StartDomain:
 
 def _restart_action(pool: Pool, operation: Operation, vm: Vm) -> RestartDomain:
     is_clean = operation.kind is VmOperation.CLEAN_REBOOT
+    if isinstance(operation.arguments, args.Reboot):
+        vm = with_changes(vm, config=resized(vm.config, operation.arguments.size))
     config = domain_config(pool, vm, operation)
     return RestartDomain(config=config, clean=is_clean, timeout_s=SHUTDOWN_TIMEOUT_S)
 
@@ -228,6 +247,8 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         memory_target=balloon_target(vm, share),
         vcpus_max=config.VCPUs_max,
         vcpus_at_startup=config.VCPUs_at_startup,
+        memory_limit=memory_limit(config, pool.hosts.values()),
+        vcpus_limit=vcpus_limit(config),
         vcpus_params=config.VCPUs_params,
         kernel=config.PV_kernel,
         ramdisk=config.PV_ramdisk,

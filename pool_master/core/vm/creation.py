@@ -13,6 +13,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.hardware_version import new_vm_platform
 from pool_master.core.rules.placement import is_memory_too_small
 from pool_master.core.rules.replicas import replica_cleanup_events
+from pool_master.core.rules.sizes import withdraw_pending
 from pool_master.core.rules.vm_operations import assert_vm_operation_allowed, operation_error
 from pool_master.core.schema.datamodel import EMPTY_MAP, command, record_of
 from pool_master.core.state.alert import AlertRaised
@@ -203,7 +204,7 @@ def set_VCPUs_max(self: Vm, value: int) -> list[ev.Event]:
     assert_vm_operation_allowed(self, VmOperation.CHANGING_VCPUS)
     if value < 1 or value < self.config.VCPUs_at_startup:
         raise InvalidValue(VCPU_RULE, value)
-    return [_set(self.ref, "VCPUs_max", value)]
+    return [_set(self.ref, "VCPUs_max", value), *withdraw_pending(self, vcpus=True)]
 
 
 @call(command, role=Role.VM_ADMIN)
@@ -211,7 +212,7 @@ def set_VCPUs_at_startup(self: Vm, value: int) -> list[ev.Event]:
     """Set the number of VCPUs at startup, effective from the next start. XenAPI reference 3."""
     if not 1 <= value <= self.config.VCPUs_max:
         raise InvalidValue(VCPU_RULE, value)
-    return [_set(self.ref, "VCPUs_at_startup", value)]
+    return [_set(self.ref, "VCPUs_at_startup", value), *withdraw_pending(self, vcpus=True)]
 
 
 @call(command, role=Role.VM_ADMIN)

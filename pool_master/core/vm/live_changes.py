@@ -9,6 +9,7 @@ from typing import Any, Final, assert_never
 
 from pool_master.core.log import events as ev
 from pool_master.core.rules.domains import events_after_success, is_current_target, is_domain_active
+from pool_master.core.rules.sizes import withdraw_pending
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
@@ -62,7 +63,10 @@ def _on_success(
     target = 0
     match operation.arguments:
         case args.Vcpus(VCPUs_at_startup=vcpus):
-            settings = [set_vm_field(vm, "VCPUs_at_startup", vcpus)]
+            settings = [
+                set_vm_field(vm, "VCPUs_at_startup", vcpus),
+                *withdraw_pending(vm, vcpus=True),
+            ]
         case args.Scheduler(params=params):
             settings = [
                 ev.MapKeySet(

@@ -22,6 +22,7 @@ from pool_master.core.rules.placement import (
     memory_needed,
 )
 from pool_master.core.rules.reservations import reserved_host
+from pool_master.core.rules.sizes import withdraw_pending
 from pool_master.core.rules.video_memory import extra_video_memory
 from pool_master.core.rules.vm_operations import operation_error
 from pool_master.core.schema.datamodel import INT, command, operation, query
@@ -250,7 +251,7 @@ def _set(
     """Validate new memory limits, and return the events that set them.
 
     `values` maps field names to bytes. The operation `kind` must be allowed on the VM, and the
-    change must not break the failover plan.
+    change must not break the failover plan. It replaces a pending change of memory.
     """
     if error := operation_error(vm, kind):
         raise error
@@ -262,6 +263,7 @@ def _set(
         raise MemoryConstraintViolation()
     # The failover plan counts a Halted VM that is due for a restart with its maximum.
     settings: list[ev.Event] = [set_vm_field(vm, name, value) for name, value in values.items()]
+    settings += withdraw_pending(vm, memory=True)
     return guard_failover_plan(pool, settings, context)
 
 

@@ -58,6 +58,23 @@ def test_a_terminal_without_utf_8_shows_what_it_can(pool: RunningPool) -> None:
         assert shown in subprocess.check_output(argv(*words), env=has_ascii, encoding="ascii")
 
 
+def test_a_running_vm_grows_immediately_and_shrinks_at_its_next_reboot(pool: RunningPool) -> None:
+    vmpool(pool, "vm", "create", "resized")
+    vmpool(pool, "vm", "start", "resized")
+    grown = json_output(pool, "vm", "memory", "resized", "1G", "1G")
+    assert (grown["memory"], grown["pending_changes"]) == (1 << 30, {})
+    output = vmpool(pool, "vm", "set", "resized", "--memory", "512M", "--vcpus", "2").stdout
+    assert "2 VCPUs" in output
+    assert "Memory cannot be removed" in output
+    assert "at the next start" in vmpool(pool, "vm", "show", "resized").stdout
+    with open_client(resolve_target(options_from_directory(pool.data))) as client:
+        client.call("VM.hard_reboot", grown["ref"])
+        record = client.call("VM.get_record", grown["ref"])
+        assert (int(record["memory_static_max"]), record["pending_changes"]) == (512 << 20, {})
+        client.call("VM.hard_shutdown", grown["ref"])
+        client.call("VM.destroy", grown["ref"])
+
+
 def test_a_machine_that_answers_is_not_removed_as_a_dead_one(pool: RunningPool) -> None:
     """It is said at once, and not when its lease has not ended in two minutes."""
     with pool.session() as api:

@@ -29,7 +29,12 @@ export function dismiss(id: number): void {
  */
 export function reportError(title: string, error: unknown): void {
   if (error instanceof ApiError && error.code === CANCELLED) return; // a cancellation is intentional, not an error
-  const notice = { id: ++noticeCount, title, text: `${title}: ${errorMessage(error)}` };
+  showNotice(title, errorMessage(error));
+}
+
+/** Show a banner with a message about the action `title`. */
+export function showNotice(title: string, message: string): void {
+  const notice = { id: ++noticeCount, title, text: `${title}: ${message}` };
   errorNotices.value = [...errorNotices.value, notice].slice(-NOTICES_MAX);
 }
 

@@ -3,7 +3,7 @@
 
 import { records } from "../api/live";
 import type { Ref, Vbd, Vm } from "../api/records";
-import { setOtherConfig, runTask, completeOrUndo } from "../api/tasks";
+import { setOtherConfig, runTask, completeOrUndo, showNotice } from "../api/tasks";
 import { upload } from "../api/transfers";
 import { call, NULL_REF } from "../api/xenapi";
 import { memoryOf, pool } from "../pool/view";
@@ -102,8 +102,8 @@ export interface EditableSettings extends Settings {
 export const settingsOf = (vm: Vm): EditableSettings => ({
   name: vm.name_label,
   description: vm.name_description,
-  memoryGib: memoryOf(vm) / GIB,
-  cpus: vm.VCPUs_at_startup,
+  memoryGib: Number(vm.pending_changes.memory ?? vm.memory_static_max) / GIB,
+  cpus: Number(vm.pending_changes.VCPUs ?? vm.VCPUs_at_startup),
   tags: vm.tags,
   autostart: vm.other_config[AUTO_POWERON] === "true",
   isProtected: vm.ha_restart_priority === "restart",
@@ -123,10 +123,10 @@ export async function updateVm(vm: Vm, current: EditableSettings, desired: Edita
   if (desired.autostart !== current.autostart) await setAutostart(vm, desired.autostart);
   if (desired.preferredHost !== current.preferredHost) await call("VM.set_affinity", vm.ref, desired.preferredHost || NULL_REF);
   if (desired.groups.join() !== current.groups.join()) await call("VM.set_groups", vm.ref, desired.groups);
-  if (desired.memoryGib !== current.memoryGib) await call("VM.set_memory", vm.ref, Math.round(desired.memoryGib * GIB));
-  if (desired.cpus === current.cpus) return;
-  if (vm.power_state === "Halted") await setCpus(vm.ref, desired.cpus, vm.VCPUs_at_startup);
-  else await runTask("VM.set_VCPUs_number_live", vm.ref, desired.cpus);
+  const memory = desired.memoryGib === current.memoryGib ? 0 : Math.round(desired.memoryGib * GIB);
+  const cpus = desired.cpus === current.cpus ? 0 : desired.cpus;
+  const remark = memory || cpus ? await runTask("VM.resize", vm.ref, memory, cpus) : "";
+  if (remark) showNotice(`Resize ${desired.name}`, remark);
 }
 
 /**

@@ -28,6 +28,7 @@ from vmpool.cli.vm.replicas import (
     replicas_of,
     request_replica_for_migration,
 )
+from vmpool.cli.vm.resize import describe_pending
 from vmpool.client.batch import Batch
 from vmpool.client.disks import default_sr, owned_disks
 from vmpool.client.errors import ApiError, ClientError, UsageError
@@ -36,7 +37,7 @@ from vmpool.client.options import JsonFlag, NoWaitFlag, VmName, VmNames, pool_se
 from vmpool.client.output import views as view
 from vmpool.client.output.load import charts, guest_usage, series_of
 from vmpool.client.output.render import Terminal, details_table, state_text, table, uuid_slice
-from vmpool.client.output.sizes import format_size, parse_capacity
+from vmpool.client.output.sizes import format_size
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import PoolClient, name_of, open_client
 from vmpool.client.restarts import pending_restarts
@@ -224,6 +225,7 @@ def _detail_rows(
         ("up since", metrics.get("start_time", "") if row.power_state != "Halted" else ""),
         ("VCPUs", f"{record['VCPUs_at_startup']} at start, {record['VCPUs_max']} at most"),
         ("memory", format_size(row.memory)),
+        ("pending", describe_pending(record)),
         ("boot", boot),
         ("firmware", record["HVM_boot_params"].get("firmware", "bios").upper()),
         ("certificates", _CERTIFICATES.get(record.get("secureboot_certificates_state", ""), "")),
@@ -345,40 +347,6 @@ def resume(
     _run_operation(
         context, vms, "Resuming", "resume", paused, force, on=on, no_wait=no_wait, as_json=as_json
     )
-
-
-@app.command()
-def vcpus(
-    context: typer.Context,
-    vm: VmName,
-    count: Annotated[
-        int, typer.Argument(metavar="COUNT", help="Number of VCPUs, up to the VM's VCPUs_max.")
-    ],
-    *,
-    no_wait: NoWaitFlag = False,
-    as_json: JsonFlag = False,
-) -> None:
-    """Set the number of VCPUs of a running VM."""
-    label, method = "Changing the VCPUs of", "set_VCPUs_number_live"
-    _run_operation(context, [vm], label, method, count, no_wait=no_wait, as_json=as_json)
-
-
-@app.command()
-def memory(
-    context: typer.Context,
-    vm: VmName,
-    minimum: Annotated[
-        str, typer.Argument(metavar="MINIMUM", help="Dynamic minimum, such as 512M.")
-    ],
-    maximum: Annotated[str, typer.Argument(metavar="MAXIMUM", help="Dynamic maximum, such as 2G.")],
-    *,
-    no_wait: NoWaitFlag = False,
-    as_json: JsonFlag = False,
-) -> None:
-    """Set the dynamic memory range of a running or halted VM."""
-    label, method = "Changing the memory of", "set_memory_dynamic_range"
-    bounds = parse_capacity(minimum), parse_capacity(maximum)
-    _run_operation(context, [vm], label, method, *bounds, no_wait=no_wait, as_json=as_json)
 
 
 DestinationPoolOption = Annotated[

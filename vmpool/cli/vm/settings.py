@@ -7,6 +7,13 @@ import typer
 from shared.protocol.settings import ALLOWED_HOSTS, NEEDS, PREFERRED_HOSTS
 from shared.xenapi.refs import NULL
 from shared.xenapi.vm_keys import renamed_disk
+from vmpool.cli.vm.resize import (
+    CancelPendingFlag,
+    MemoryOption,
+    VcpusOption,
+    parse_memory,
+    resize_vm,
+)
 from vmpool.client.disks import owned_disks
 from vmpool.client.errors import UsageError
 from vmpool.client.lookup import find
@@ -57,6 +64,9 @@ def set_vm(
     vm: VmName,
     settings: SettingArguments = None,
     *,
+    memory: MemoryOption = "",
+    vcpus: VcpusOption = None,
+    cancel_pending: CancelPendingFlag = False,
     autostart: Autostart = None,
     prefer: PreferOption = None,
     only_on: OnlyOnOption = None,
@@ -65,14 +75,18 @@ def set_vm(
 ) -> None:
     """Show or change a VM's settings."""
     changes, terminal = parse_settings("VM", settings or ()), Terminal(is_json=as_json)
+    size = parse_memory(memory) if memory else 0
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
         change_settings(client, "VM", ref, changes)
-        if autostart is None and prefer is None and only_on is None and needs is None:
+        resized = _cancel_pending(client, terminal, ref) if cancel_pending else {}
+        if size or vcpus:
+            resized = resize_vm(client, terminal, ref, memory=size, vcpus=vcpus or 0)
+        if not resized and all(x is None for x in (autostart, prefer, only_on, needs)):
             show_settings(client, terminal, "VM", ref, changes)
             return
         name = client.call("VM.get_name_label", ref)
-        result: dict[str, Any] = {"ref": ref, "name_label": name}
+        result: dict[str, Any] = {"ref": ref, "name_label": name, **resized}
         for key, hosts in ((PREFERRED_HOSTS.key, prefer), (ALLOWED_HOSTS.key, only_on)):
             if hosts is not None:
                 result[key] = _set_hosts(client, ref, key, hosts)
@@ -83,6 +97,26 @@ def set_vm(
             is_new = autostart and enable_autostarts(client)
             result |= {"autostart": autostart, "pool_changed": is_new}
     terminal.print_json(result)
+    _print_changes(terminal, result, prefer=prefer, only_on=only_on, needs=needs)
+
+
+def _cancel_pending(client: PoolClient, terminal: Terminal, vm: str) -> dict[str, Any]:
+    """Withdraw a VM's pending changes, and return the result for JSON output."""
+    client.call("VM.cancel_pending_changes", vm)
+    terminal.print_text(f"{client.call('VM.get_name_label', vm)} has no pending changes.")
+    return {"pending_changes": {}}
+
+
+def _print_changes(
+    terminal: Terminal,
+    result: dict[str, Any],
+    *,
+    prefer: str | None,
+    only_on: str | None,
+    needs: str | None,
+) -> None:
+    """Print a sentence for each placement or autostart option of `vm set` that was given."""
+    name, autostart = result["name_label"], result.get("autostart")
     if prefer is not None:
         terminal.print_text(f"{name} prefers {prefer or 'no host'}.")
     if only_on is not None:

@@ -99,7 +99,10 @@ ADVICE: Final[dict[str, str]] = {
         "the VM's memory limits are out of order (static min ≤ dynamic min ≤ dynamic max ≤ static "
         "max), or too low for any guest."
     ),
-    "MEMORY_CONSTRAINT_VIOLATION_ORDER": "a VM's memory minimum must not exceed its maximum.",
+    "MEMORY_CONSTRAINT_VIOLATION_ORDER": (
+        "the VM's memory limits must be in order (static min ≤ dynamic min ≤ dynamic max ≤ static "
+        "max): change its size with `vmpool vm set NAME --memory SIZE`."
+    ),
     "MESSAGE_METHOD_UNKNOWN": "this server does not support {1}: it may be an older version.",
     "MESSAGE_PARAMETER_COUNT_MISMATCH": "{1} takes {2} parameters, but received {3}.",
     "NOT_IMPLEMENTED": "this server does not implement {1}.",
@@ -153,7 +156,7 @@ ADVICE: Final[dict[str, str]] = {
         "the pool has no default SR for disks: see docs/how-to/storage.md to set one."
     ),
     "SR_BACKEND_FAILURE": "the storage operation failed: {3}",
-    "MEMORY_CONSTRAINT_VIOLATION_MAXPIN": "{1}: set its memory with `VM.set_memory`.",
+    "MEMORY_CONSTRAINT_VIOLATION_MAXPIN": "{1}: set its memory with `vmpool vm set NAME --memory SIZE`.",
     "VM_HOST_INCOMPATIBLE_VIRTUAL_HARDWARE_PLATFORM_VERSION": (
         "{3} requires hardware version {4}, but the hosts support {2}."
     ),

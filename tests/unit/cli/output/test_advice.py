@@ -199,6 +199,20 @@ CASES = (
         named="vmpool schedule remove",
         cure=("VM.set_snapshot_schedule", VM, NULL),
     ),
+    Case(
+        facts=(*a_pool(1), vm_created()),
+        refused=("VM.set_memory_dynamic_range", VM, 4 << 30, 4 << 30),
+        code="MEMORY_CONSTRAINT_VIOLATION_ORDER",
+        named="vmpool vm set NAME --memory SIZE",
+        cure=("VM.resize", VM, 4 << 30, 0),
+    ),
+    Case(
+        facts=(*a_pool(1), vm_created(platform={"nested-virt": "true"})),
+        refused=("VM.set_memory_dynamic_range", VM, 256 << 20, 256 << 20),
+        code="MEMORY_CONSTRAINT_VIOLATION_MAXPIN",
+        named="vmpool vm set NAME --memory SIZE",
+        cure=("VM.resize", VM, 256 << 20, 0),
+    ),
 )
 # Each has a test of its own below.
 OTHERS = ("HOST_OFFLINE", "OTHER_OPERATION_IN_PROGRESS", "VM_SHUTDOWN_TIMEOUT")

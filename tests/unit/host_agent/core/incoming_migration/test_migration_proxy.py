@@ -85,6 +85,26 @@ def test_a_guest_from_another_pool_has_at_most_its_declared_memory() -> None:
             arrive_with(larger, declared)
 
 
+def test_dimms_arrive_only_in_ordinary_memory_and_count_as_the_guest_s_memory() -> None:
+    def arrive_with(dimm: str, memory_max: int | None) -> None:
+        memory = "<memory>1048576</memory><cpu><numa><cell memory='1048576'/></numa></cpu>"
+        xml = XML.replace(f'<memory unit="b">{1 << 30}</memory>', memory)
+        parameters = {"destination_xml": xml.replace("</devices>", f"{dimm}</devices>")}
+        call = read_call(migration_call(Procedure.PREPARE, parameters, ""), DRIVER)
+        assert_expected(call, replace(ARRIVAL, memory_max=memory_max), CONSOLE)
+
+    dimm = "<memory model='dimm'><target><size unit='KiB'>1048576</size></target></memory>"
+    arrive_with(dimm, 2 << 30)
+    for other, memory_max in (
+        (dimm * 2, 2 << 30),
+        (dimm.replace("KiB", "GiB"), 2 << 30),
+        (dimm.replace("dimm", "virtio-mem"), None),
+        (dimm.replace("<target>", "<source><pagesize>2048</pagesize></source><target>"), None),
+    ):
+        with pytest.raises(NotAllowed, match="memory"):
+            arrive_with(other, memory_max)
+
+
 def test_a_guest_with_uefi_and_an_adopted_one_s_devices_arrives() -> None:
     adopted = replace(CONFIG, kernel="", has_vtpm=True, uefi=UefiConfig())
     xml = domain_xml(adopted, DomainEmulation(driver="qemu"))

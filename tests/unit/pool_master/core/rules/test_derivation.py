@@ -8,13 +8,14 @@ from hypothesis import given as given_any
 from hypothesis import settings
 from hypothesis import strategies as st
 
-from pool_master.core.log.events import FieldSet, VmDestroyed
+from pool_master.core.log.events import FieldSet, VmDestroyed, VmPendingSizeSet
 from pool_master.core.log.network_events import NetworkCreated, VifCreated
 from pool_master.core.log.schedule_events import VmssCreated
 from pool_master.core.log.vm_group_events import VmGroupCreated
 from pool_master.core.rules.derivation import MAC, TABLE, Derivation, PartPolicy, part_policy
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.schedule import VmssConfig
+from pool_master.core.state.size import VmSize
 from pool_master.core.state.vm import NO_GENERATION_ID
 from pool_master.core.state.vm_group import VmGroupConfig
 from shared.xenapi.enums import VmssFrequency, VmssType
@@ -96,6 +97,7 @@ def a_vm(parts: frozenset[str]) -> Example:
         .when_called("VM.set_groups", VM, [GROUP])
         .then_apply()
         .and_given(FieldSet(object_class="VM", ref=VM, field="snapshot_schedule", value=VMSS))
+        .and_given(VmPendingSizeSet(vm=VM, size=VmSize(vcpus=2)))
     )
 
 

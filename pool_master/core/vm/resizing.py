@@ -1,0 +1,306 @@
+"""VM.resize: changes a VM's memory and VCPUs, live if possible and otherwise at its next start.
+
+Problem: a running guest can only grow, and only within its headroom. The pool must reserve memory
+before the guest can use it (I8), and a resize must never endanger the restart of a protected VM.
+
+Mechanism: the requested size is first stored as pending. If the guest may be able to grow, an
+operation reserves the memory, and its host plugs in what fits. The part that the host reports moves
+into the VM's settings. The rest stays pending until a start or a reboot finds room for it.
+
+Safety: the settings change only with the domain, so they always cover what the guest can use. A
+pending size reserves nothing, and restarts after a failure ignore it. See ADR 81.
+"""
+
+from collections.abc import Callable
+from typing import Annotated, Final
+
+from pool_master.core.apply.transaction import Draft
+from pool_master.core.ha.overcommit import guard_failover_plan
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.domains import is_current_target, is_domain_active
+from pool_master.core.rules.placement import config_error, size_error
+from pool_master.core.rules.protected import role_of_actor
+from pool_master.core.rules.roles import assert_role
+from pool_master.core.rules.sizes import (
+    has_headroom,
+    resize_events,
+    resized,
+    set_pending,
+    withdraw_pending,
+)
+from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
+from pool_master.core.rules.vm_traits import Trait, operations_with
+from pool_master.core.schema.datamodel import command, operation
+from pool_master.core.state import arguments as args
+from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.size import SAME_SIZE, VmSize
+from pool_master.core.state.task import Operation
+from pool_master.core.state.vm import Vm, is_set_in_platform
+from pool_master.core.state.with_changes import with_changes
+from pool_master.core.vm.operations import accept, host_for_operation
+from pool_master.core.vm.saga import CommandResult, Saga
+from shared.protocol.hotplug import HOTPLUG, GrowDomain
+from shared.protocol.messages import CommandFailed
+from shared.protocol.ranges import MEMORY_RANGE, VCPUS_RANGE
+from shared.xenapi.enums import MessageClass, PowerState, Role, VmOperation
+from shared.xenapi.errors import InvalidValue, OperationBlocked, XenApiError
+from shared.xenapi.refs import NULL_HOST, TaskRef
+
+RESIZE_POSTPONED: Final = "VM_RESIZE_POSTPONED"
+WARNING: Final = 3
+REMARK_CHARACTERS_MAX: Final = 600
+_MEMORY_OPERATIONS: Final = (
+    VmOperation.CHANGING_MEMORY_LIMITS,
+    VmOperation.CHANGING_STATIC_RANGE,
+    VmOperation.CHANGING_DYNAMIC_RANGE,
+    VmOperation.CHANGING_MEMORY_LIVE,
+)
+_VCPU_OPERATIONS: Final = (VmOperation.CHANGING_VCPUS, VmOperation.CHANGING_VCPUS_LIVE)
+_MIGRATIONS: Final = operations_with(Trait.MIGRATES)
+
+
+def _remark_of(pool: Pool, context: Context) -> str:
+    """Return the result of the call's task, or "" if the task is unfinished or gone."""
+    task = pool.tasks.get(context.task)
+    return "" if task is None else task.result.removeprefix("<value>").removesuffix("</value>")
+
+
+def _succeeded(task: TaskRef, remark: str) -> ev.Event:
+    """Return the event that ends a resize. The result is XML, so markup is dropped from `remark`."""
+    text = "".join(x for x in remark if x.isprintable() and x not in "<>&")
+    return ev.TaskSucceeded(task=task, result=text and f"<value>{text}</value>")
+
+
+@call(
+    operation,
+    operation=VmOperation.CHANGING_MEMORY_LIVE,
+    role=Role.VM_ADMIN,
+    result=_remark_of,
+    errors=("HOST_NOT_ENOUGH_FREE_MEMORY", "HOST_NOT_ENOUGH_PCPUS"),
+)
+def resize(
+    pool: Pool,
+    context: Context,
+    self: Vm,
+    memory: Annotated[int, MEMORY_RANGE],
+    vcpus: Annotated[int, VCPUS_RANGE],
+) -> list[ev.Event]:
+    """vmpool extension: set the VM's memory (bytes) and number of VCPUs; 0 leaves one unchanged.
+
+    A running guest grows immediately if it has the headroom. Any other change to a VM that is not
+    Halted is stored in `pending_changes`, and takes effect at the next start or reboot. Changing
+    the memory requires the role vm-power-admin. The result says why a change is pending, or that
+    the guest does not use its new size. It is empty otherwise.
+    """
+    size = VmSize(memory=memory, vcpus=vcpus)
+    _assert_may_resize(self, size, context)
+    if self.power_state is PowerState.HALTED:
+        settings = resize_events(with_changes(self, pending_size=SAME_SIZE), size)
+        settings += withdraw_pending(self, memory=bool(memory), vcpus=bool(vcpus))
+        return guard_failover_plan(pool, [*settings, ev.TaskSucceeded(task=context.task)], context)
+    change, old = _difference(self, size), self.pending_size
+    _assert_room(pool, self, change, context)
+    pending = VmSize(
+        memory=change.memory if memory else old.memory, vcpus=change.vcpus if vcpus else old.vcpus
+    )
+    live, remark = _live_part(pool, self, change)
+    if not live:
+        return [*set_pending(self, pending), _succeeded(context.task, remark)]
+    if live != change:
+        _assert_room(pool, self, live, context)
+    kind = VmOperation.CHANGING_MEMORY_LIVE if live.memory else VmOperation.CHANGING_VCPUS_LIVE
+    host, arguments = host_for_operation(pool, self, kind), args.Growth(size=live, remark=remark)
+    return [
+        *set_pending(self, pending),
+        accept(self, kind, context, host=host, arguments=arguments),
+    ]
+
+
+@call(command, role=Role.VM_ADMIN, waits=True)
+def cancel_pending_changes(context: Context, self: Vm) -> list[ev.Event]:
+    """vmpool extension: withdraw the VM's `pending_changes`.
+
+    Withdrawing a change of memory requires the role vm-power-admin.
+    """
+    if self.pending_size.memory:
+        assert_role(role_of_actor(context.actor), Role.VM_POWER_ADMIN, "VM.cancel_pending_changes")
+    if self.pending_size:
+        _assert_configurable(self)
+    return set_pending(self, SAME_SIZE)
+
+
+def pending_changes(_pool: Pool, vm: Vm) -> dict[str, str]:
+    """Return the field `VM.pending_changes`, with the keys "memory" (bytes) and "VCPUs"."""
+    values = ("memory", vm.pending_size.memory), ("VCPUs", vm.pending_size.vcpus)
+    return {key: str(value) for key, value in values if value}
+
+
+def _assert_may_resize(vm: Vm, size: VmSize, context: Context) -> None:
+    """Raise an error unless the caller may give the VM this size, and the VM could boot with it."""
+    if not size:
+        raise InvalidValue("memory or vcpus must be greater than 0", 0)
+    if size.memory:
+        assert_role(role_of_actor(context.actor), Role.VM_POWER_ADMIN, "VM.resize")
+    kinds = (_MEMORY_OPERATIONS if size.memory else ()) + (_VCPU_OPERATIONS if size.vcpus else ())
+    for kind in kinds:
+        if kind in vm.config.blocked_operations:
+            raise OperationBlocked(vm.ref, vm.config.blocked_operations[kind])
+    _assert_configurable(vm)
+    error = config_error(with_changes(vm, config=resized(vm.config, size)))
+    # A VM that cannot boot may be repaired in several steps.
+    if error and config_error(vm) is None:
+        raise error
+
+
+def _assert_configurable(vm: Vm) -> None:
+    """Raise an error for a snapshot or a control domain, or while an operation is in progress."""
+    config = with_changes(vm.config, blocked_operations={})
+    halted = with_changes(vm, config=config, power_state=PowerState.HALTED)
+    assert_vm_operation_allowed(halted, VmOperation.CHANGING_MEMORY_LIMITS)
+
+
+def _difference(vm: Vm, size: VmSize) -> VmSize:
+    """Return the parts of `size` that differ from the VM's settings."""
+    config = vm.config
+    is_same_memory = size.memory == config.memory_static_max == config.memory_dynamic_max
+    return VmSize(
+        memory=0 if is_same_memory else size.memory,
+        vcpus=0 if size.vcpus == config.VCPUs_at_startup else size.vcpus,
+    )
+
+
+def _assert_room(pool: Pool, vm: Vm, size: VmSize, context: Context) -> None:
+    """Raise an error unless the VM's host and the failover plan have room for its new size."""
+    if vm.resident_on == NULL_HOST or not size:
+        return
+    if error := size_error(pool, vm, resized(vm.config, size)):
+        raise error
+    guard_failover_plan(pool, resize_events(vm, size), context)
+
+
+def _live_part(pool: Pool, vm: Vm, size: VmSize) -> tuple[VmSize, str]:
+    """Return the part of `size` that the host should plug in, and why the rest must wait."""
+    if not size:
+        return SAME_SIZE, ""
+    if vm.power_state is not PowerState.RUNNING:
+        return SAME_SIZE, f"The VM is {vm.power_state.value.lower()}."
+    if HOTPLUG not in pool.hosts[vm.resident_on].capabilities:
+        return SAME_SIZE, "The VM's host does not support hot-plug."
+    config, memory, vcpus, reasons = vm.config, size.memory, size.vcpus, dict[str, None]()
+    has_room = has_headroom(vm.booted_config or config)
+    no_room = "The VM's hardware has no headroom; see `vmpool vm upgrade-hardware`."
+    if 0 < memory < config.memory_static_max:
+        memory, reasons["Memory cannot be removed from a running guest."] = 0, None
+    elif memory and is_set_in_platform(vm, "nested-virt"):
+        memory, reasons["The memory of a guest with nested virtualization is fixed."] = 0, None
+    elif memory > config.memory_static_max and not has_room:
+        memory, reasons[no_room] = 0, None
+    if 0 < vcpus < config.VCPUs_at_startup:
+        vcpus, reasons["VCPUs cannot be removed from a running guest."] = 0, None
+    elif vcpus > config.VCPUs_max and not has_room:
+        vcpus, reasons[no_room] = 0, None
+    return VmSize(memory=memory, vcpus=vcpus), " ".join(reasons)
+
+
+# --- Growing a running guest
+
+
+def _grow_action(_pool: Pool, operation: Operation, _vm: Vm) -> GrowDomain:
+    assert isinstance(operation.arguments, args.Growth)
+    return GrowDomain(memory=operation.arguments.size.memory, vcpus=operation.arguments.size.vcpus)
+
+
+def _handle_result(
+    _pool: Pool, operation: Operation, vm: Vm, result: CommandResult
+) -> list[ev.Event]:
+    """Return the events that record what the host has plugged in, and end the operation.
+
+    There are no events if the guest no longer runs, so that the operation ends like any other.
+    """
+    arguments, seen = operation.arguments, result.observation
+    assert isinstance(arguments, args.Growth)
+    if seen is None or seen.incarnation != operation.incarnation:
+        return []
+    if not is_domain_active(seen) or not is_current_target(operation, vm):
+        return []
+    wanted, memory = arguments.size, max(seen.memory_size, vm.config.memory_static_max)
+    plugged = VmSize(
+        memory=wanted.memory if memory >= wanted.memory else 0,
+        vcpus=wanted.vcpus if seen.vcpus >= wanted.vcpus else 0,
+    )
+    end: ev.Event
+    if not isinstance(result, CommandFailed):
+        remark = f"{arguments.remark} {result.remark[:REMARK_CHARACTERS_MAX]}".strip()
+        end = _succeeded(operation.task, remark)
+    elif plugged:
+        end = ev.TaskFailed(task=operation.task, error_info=(result.code, *result.parameters))
+    else:
+        return []
+    tuned = ev.VmTuned(
+        vm=vm.ref, memory_actual=seen.memory_actual, vcpus=seen.vcpus, memory_target=plugged.memory
+    )
+    return [*resize_events(vm, plugged), tuned, end]
+
+
+GROWTH: Final = Saga(steps=(_grow_action,), on_result=_handle_result)
+
+
+# --- Applying a pending size
+
+
+def start_with_pending_size(
+    pool: Pool, vm: Vm, context: Context, decide_start: Callable[[Pool, Vm], list[ev.Event]]
+) -> list[ev.Event]:
+    """Return the events that apply a halted VM's pending size and start it.
+
+    `decide_start` returns the events of the start, or raises a XenApiError. If it refuses the new
+    size, or the failover plan has no room for that, the VM starts with its old size. The change
+    then stays pending, and an alert reports the reason.
+    """
+    if not vm.pending_size:
+        return decide_start(pool, vm)
+    draft = Draft(pool, context)
+    draft.add(*resize_events(vm, vm.pending_size))
+    try:
+        started = decide_start(draft.pool, draft.pool.vms[vm.ref])
+        return guard_failover_plan(pool, [*draft.events, *started], context)
+    except XenApiError as error:
+        return [*decide_start(pool, vm), _postponed_alert(vm, error, context)]
+
+
+def size_for_reboot(pool: Pool, vm: Vm, context: Context) -> tuple[VmSize, list[ev.Event]]:
+    """Return the size that a reboot gives the VM, and an alert if its pending size has no room.
+
+    The VM's settings change only when the new domain runs, because the guest may refuse to shut
+    down. A hard reboot that overtakes a resize or another reboot takes over its reserved size.
+    """
+    operations = pool.operations_of(vm)
+    for other in operations:
+        if isinstance(other.arguments, args.NewSize):
+            return other.arguments.size, []
+    if not vm.pending_size or any(other.kind in _MIGRATIONS for other in operations):
+        return SAME_SIZE, []
+    try:
+        if error := config_error(with_changes(vm, config=resized(vm.config, vm.pending_size))):
+            raise error
+        _assert_room(pool, vm, vm.pending_size, context)
+    except XenApiError as refusal:
+        return SAME_SIZE, [_postponed_alert(vm, refusal, context)]
+    return vm.pending_size, []
+
+
+def _postponed_alert(vm: Vm, error: XenApiError, context: Context) -> ev.Event:
+    name = vm.config.name_label
+    return new_alert_event(
+        f"{context.command_id}/{vm.uuid}/resize",
+        RESIZE_POSTPONED,
+        f"{name} starts with its old size, because its pending size was refused with {error.code}. "
+        "Free capacity and reboot the VM, or withdraw the change with `vmpool vm set "
+        f"{name} --cancel-pending`.",
+        priority=WARNING,
+        cls=MessageClass.VM,
+        obj_uuid=vm.uuid,
+    )

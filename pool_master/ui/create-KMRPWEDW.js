@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-VGYJV4Q2.js";import"./chunk-BWQXRLNC.js";import"./chunk-PC27VKW5.js";import"./chunk-BDTJHL6D.js";import"./chunk-5UBGWLW7.js";import"./chunk-4MZEDOHQ.js";import"./chunk-XYSDOP2D.js";import"./chunk-V5GJUYBM.js";import"./chunk-MWEVAUAV.js";export{a as CreateVm,c as images,b as isos};

@@ -1,0 +1,150 @@
+"""`vmpool vm memory`, `vm vcpus` and `vm set --memory --vcpus`: change the size of a VM."""
+
+from typing import Annotated, Any
+
+import typer
+
+from vmpool.cli.vm.actions import run_vm_task
+from vmpool.client.errors import UsageError
+from vmpool.client.lookup import find
+from vmpool.client.options import JsonFlag, NoWaitFlag, VmName, pool_session
+from vmpool.client.output.render import Terminal
+from vmpool.client.output.sizes import format_size, parse_capacity
+from vmpool.client.output.tasks import run_command_task
+from vmpool.client.pool_client import PoolClient, name_of
+
+MemoryOption = Annotated[
+    str,
+    typer.Option(
+        metavar="SIZE",
+        help="Memory, such as 4G. A running VM grows immediately if it can. Otherwise the change "
+        "is pending until the next start or reboot.",
+    ),
+]
+VcpusOption = Annotated[
+    int | None, typer.Option(metavar="COUNT", min=1, help="Number of VCPUs; applied like --memory.")
+]
+CancelPendingFlag = Annotated[
+    bool, typer.Option("--cancel-pending", help="Withdraw the pending changes of memory and VCPUs.")
+]
+
+
+def vcpus(
+    context: typer.Context,
+    vm: VmName,
+    count: Annotated[int, typer.Argument(metavar="COUNT", min=1, help="Number of VCPUs.")],
+    *,
+    no_wait: NoWaitFlag = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Set the number of VCPUs of a VM, live if possible and otherwise at its next start."""
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        ref = find(client, "VM", vm)
+        if result := resize_vm(client, terminal, ref, vcpus=count, is_waiting=not no_wait):
+            terminal.print_json(result)
+
+
+def memory(
+    context: typer.Context,
+    vm: VmName,
+    minimum: Annotated[
+        str,
+        typer.Argument(
+            metavar="SIZE", help="Memory, such as 4G. With MAXIMUM, the dynamic minimum."
+        ),
+    ],
+    maximum: Annotated[
+        str,
+        typer.Argument(
+            metavar="[MAXIMUM]",
+            help="Dynamic maximum. A range within the VM's size only resizes its balloon.",
+        ),
+    ] = "",
+    *,
+    no_wait: NoWaitFlag = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Set the memory of a VM, live if possible and otherwise at its next start."""
+    least, most = parse_memory(minimum), parse_memory(maximum or minimum)
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        ref = find(client, "VM", vm)
+        name, size = name_of(client, ref), int(client.call("VM.get_memory_static_max", ref))
+        if maximum and (most <= size or least > most):
+            call = ("VM.set_memory_dynamic_range", ref, least, most)
+            label = f"Changing the memory of {name}"
+            run_vm_task(client, call, label, is_waiting=not no_wait, as_json=as_json)
+        elif least != most:
+            raise UsageError(
+                f"the dynamic maximum exceeds the size of {name}, which is {format_size(size)}: "
+                f"run `vmpool vm set {name} --memory {maximum}` first"
+            )
+        elif result := resize_vm(client, terminal, ref, memory=most, is_waiting=not no_wait):
+            terminal.print_json(result)
+
+
+def parse_memory(text: str) -> int:
+    """Return a memory size such as "4G" in bytes, or raise UsageError if it is invalid or 0."""
+    size = parse_capacity(text)
+    if not size:
+        raise UsageError("the memory must be greater than 0: give a size such as 4G")
+    return size
+
+
+def resize_vm(
+    client: PoolClient,
+    terminal: Terminal,
+    ref: str,
+    *,
+    memory: int = 0,
+    vcpus: int = 0,
+    is_waiting: bool = True,
+) -> dict[str, Any]:
+    """Call VM.resize, and print the VM's size and pending changes unless the output is JSON.
+
+    `memory` is in bytes, and 0 leaves a value unchanged.
+
+    Returns:
+        The same information for JSON output, or {} if the task was only started.
+    """
+    name = name_of(client, ref)
+    call = ("VM.resize", ref, memory, vcpus)
+    done = run_command_task(
+        client, terminal, *call, label=f"Resizing {name}", is_waiting=is_waiting
+    )
+    if done is None:
+        return {}
+    record = client.call("VM.get_record", ref)
+    size, count = int(record["memory_dynamic_max"]), int(record["VCPUs_at_startup"])
+    terminal.print_text(f"{name} has {_describe_size(size, count)}.")
+    if done.value:
+        terminal.print_text(done.value, "yellow")
+    if pending := describe_pending(record):
+        terminal.print_text(
+            f"Pending: {pending}. Apply it with `vmpool vm reboot {name}`, or withdraw it with "
+            f"`vmpool vm set {name} --cancel-pending`."
+        )
+    return {
+        "ref": ref,
+        "name_label": name,
+        "memory": size,
+        "vcpus": count,
+        "pending_changes": {key: int(value) for key, value in record["pending_changes"].items()},
+        "remark": done.value,
+    }
+
+
+def describe_pending(record: dict[str, Any]) -> str:
+    """Return the pending changes in a VM's record as a phrase, or "" if it has none."""
+    pending = record.get("pending_changes", {})
+    size = _describe_size(int(pending.get("memory", 0)), int(pending.get("VCPUs", 0)))
+    return size and f"{size} at the next start"
+
+
+def _describe_size(memory: int, vcpus: int) -> str:
+    parts = (
+        f"{format_size(memory)} of memory" if memory else "",
+        f"{vcpus} VCPU{'' if vcpus == 1 else 's'}" if vcpus else "",
+    )
+    return " and ".join(filter(None, parts))
