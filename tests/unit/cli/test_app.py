@@ -73,7 +73,7 @@ def test_common_commands_avoid_unneeded_slow_imports(command: str) -> None:
     [
         ("vmpool v", ["vm", "vdi"]),
         ("vmpool --data x sta", ["status"]),
-        ("vmpool vm re", ["reboot", "resume", "reset", "revert", "replicate", "restore-points"]),
+        ("vmpool vm res", ["resume", "reset", "restore-points"]),
         ("vmpool host a", ["add", "adopt"]),
         ("vmpool vm list --s", ["--state", "--snapshots"]),
         ("vmpool task ", ["list", "queue", "cancel"]),

@@ -14,7 +14,7 @@ from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import PoolClient, name_of
 
 MemoryOption = Annotated[
-    str,
+    str | None,
     typer.Option(
         metavar="SIZE",
         help="Memory, such as 4G. A running VM grows immediately if it can. Otherwise the change "

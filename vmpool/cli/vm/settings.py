@@ -64,7 +64,7 @@ def set_vm(
     vm: VmName,
     settings: SettingArguments = None,
     *,
-    memory: MemoryOption = "",
+    memory: MemoryOption = None,
     vcpus: VcpusOption = None,
     cancel_pending: CancelPendingFlag = False,
     autostart: Autostart = None,
@@ -75,7 +75,7 @@ def set_vm(
 ) -> None:
     """Show or change a VM's settings."""
     changes, terminal = parse_settings("VM", settings or ()), Terminal(is_json=as_json)
-    size = parse_memory(memory) if memory else 0
+    size = 0 if memory is None else parse_memory(memory)
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
         change_settings(client, "VM", ref, changes)

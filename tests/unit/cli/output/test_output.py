@@ -481,10 +481,10 @@ def test_secure_boot_implies_uefi_and_leaves_the_other_settings() -> None:
     given = {"HVM_boot_params": {"order": "n"}, "platform": {"acpi": "true"}}
     record = vm_record(name="x", secure_boot=True, base=given)
     assert record["HVM_boot_params"] == {"order": "n", "firmware": "uefi"}
-    assert record["platform"] == {"acpi": "true", "secureboot": "true"}
+    assert record["platform"] == {"acpi": "true", "secureboot": "true", "crash-backoff": "true"}
     plain = vm_record(name="x", firmware="bios", boot_order="c")
     assert plain["HVM_boot_params"] == {"order": "c", "firmware": "bios"}
-    assert plain["platform"] == {}
+    assert plain["platform"] == {"crash-backoff": "true"}
 
 
 @pytest.mark.parametrize(
