@@ -64,8 +64,10 @@ RouteMetric=2048
 RouteMetric=2048
 END
 """
-# networkd already has a lease under the old ID. Replace it now, so that the address is final.
-_BOOTHOOK_END: Final = rb"""timeout 60 systemctl try-restart systemd-networkd
+# If networkd is already running, it has a lease under the old ID. Replace that lease now, so that
+# the address is final.
+_BOOTHOOK_END: Final = rb"""systemctl --quiet is-active systemd-networkd || exit 0
+timeout 60 systemctl try-restart systemd-networkd
 /lib/systemd/systemd-networkd-wait-online --any --ipv4 --timeout=30
 exit 0
 """

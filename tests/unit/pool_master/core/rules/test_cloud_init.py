@@ -67,6 +67,7 @@ def run_boothook(root: Path, settings: CloudInit, *existing: str) -> dict[str, s
     header, script = seed_files(settings, UUID, "web")["vendor-data"].decode().split("\n", 1)
     assert header == "#cloud-boothook"
     script = re.sub(r"/(etc|run|lib)/systemd", rf"{root}/\1/systemd", script)
+    script = script.replace("systemctl --quiet is-active", "true")
     script = script.replace("timeout 60 systemctl", f"echo >{root}/systemctl")
     subprocess.run(["sh", "-c", script], check=True, capture_output=True)
     files = {str(x.relative_to(root)): x.read_text() for x in root.rglob("*") if x.is_file()}
