@@ -74,8 +74,10 @@ KINDS: Final = (NOTHING, IN_COPY, LEADS, LEADER_DIES)
 
 
 @contextmanager
-def installed_pool(package: Path, folder: Path, name: str) -> Iterator[list[BootedMachine]]:
-    """Two machines with an NFS share.
+def installed_pool(
+    package: Path, folder: Path, name: str, *options: str
+) -> Iterator[list[BootedMachine]]:
+    """Two machines with an NFS share. `options` are for both `pool init` and `pool join`.
 
     The first has the only master, so the leader never changes.
     """
@@ -86,9 +88,9 @@ def installed_pool(package: Path, folder: Path, name: str) -> Iterator[list[Boot
             machine.install(package)
             fake_nfs_mount_on(machine)
         (first.shared / "vms").mkdir()
-        first.vmpool("pool", "init", "--masters", "1", "--shared", SHARE)
+        first.vmpool("pool", "init", "--masters", "1", "--shared", SHARE, *options)
         until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
-        second.vmpool("pool", "join", first.vmpool("pool", "token").split()[-1])
+        second.vmpool("pool", "join", first.vmpool("pool", "token").split()[-1], *options)
         until(lambda: live([first]) == 2, what="both hosts are live", timeout_s=START_S_MAX)
         yield machines
 
