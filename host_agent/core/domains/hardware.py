@@ -11,6 +11,7 @@ import re
 from typing import Final
 from xml.etree.ElementTree import Element, SubElement, tostring
 
+from shared.protocol.device_addresses import Addresses, disk_key
 from shared.protocol.found_domains import HARDWARE
 from shared.protocol.hardware_allow_list import DISK_DRIVER, filter_hardware, parse_hardware
 from shared.xenapi.errors import InvalidValue
@@ -83,14 +84,14 @@ def lost_settings(device: Element) -> list[str]:
     ]
 
 
-def add_hardware(domain: Element, hardware: str) -> None:
+def add_hardware(domain: Element, hardware: str, *, addresses: Addresses) -> None:
     """Merge the `hardware` XML of an adopted domain, after filtering it, into `domain`.
 
     The adopted features, CPU, clock, power management and machine type replace the pool's. Disks
-    and NICs inherit settings such as their addresses, matched by device name and by MAC. The other
-    adopted devices are added, and replace the pool's controllers, video adapter, balloon, watchdog
-    and panic device. The exceptions are a CPU topology that no longer fits, a disabled balloon that the
-    memory target needs, and a smaller MTU.
+    inherit settings such as their serial numbers, matched by the recorded `addresses` or by device
+    name. NICs are matched by MAC. The other adopted devices are added, and replace the pool's
+    controllers, video adapter, balloon, watchdog and panic device. The exceptions are a CPU topology
+    that no longer fits, a disabled balloon that the memory target needs, and a smaller MTU.
 
     Raises:
         InvalidValue: `hardware` is not valid XML.
@@ -106,7 +107,7 @@ def add_hardware(domain: Element, hardware: str) -> None:
     _fit_topology(domain)
     _drop_resource_overrides(domain, allowed)
     _set_machine(domain, allowed)
-    _add_devices(domain, allowed)
+    _add_devices(domain, allowed, addresses)
 
 
 def _select_hardware(definition: Element) -> Element:
@@ -205,12 +206,11 @@ def _set_machine(domain: Element, allowed: Element) -> None:
         os.extend(allowed.findall("os/bootmenu"))
 
 
-def _add_devices(domain: Element, allowed: Element) -> None:
+def _add_devices(domain: Element, allowed: Element, addresses: Addresses) -> None:
     devices = domain.find("devices")
     assert devices is not None
     disks = {_name(disk): disk for disk in allowed.iterfind("devices/disk")}
-    for disk in devices.findall("disk"):
-        adopted = disks.pop(_name(disk), None)
+    for disk, adopted in _match_disks(devices.findall("disk"), disks, addresses):
         _inherit_children(disk, adopted, _PRESERVED_DISK_TAGS)
         if adopted is not None:
             _driver_of(disk).update(_driver_of(adopted))
@@ -225,6 +225,33 @@ def _add_devices(domain: Element, allowed: Element) -> None:
         for own in devices.findall(tag):
             devices.remove(own)
     devices.extend(others)
+
+
+def _match_disks(
+    disks: list[Element], adopted: dict[str, Element], addresses: Addresses
+) -> list[tuple[Element, Element | None]]:
+    """Pair each of the pool's drives with an adopted one or None, and remove those from `adopted`.
+
+    Removing a disk renames the later ones. The recorded PCI address therefore takes precedence over
+    the name, or a disk would get its predecessor's serial number.
+    """
+    names = {slot: name for name, disk in adopted.items() if (slot := _own_pci_slot(disk))}
+    by_address = [
+        adopted.pop(names.pop(slot), None) if slot in names else None
+        for slot in (addresses.get(disk_key(_name(disk)), "") for disk in disks)
+    ]
+    return [
+        (disk, adopted.pop(_name(disk), None) if found is None else found)
+        for disk, found in zip(disks, by_address, strict=True)
+    ]
+
+
+def _own_pci_slot(disk: Element) -> str:
+    """Return a disk's PCI address in the format of the record; "" if it has no slot of its own."""
+    address = disk.find("address[@type='pci'][@function='0x0']")
+    if address is None or address.get("multifunction") == "on":
+        return ""
+    return f"{address.get('bus')}:{address.get('slot')}".replace("0x", "")
 
 
 def _inherit_children(device: Element, adopted: Element | None, tags: tuple[str, ...]) -> None:

@@ -181,7 +181,7 @@ def domain_xml(config: DomainConfig, emulation: DomainEmulation, *, first_disk: 
     _add_text(domain, "on_crash", _ON_CRASH[config.actions_after_crash])
     _add_devices(domain, config, emulation)
     if hardware := config.platform.get(HARDWARE):
-        add_hardware(domain, hardware)
+        add_hardware(domain, hardware, addresses=config.addresses)
     if emulation.driver == "qemu":
         add_default_devices(domain, config)
     if emulation.driver == "qemu" and not config.kernel:

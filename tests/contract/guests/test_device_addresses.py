@@ -1,8 +1,10 @@
 """A guest finds its devices at the same addresses, whatever happens to the other devices (ADR 77)."""
 
 import re
+from itertools import product
 from pathlib import Path
 from typing import Final
+from xml.etree.ElementTree import SubElement
 
 import pytest
 from defusedxml.ElementTree import fromstring
@@ -52,11 +54,11 @@ EXAMPLES: Final = settings(max_examples=max(10, settings().max_examples // 25), 
 class History:
     """A VM, and everything that its guest has seen of the devices that it still has."""
 
-    def __init__(self, platform: dict[str, str]) -> None:
+    def __init__(self, platform: dict[str, str], *, disks: int = 1) -> None:
         self.guest = DefinedGuest(platform)
         self.known: dict[str, str] = {}
         self._snapshot: tuple[str, dict[str, str]] | None = None
-        for kind, number in (("nic", 0), ("nic", 1), ("disk", 0), ("cd", 3)):
+        for kind, number in (("nic", 0), ("nic", 1), ("cd", 3), *product(["disk"], range(disks))):
             self.guest.add(kind, number)
         self.restart()
 
@@ -292,6 +294,19 @@ async def test_qemu_starts_and_hot_plugs_devices_at_their_addresses(
     expected = {**recorded, f"nic.{second.mac}": free[0], "disk.vda": free[1]}
     assert expected.items() <= read_addresses(xml).items()
     assert re.findall("<serial>(.*)</serial>", xml) == ["vmpool-disk-1", "vmpool-disk-1-vdb"]
+
+
+@pytest.mark.parametrize("platform", [PC, Q35], ids=str)
+def test_the_disks_of_an_adopted_vm_keep_their_serial_numbers(platform: dict[str, str]) -> None:
+    definition = fromstring(History(platform, disks=3).guest.xml)
+    for number, disk in enumerate(definition.iterfind("devices/disk[@device='disk']")):
+        SubElement(disk, "serial").text = f"data-{number}"
+    adopted = History({"hardware-xml": hardware_of(definition)}, disks=3)
+    for step in (("stop", 0), ("remove", 3), ("restart", 0), ("disk", 4), ("restart", 0)):
+        adopted.take(*step)
+    assert "vbd 1" not in adopted.known
+    assert adopted.known["vbd 2"].endswith(" data-2")
+    assert "data-" not in adopted.known["vbd 4"]
 
 
 @pytest.mark.parametrize("platform", [PC, Q35], ids=str)
