@@ -224,13 +224,15 @@ def _rebuild_buses(domain: Element, addresses: Addresses, *, needed: Addresses) 
         )
         last = max(last, port)
         bridges[last + 1] = PCIE_BRIDGE, format_pci(port, 0)
-    for index in range(1, last + 1):
-        if index not in bridges:
+    # QEMU creates the buses in this order, so a bridge needs a slot on an earlier bus.
+    for index in sorted({*range(1, last + 1), *bridges}):
+        model, address = bridges.get(index, (_ROOT_PORT, ""))
+        bus = Element("controller", type="pci", index=str(index), model=model)
+        _place(domain, bus, address)
+        if bus.find("address") is not None:
+            devices.append(bus)
+        elif is_q35:
             SubElement(devices, "controller", type="pci", index=str(index), model=_ROOT_PORT)
-    for index, (model, address) in bridges.items():
-        bridge = Element("controller", type="pci", index=str(index), model=model)
-        _place(domain, bridge, address)
-        devices.append(bridge)
 
 
 # --- IDE and SATA
