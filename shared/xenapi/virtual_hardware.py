@@ -96,6 +96,7 @@ HARDWARE_CHANGES: Final[tuple[str, ...]] = (
     "A virtio random number generator is added.",
     "Virtio NICs get one queue for each VCPU, up to 8.",
     "Disks get serial numbers (vmpool-disk-N), and appear in /dev/disk/by-id.",
+    "SATA disks get new names in /dev/disk/by-id. Check /etc/fstab if the guest uses these.",
     "Disks use io_uring where the host and the storage allow it.",
     "With platform:viridian, Windows gets more Hyper-V enlightenments, and loses its HPET.",
     "A watchdog device is added. It resets a hung guest only if the guest has armed it.",

@@ -14,6 +14,7 @@ from pool_master.core.ha.planner import is_protected
 from pool_master.core.log.context import Context
 from pool_master.core.schema.datamodel import ApiMethod
 from pool_master.core.state.pool import Pool
+from pool_master.core.vm.hardware_identity import record_before_upgrade
 
 _FIELDS: Final = (
     *("platform", "HVM_boot_params", "hardware_platform_version", "actions_after_crash"),
@@ -27,7 +28,8 @@ _SETTERS: Final = frozenset(
 def with_plan_check(class_name: str, method: ApiMethod) -> ApiMethod:
     """Wrap a setter of a VM's boot settings so that it cannot break the failover plan.
 
-    The check applies to protected VMs. Other methods are returned unchanged.
+    The check applies to protected VMs. A setter that raises the hardware version also records the
+    VM's device addresses. Other methods are returned unchanged.
     """
     decide = method.decide
     if class_name != "VM" or method.name not in _SETTERS or decide is None:
@@ -36,7 +38,8 @@ def with_plan_check(class_name: str, method: ApiMethod) -> ApiMethod:
     @functools.wraps(decide)
     def decide_within_plan(pool: Pool, request: Any, context: Context) -> list[Any]:
         events = decide(pool, request, context)
-        is_planned = is_protected(pool.vms[request.self])
-        return guard_failover_plan(pool, events, context) if is_planned else events
+        vm = pool.vms[request.self]
+        events = [*events, *record_before_upgrade(pool, vm, events)]
+        return guard_failover_plan(pool, events, context) if is_protected(vm) else events
 
     return replace(method, decide=decide_within_plan)

@@ -109,6 +109,23 @@ def record_existing_vm(pool: Pool, vm: Vm, booted: Mapping[str, str]) -> list[ev
     return [*_pin(vm, machine), *record_addresses(vm, addresses)]
 
 
+def record_before_upgrade(pool: Pool, vm: Vm, events: Sequence[ev.Event]) -> list[ev.Event]:
+    """Return the events that record a VM's old addresses if `events` raise its hardware version.
+
+    Without a record, the new devices of a Q35 machine would move its NICs. Append the result to
+    `events`, which may replace the whole `platform`.
+    """
+    platform = vm.config.platform
+    for event in events:
+        if isinstance(event, ev.FieldSet) and event.field == "platform":
+            platform = event.value
+        elif isinstance(event, ev.MapKeySet) and event.field == "platform":
+            platform = {**platform, event.key: event.value}
+    if DEVICE_ADDRESSES in platform or not has_current_hardware(platform):
+        return []
+    return record_existing_vm(pool, vm, {})
+
+
 def _pin(vm: Vm, machine: str) -> list[ev.Event]:
     """Return the event that pins a machine type, unless the VM has one that applies."""
     booted = parse_machine_type(machine)

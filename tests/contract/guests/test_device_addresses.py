@@ -22,15 +22,17 @@ from pool_master.core.reconciler.commands import plan_all_commands
 from pool_master.core.rules.addresses import first_version_addresses, recorded_addresses
 from pool_master.core.state.network import Vif
 from pool_master.core.vm.hardware_identity import record_existing_vms
+from shared.protocol.device_addresses import bridges_of
 from shared.protocol.messages import AttachDisk, AttachNic, NicConfig
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.enums import VbdType
 from shared.xenapi.refs import VmRef, derive_ref
+from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_CAPABILITY
 from tests.contract.guests.test_disk_hotplug import a_disk
 from tests.contract.guests.test_internal_networks import nic as internal_nic
 from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
 from tests.support.defined_guests import EMULATION, DefinedGuest, expand
-from tests.support.facts import HOST
+from tests.support.facts import HOST, host_described
 
 pytestmark = pytest.mark.libvirt
 Step = tuple[str, int]
@@ -224,6 +226,23 @@ def test_a_halted_vm_of_an_older_version_can_lose_its_first_nic(platform: dict[s
     history.restart()
 
 
+@pytest.mark.parametrize(
+    ("method", "arguments"),
+    [("add_to_platform", ("hardware-version", "2")), ("set_platform", (Q35 | CURRENT,))],
+)
+def test_an_upgrade_keeps_the_nic_addresses_of_a_vm_without_a_record(
+    method: str, arguments: tuple[object, ...]
+) -> None:
+    history = History(Q35)
+    history.stop()
+    history.known = {name: x for name, x in history.known.items() if name.startswith("vif")}
+    history.guest.call("VM.remove_from_platform", history.guest.vm, "device-addresses")
+    host = host_described(1, capabilities=("hvm", CURRENT_HARDWARE_CAPABILITY))
+    history.guest.example.and_given(replace(host, hypervisor="qemu"))
+    history.guest.call(f"VM.{method}", history.guest.vm, *arguments)
+    history.restart()
+
+
 KEYS: Final = (
     *("nic.52:54:00:00:00:01", "disk.vda", "disk.hdc", "memballoon.0", "usb.0", "sata.1"),
     *("ports", "pci-bridge.1", "pci-bridge.x", "pcie-to-pci-bridge.2", "pcie-to-pci-bridge.20"),
@@ -242,6 +261,7 @@ VALUES: Final = (
 )
 @example(platform=PC, chipset="i440fx", addresses=dict.fromkeys(KEYS, "00:03"))
 @example(platform=Q35, chipset="q35", addresses=dict.fromkeys(KEYS, "01:00"))
+@example(platform=Q35, chipset="q35", addresses={KEYS[-2]: "0", KEYS[-1]: "01:00"})
 def test_no_record_prevents_a_definition(
     platform: dict[str, str], chipset: str, addresses: dict[str, str]
 ) -> None:
@@ -258,6 +278,10 @@ def test_no_record_prevents_a_definition(
     defined = read_addresses(expand(domain_xml(domain, EMULATION)))
     assert defined.keys() >= {*KEYS[:4]}
     assert len({*defined.values()}) == len(defined)
+    # libvirt accepts a bridge that it has put on a later bus, but QEMU does not start with it.
+    assert all(
+        int(defined[f"{x}.{index}"][:2], 16) < index for index, x in bridges_of(defined).items()
+    )
 
 
 @pytest.mark.skipif(not can_create_bridges(), reason="creating a bridge needs root and ip")
