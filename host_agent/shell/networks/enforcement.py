@@ -164,7 +164,10 @@ def prepare_tap_move(tap: str, bridge: str) -> None:
         OSError: The group cannot be set.
     """
     if is_interface_name(tap) and (_INTERFACES / tap / "brport").exists():
-        (_INTERFACES / tap / "netdev_group").write_text(str(tap_group(bridge)))
+        # Use netlink, because /sys is read-only in a container.
+        argv = ("ip", "link", "set", "dev", tap, "group", str(tap_group(bridge)))
+        if error := run_for_error(argv, timeout_s=COMMAND_TIMEOUT_S):
+            raise OSError(f"cannot set the interface group of {tap}: {error}")
 
 
 def _change_setting(setting: Path, old: str, new: str) -> None:

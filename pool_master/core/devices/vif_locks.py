@@ -100,7 +100,9 @@ def set_disconnected(pool: Pool, context: Context, self: Vif, *, value: bool) ->
     The guest keeps the device, and sees that its link is down. Unlike VIF.unplug, the setting lasts
     across starts. It is independent of the locking mode, so connecting a VIF never lifts a lock.
     """
-    return _set(pool, context, self, "disconnected", value)
+    setting = ev.FieldSet(object_class="VIF", ref=self.ref, field="disconnected", value=value)
+    # Always involve the host, so that repeating a failed call changes the link.
+    return apply_vif_change(pool, context, self, setting, is_same=False)
 
 
 @call(operation, role=Role.VM_ADMIN)

@@ -54,8 +54,7 @@ def test_a_disconnected_vif_starts_with_its_link_down_and_connecting_lifts_no_lo
     assert nic_of(example).is_cut
     assert changed_live(example, 300, "VIF.set_disconnected", vif, value=False) == OPEN
     changed_live(example, 400, "VIF.set_locking_mode", vif, "disabled")
-    example.when_called("VIF.set_disconnected", vif, False).then_apply()
-    assert nic_of(example).is_cut
+    assert changed_live(example, 500, "VIF.set_disconnected", vif, value=False).is_cut
 
 
 def test_a_locked_guest_has_its_addresses_and_without_any_nothing_passes() -> None:
