@@ -47,8 +47,10 @@ def dimm_size(current: int, wanted: int, *, limit: int, slots_used: int) -> int:
     if slots_used >= MEMORY_SLOTS:
         raise OperationNotAllowed(f"all {MEMORY_SLOTS} memory slots of the guest are in use")
     if size % MEMORY_STEP:
+        aligned = wanted + -size % MEMORY_STEP
+        example = f"{aligned} bytes" if aligned % MIB else f"{aligned // MIB} MiB"
         raise OperationNotAllowed(
-            f"memory is added to a running guest in steps of {MEMORY_STEP // MIB} MiB"
+            f"a running guest grows in steps of {MEMORY_STEP // MIB} MiB, for example to {example}"
         )
     return size
 

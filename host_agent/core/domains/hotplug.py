@@ -12,7 +12,7 @@ from xml.etree.ElementTree import Element, SubElement, tostring
 
 import defusedxml.ElementTree
 
-from shared.protocol.hotplug import MEMORY_SLOTS, dimm_size
+from shared.protocol.hotplug import MEMORY_SLOTS, MIB, dimm_size
 from shared.protocol.messages import DomainConfig
 
 _KIB: Final = 1024
@@ -38,14 +38,21 @@ def add_memory_slots(domain: Element, config: DomainConfig) -> None:
 
 
 def memory_size(xml: str, config: DomainConfig) -> int:
-    """Return a domain's boot memory plus its DIMMs in bytes, or 0 if it has no DIMM slots."""
+    """Return a domain's boot memory plus its DIMMs in bytes, or 0 if it has no DIMM slots.
+
+    The boot memory is that of the NUMA cells, because `config` may come from another pool. `config`
+    only undoes libvirt's rounding to whole MiB.
+    """
     if not config.memory_limit:
         return 0
     domain = defusedxml.ElementTree.fromstring(xml)
     if domain.find("maxMemory") is None:
         return 0
+    boot = sum(int(cell.get("memory", 0)) * _KIB for cell in domain.iterfind("cpu/numa/cell"))
+    if 0 < boot - config.memory_static_max < MIB:
+        boot = config.memory_static_max
     sizes = domain.iterfind("devices/memory/target/size")
-    return config.memory_static_max + sum(int(size.text or 0) * _KIB for size in sizes)
+    return boot + sum(int(size.text or 0) * _KIB for size in sizes)
 
 
 def dimm_xml(xml: str, config: DomainConfig, wanted: int) -> str:
