@@ -33,6 +33,7 @@ from pool_master.core.rules.sizes import (
 from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.datamodel import command, operation
+from pool_master.core.schema.units import format_size
 from pool_master.core.state import arguments as args
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
@@ -59,6 +60,7 @@ _MEMORY_OPERATIONS: Final = (
     VmOperation.CHANGING_MEMORY_LIVE,
 )
 _VCPU_OPERATIONS: Final = (VmOperation.CHANGING_VCPUS, VmOperation.CHANGING_VCPUS_LIVE)
+_NO_HEADROOM: Final = "The VM's hardware has no headroom; see `vmpool vm upgrade-hardware`."
 _MIGRATIONS: Final = operations_with(Trait.MIGRATES)
 
 
@@ -101,7 +103,7 @@ def resize(
         settings = resize_events(with_changes(self, pending_size=SAME_SIZE), size)
         settings += withdraw_pending(self, memory=bool(memory), vcpus=bool(vcpus))
         return guard_failover_plan(pool, [*settings, ev.TaskSucceeded(task=context.task)], context)
-    change, old = _difference(self, size), self.pending_size
+    change, old = _difference(pool, self, size), self.pending_size
     _assert_room(pool, self, change, context)
     pending = VmSize(
         memory=change.memory if memory else old.memory, vcpus=change.vcpus if vcpus else old.vcpus
@@ -112,7 +114,10 @@ def resize(
     if live != change:
         _assert_room(pool, self, live, context)
     kind = VmOperation.CHANGING_MEMORY_LIVE if live.memory else VmOperation.CHANGING_VCPUS_LIVE
-    host, arguments = host_for_operation(pool, self, kind), args.Growth(size=live, remark=remark)
+    host = host_for_operation(pool, self, kind)
+    arguments: args.VmArguments = args.Growth(size=live, remark=remark)
+    if HOTPLUG not in pool.hosts[host].capabilities:
+        arguments = args.Vcpus(VCPUs_at_startup=live.vcpus)
     return [
         *set_pending(self, pending),
         accept(self, kind, context, host=host, arguments=arguments),
@@ -162,13 +167,21 @@ def _assert_configurable(vm: Vm) -> None:
     assert_vm_operation_allowed(halted, VmOperation.CHANGING_MEMORY_LIMITS)
 
 
-def _difference(vm: Vm, size: VmSize) -> VmSize:
-    """Return the parts of `size` that differ from the VM's settings."""
+def _current_vcpus(pool: Pool, vm: Vm) -> int:
+    """Return the number of VCPUs that the guest has. `VCPUs_at_startup` can differ from it."""
+    metrics = pool.vm_metrics.get(vm.metrics)
+    return (metrics.VCPUs_number if metrics else 0) or vm.config.VCPUs_at_startup
+
+
+def _difference(pool: Pool, vm: Vm, size: VmSize) -> VmSize:
+    """Return the parts of `size` that differ from the VM's settings or from its guest."""
     config = vm.config
     is_same_memory = size.memory == config.memory_static_max == config.memory_dynamic_max
     return VmSize(
         memory=0 if is_same_memory else size.memory,
-        vcpus=0 if size.vcpus == config.VCPUs_at_startup else size.vcpus,
+        vcpus=0
+        if size.vcpus == config.VCPUs_at_startup == _current_vcpus(pool, vm)
+        else size.vcpus,
     )
 
 
@@ -188,21 +201,40 @@ def _live_part(pool: Pool, vm: Vm, size: VmSize) -> tuple[VmSize, str]:
     if vm.power_state is not PowerState.RUNNING:
         return SAME_SIZE, f"The VM is {vm.power_state.value.lower()}."
     if HOTPLUG not in pool.hosts[vm.resident_on].capabilities:
+        # Every host can add VCPUs up to VCPUs_max, as for VM.set_VCPUs_number_live.
+        if not size.memory and _current_vcpus(pool, vm) <= size.vcpus <= vm.config.VCPUs_max:
+            return size, ""
         return SAME_SIZE, "The VM's host does not support hot-plug."
-    config, memory, vcpus, reasons = vm.config, size.memory, size.vcpus, dict[str, None]()
-    has_room = has_headroom(vm.booted_config or config)
-    no_room = "The VM's hardware has no headroom; see `vmpool vm upgrade-hardware`."
-    if 0 < memory < config.memory_static_max:
-        memory, reasons["Memory cannot be removed from a running guest."] = 0, None
-    elif memory and is_set_in_platform(vm, "nested-virt"):
-        memory, reasons["The memory of a guest with nested virtualization is fixed."] = 0, None
-    elif memory > config.memory_static_max and not has_room:
-        memory, reasons[no_room] = 0, None
-    if 0 < vcpus < config.VCPUs_at_startup:
-        vcpus, reasons["VCPUs cannot be removed from a running guest."] = 0, None
-    elif vcpus > config.VCPUs_max and not has_room:
-        vcpus, reasons[no_room] = 0, None
-    return VmSize(memory=memory, vcpus=vcpus), " ".join(reasons)
+    memory_reason = _memory_obstacle(vm, size.memory) if size.memory else ""
+    vcpus_reason = _vcpus_obstacle(pool, vm, size.vcpus) if size.vcpus else ""
+    live = VmSize(
+        memory=0 if memory_reason else size.memory, vcpus=0 if vcpus_reason else size.vcpus
+    )
+    return live, " ".join(dict.fromkeys(filter(None, (memory_reason, vcpus_reason))))
+
+
+def _memory_obstacle(vm: Vm, memory: int) -> str:
+    """Return why the running guest cannot get `memory` bytes now, or "" if its host should try."""
+    config = vm.config
+    if config.memory_dynamic_max < memory < config.memory_static_max:
+        return (
+            f"The VM's size is {format_size(config.memory_static_max)}, which cannot be reduced "
+            "while it runs. To resize only its balloon, use `vmpool vm memory NAME MINIMUM MAXIMUM`."
+        )
+    if memory < config.memory_static_max:
+        return "Memory cannot be removed from a running guest."
+    if is_set_in_platform(vm, "nested-virt"):
+        return "The memory of a guest with nested virtualization is fixed."
+    has_room = memory == config.memory_static_max or has_headroom(vm.booted_config or config)
+    return "" if has_room else _NO_HEADROOM
+
+
+def _vcpus_obstacle(pool: Pool, vm: Vm, vcpus: int) -> str:
+    """Return why the running guest cannot get `vcpus` VCPUs now, or "" if its host should try."""
+    if vcpus < _current_vcpus(pool, vm):
+        return "VCPUs cannot be removed from a running guest."
+    has_room = vcpus <= vm.config.VCPUs_max or has_headroom(vm.booted_config or vm.config)
+    return "" if has_room else _NO_HEADROOM
 
 
 # --- Growing a running guest

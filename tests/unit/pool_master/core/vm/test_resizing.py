@@ -17,7 +17,7 @@ from pool_master.core.rules.placement import committed_memory, guaranteed_memory
 from pool_master.core.rules.sizes import memory_limit, vcpus_limit
 from pool_master.core.state.size import VmSize
 from shared.protocol.hotplug import ADDRESS_BITS, HOTPLUG
-from shared.protocol.messages import GrowDomain, RestartDomain, StartDomain
+from shared.protocol.messages import GrowDomain, RestartDomain, SetDomainVcpus, StartDomain
 from shared.xenapi.enums import PowerState, Role, VmOperation
 from shared.xenapi.errors import PermissionDenied
 from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_CAPABILITY
@@ -154,6 +154,32 @@ def test_an_impossible_size_is_refused(
     refusal = a_guest(*facts, hosts=2, **changes).when_called("VM.resize", VM, *size).refusal
     assert refusal is not None
     assert refusal.code == code
+
+
+def test_vcpus_are_compared_with_the_guest_and_not_with_the_setting_for_its_next_start() -> None:
+    example = a_guest(VCPUs_max=4).when_called("VM.set_VCPUs_at_startup", VM, 4).then_apply()
+    example.when_called("VM.resize", VM, 0, 4).then_apply()
+    assert action_of(example) == GrowDomain(vcpus=4)
+    example.when_done(2, domain_observation(vcpus=4)).then_apply()
+    example.when_called("VM.set_VCPUs_at_startup", VM, 1).then_apply()
+    example.when_called("VM.resize", VM, 0, 2).then_apply()
+    assert not plan_all_commands(example.pool)
+    assert size_of(example) == (2, 4, {"VCPUs": "2"})
+
+
+def test_a_host_without_hotplug_still_adds_vcpus_up_to_the_maximum() -> None:
+    example = given(*a_pool(1), *running(VCPUs_max=2, **memory(2)))
+    example.when_called("VM.resize", VM, 0, 2).then_apply()
+    assert action_of(example) == SetDomainVcpus(vcpus=2)
+    example.when_done(1, domain_observation(vcpus=2)).then_apply()
+    assert size_of(example) == (2, 2, {})
+    example.when_called("VM.resize", VM, 0, 3).then_apply()
+    assert not plan_all_commands(example.pool)
+
+
+def test_more_memory_for_a_ballooned_guest_is_not_called_a_removal() -> None:
+    example = a_guest(memory_static_max=4 * GIB, memory_dynamic_max=2 * GIB)
+    assert "balloon" in str(example.when_called("VM.resize", VM, 3 * GIB, 0).events[-1])
 
 
 def test_a_reboot_keeps_the_old_size_until_the_new_domain_runs() -> None:
@@ -309,3 +335,13 @@ def _after(domain: Any, action: object) -> Any:
         new = action.config
         return domain_observation(incarnation=new.incarnation, memory_size=new.memory_static_max)
     return structs.replace(domain, memory_size=0)
+
+
+def test_the_failover_plan_counts_growth_that_is_in_progress() -> None:
+    other = running(OTHER_VM, HOST_2, **NEW | PROTECTED)
+    example = a_guest(ENABLED, ONE_FAILURE, *other, hosts=2, **PROTECTED)
+    assert example.when_called("VM.resize", OTHER_VM, 4 * GIB, 0).refusal is None
+    example.when_called("VM.resize", VM, 4 * GIB, 0).then_apply()
+    example.when_called("VM.resize", OTHER_VM, 4 * GIB, 0).then_refused(
+        "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN"
+    )
