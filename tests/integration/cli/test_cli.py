@@ -67,6 +67,9 @@ def test_a_running_vm_grows_immediately_and_shrinks_at_its_next_reboot(pool: Run
     assert "2 VCPUs" in output
     assert "Memory cannot be removed" in output
     assert "at the next start" in vmpool(pool, "vm", "show", "resized").stdout
+    assert "resize pending" in vmpool(pool, "vm", "list").stdout
+    vmpool(pool, "vm", "pause", "resized")
+    assert "Still pending" in vmpool(pool, "vm", "unpause", "resized").stderr
     with open_client(resolve_target(options_from_directory(pool.data))) as client:
         client.call("VM.hard_reboot", grown["ref"])
         record = client.call("VM.get_record", grown["ref"])

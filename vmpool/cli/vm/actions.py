@@ -5,6 +5,7 @@ from typing import Any
 
 from rich.text import Text
 
+from vmpool.cli.vm.pending import describe_pending
 from vmpool.client.batch import Batch
 from vmpool.client.disks import disks_of
 from vmpool.client.interfaces import matching_network
@@ -55,7 +56,8 @@ def run_vm_tasks(
 def show_state(client: PoolClient, ref: str, terminal: Terminal, *, seconds: float | None) -> None:
     """Print a VM's state and host, and the duration of the operation if `seconds` is given.
 
-    In JSON mode, the VM's row is printed instead, without the duration.
+    In JSON mode, the VM's row is printed instead, without the duration. A note reports the pending
+    changes of a running VM, because a start or reboot can succeed without applying them.
     """
     record = client.call("VM.get_record", ref)
     row = view.vm_rows({ref: {**record, "is_control_domain": False}}, *fetch_hosts(client))[0]
@@ -66,6 +68,12 @@ def show_state(client: PoolClient, ref: str, terminal: Terminal, *, seconds: flo
     duration = f" ({seconds:.1f} s)" if seconds is not None else ""
     state = state_text(row.style, row.state)
     terminal.out.print(Text.assemble(f"{row.name} is ", state, on_host, (duration, "dim")))
+    pending = describe_pending(record.get("pending_changes", {}))
+    if pending and row.power_state == "Running":
+        terminal.print_note(
+            f"Still pending: {pending}. If a start or reboot has refused the change, an alert "
+            "gives the reason."
+        )
 
 
 def disks_outside(client: PoolClient, vm: str, sr: str) -> dict[str, str]:

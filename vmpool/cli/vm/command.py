@@ -22,13 +22,13 @@ from vmpool.cli.vm.actions import (
 )
 from vmpool.cli.vm.devices import device_rows
 from vmpool.cli.vm.listing import TABLES, ListedVm, guest_addresses, listed_vm
+from vmpool.cli.vm.pending import describe_pending
 from vmpool.cli.vm.replicas import (
     describe_replication,
     replica_time,
     replicas_of,
     request_replica_for_migration,
 )
-from vmpool.cli.vm.resize import describe_pending
 from vmpool.client.batch import Batch
 from vmpool.client.disks import default_sr, owned_disks
 from vmpool.client.errors import ApiError, ClientError, UsageError
@@ -132,6 +132,7 @@ def _vm_table(rows: tuple[ListedVm, ...], terminal: Terminal) -> Any:
     uuid_part = uuid_slice(terminal.out)
     for row in rows:
         waits = [f"waiting for storage: {row.storage_error}"] if row.storage_error else []
+        notes = (row.copy, "resize pending" if row.pending_changes else "")
         vm_table.add_row(
             row.name,
             state_text(row.style, row.state),
@@ -140,7 +141,7 @@ def _vm_table(rows: tuple[ListedVm, ...], terminal: Terminal) -> Any:
             format_size(row.current_memory),
             *([Text(row.address_summary)] if address_column else []),
             Text(row.uuid[uuid_part], style="dim"),
-            Text(", ".join([*row.operations, *waits, *filter(None, [row.copy])]), style="cyan"),
+            Text(", ".join([*row.operations, *waits, *filter(None, notes)]), style="cyan"),
         )
     return vm_table
 
@@ -225,7 +226,7 @@ def _detail_rows(
         ("up since", metrics.get("start_time", "") if row.power_state != "Halted" else ""),
         ("VCPUs", f"{record['VCPUs_at_startup']} at start, {record['VCPUs_max']} at most"),
         ("memory", format_size(row.memory)),
-        ("pending", describe_pending(record)),
+        ("pending", describe_pending(record.get("pending_changes", {}))),
         ("boot", boot),
         ("firmware", record["HVM_boot_params"].get("firmware", "bios").upper()),
         ("certificates", _CERTIFICATES.get(record.get("secureboot_certificates_state", ""), "")),

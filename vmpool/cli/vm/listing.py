@@ -1,14 +1,21 @@
 """The rows of `vmpool vm list`, which add a VM's current size and IP addresses to the common row."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
 from vmpool.client.output.views import VM_FIELDS, Records, VmRow
 
 # The fields that `listed_vm` reads, by class.
 TABLES: Final = {
-    "vm": (*VM_FIELDS, "metrics", "guest_metrics", "VCPUs_at_startup", "memory_dynamic_max"),
+    "vm": (
+        *VM_FIELDS,
+        "metrics",
+        "guest_metrics",
+        "VCPUs_at_startup",
+        "memory_dynamic_max",
+        "pending_changes",
+    ),
     "vm_metrics": ("memory_actual", "VCPUs_number"),
     "vm_guest_metrics": ("networks",),
 }
@@ -24,11 +31,13 @@ class ListedVm(VmRow):
             maximum.
         current_memory: the same for memory, in bytes. `memory` is the maximum.
         addresses: the IP addresses that the guest agent has last reported, without link-local ones.
+        pending_changes: the `memory` (bytes) and `VCPUs` that the VM gets at its next start.
     """
 
     current_vcpus: int
     current_memory: int
     addresses: tuple[str, ...]
+    pending_changes: dict[str, int] = field(default_factory=dict)
 
     @property
     def address_summary(self) -> str:
@@ -44,11 +53,13 @@ def listed_vm(row: VmRow, tables: Mapping[str, Records]) -> ListedVm:
     metrics = tables["vm_metrics"].get(vm["metrics"], {}) if has_memory else {}
     guest = tables["vm_guest_metrics"].get(vm["guest_metrics"], {}) if is_active else {}
     boot_memory = min(int(vm["memory_dynamic_max"]), row.memory) or row.memory
+    pending = vm.get("pending_changes", {})  # An older leader does not have this field.
     return ListedVm(
-        **{field.name: getattr(row, field.name) for field in fields(row)},
+        **{each.name: getattr(row, each.name) for each in fields(row)},
         current_vcpus=int(metrics.get("VCPUs_number", 0)) or int(vm["VCPUs_at_startup"]),
         current_memory=int(metrics.get("memory_actual", 0)) or boot_memory,
         addresses=guest_addresses(guest.get("networks", {})),
+        pending_changes={key: int(value) for key, value in pending.items()},
     )
 
 

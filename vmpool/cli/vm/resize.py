@@ -5,6 +5,7 @@ from typing import Annotated, Any
 import typer
 
 from vmpool.cli.vm.actions import run_vm_task
+from vmpool.cli.vm.pending import describe_size, pending_advice
 from vmpool.client.errors import UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, NoWaitFlag, VmName, pool_session
@@ -117,14 +118,11 @@ def resize_vm(
         return {}
     record = client.call("VM.get_record", ref)
     size, count = int(record["memory_dynamic_max"]), int(record["VCPUs_at_startup"])
-    terminal.print_text(f"{name} has {_describe_size(size, count)}.")
+    terminal.print_text(f"{name} has {describe_size(size, count)}.")
     if done.value:
         terminal.print_text(done.value, "yellow")
-    if pending := describe_pending(record):
-        terminal.print_text(
-            f"Pending: {pending}. Apply it with `vmpool vm reboot {name}`, or withdraw it with "
-            f"`vmpool vm set {name} --cancel-pending`."
-        )
+    if advice := pending_advice(record):
+        terminal.print_text(advice)
     return {
         "ref": ref,
         "name_label": name,
@@ -133,18 +131,3 @@ def resize_vm(
         "pending_changes": {key: int(value) for key, value in record["pending_changes"].items()},
         "remark": done.value,
     }
-
-
-def describe_pending(record: dict[str, Any]) -> str:
-    """Return the pending changes in a VM's record as a phrase, or "" if it has none."""
-    pending = record.get("pending_changes", {})
-    size = _describe_size(int(pending.get("memory", 0)), int(pending.get("VCPUs", 0)))
-    return size and f"{size} at the next start"
-
-
-def _describe_size(memory: int, vcpus: int) -> str:
-    parts = (
-        f"{format_size(memory)} of memory" if memory else "",
-        f"{vcpus} VCPU{'' if vcpus == 1 else 's'}" if vcpus else "",
-    )
-    return " and ".join(filter(None, parts))

@@ -1,11 +1,16 @@
-"""`vmpool vm list` shows a VM's current size and its usable addresses."""
+"""`vmpool vm list` shows a VM's current size, pending changes and usable addresses."""
 
-from tests.unit.cli.output.test_output import HOSTS, vm_of
+import pytest
+
+from tests.unit.cli.output.test_output import HOSTS, printed, vm_of
+from vmpool.cli.vm.command import _vm_table
 from vmpool.cli.vm.listing import ListedVm, listed_vm
+from vmpool.cli.vm.pending import pending_advice
+from vmpool.client.output.render import Terminal
 from vmpool.client.output.views import vm_rows
 
 
-def listed(power_state: str) -> ListedVm:
+def listed(power_state: str, **pending: str) -> ListedVm:
     sizes = {
         "VCPUs_max": 8,
         "VCPUs_at_startup": 2,
@@ -14,6 +19,7 @@ def listed(power_state: str) -> ListedVm:
     }
     links = {"metrics": "m", "guest_metrics": "g", "power_state": power_state}
     vms = {"1": {**vm_of("web", "h1"), **sizes, **links}}
+    vms["1"] |= {"pending_changes": pending} if pending else {}
     networks = {"0/ip": "192.0.2.7", "0/ipv4/0": "192.0.2.7", "0/ipv6/0": "fd00::7"}
     networks |= {"0/ipv6/1": "fe80::7", "1/ipv4/0": "10.0.0.7", "2/ipv4/0": "169.254.0.7"}
     tables = {
@@ -34,3 +40,22 @@ def test_a_running_vm_has_its_current_size_beside_the_maximum() -> None:
 def test_a_halted_vm_has_the_size_of_its_next_start_and_no_address() -> None:
     row = listed("Halted")
     assert (row.current_vcpus, row.current_memory, row.address_summary) == (2, 20, "")
+
+
+def test_only_a_vm_with_pending_changes_is_marked() -> None:
+    row = listed("Running", VCPUs="1")
+    assert row.pending_changes == {"VCPUs": 1}
+    assert "resize pending" in printed(_vm_table((row,), Terminal()))
+    assert "pending" not in printed(_vm_table((listed("Running"),), Terminal()))
+
+
+@pytest.mark.parametrize(
+    ("state", "verb"),
+    [("Halted", "start"), ("Running", "reboot"), ("Paused", "unpause"), ("Suspended", "resume")],
+)
+def test_the_advice_names_the_exact_size_and_a_command_that_is_allowed(
+    state: str, verb: str
+) -> None:
+    record = vm_of("web", power_state=state, pending_changes={"memory": str(4100 << 20)})
+    expected = f"4100 MiB of memory at the next start. Apply it with `vmpool vm {verb} web`"
+    assert expected in pending_advice(record)
