@@ -94,9 +94,7 @@ def reconcile_change(  # noqa: PLR0911 - one return per case
             else []
         )
     operations = pool.operations_of(vm)
-    is_signalled = (
-        all(each.kind in SIGNALS for each in operations) and changed.change in GUEST_INITIATED
-    )
+    is_signalled = all(each.kind in SIGNALS for each in operations) and is_guest_exit(changed)
     if operations and (observed.state in ALIVE or not is_signalled):
         return []
     match changed.change:
@@ -114,6 +112,15 @@ def reconcile_change(  # noqa: PLR0911 - one return per case
             return [_halt_event(vm, HALT_REASONS[changed.change])]
         case _:
             return _reconcile_pause_state(vm, observed)
+
+
+def is_guest_exit(changed: DomainChanged) -> bool:
+    """Return whether the guest has powered off, has rebooted, or has ended its domain by a crash.
+
+    A crashed domain that still exists is handled when the operation ends (recovery/crashes.py).
+    """
+    is_fatal_crash = changed.change is DomainChange.CRASHED and changed.observation.domid < 0
+    return changed.change in GUEST_INITIATED or is_fatal_crash
 
 
 def _reconcile_reboot(

@@ -10,8 +10,8 @@ from pool_master.core.hosts.adoption import ADOPTION
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.reconciler.inventory import (
-    GUEST_INITIATED,
     SIGNALS,
+    is_guest_exit,
     mark_stale,
     reconcile_change,
 )
@@ -35,8 +35,10 @@ from pool_master.core.vm.waiting import is_waiting, release_waiting
 from shared.protocol.messages import (
     CommandFailed,
     CommandSucceeded,
+    DomainChange,
     DomainChanged,
     DomainObservation,
+    DomainState,
     HostAction,
 )
 from shared.xenapi.enums import PowerState
@@ -114,7 +116,7 @@ def decide_vm_result(
 def _reconcile_exit_after_signal(
     pool: Pool, operation: Operation, result: CommandResult, context: Context
 ) -> list[ev.Event]:
-    """Return the events for a guest that powered off or rebooted in response to a signal.
+    """Return the events for a guest that powered off, rebooted or crashed in response to a signal.
 
     The host may report that change only in the command's result. If the guest has halted, the
     events also decide whether it is restarted or loses its HA protection.
@@ -122,9 +124,14 @@ def _reconcile_exit_after_signal(
     observed = result.observation
     if operation.kind not in SIGNALS or isinstance(result, CommandFailed):
         return []
-    if observed is None or observed.ended not in GUEST_INITIATED:
+    if observed is None:
         return []
-    changed = DomainChanged(change=observed.ended, observation=observed)
+    change = DomainChange.CRASHED if observed.state is DomainState.CRASHED else observed.ended
+    if change is None:
+        return []
+    changed = DomainChanged(change=change, observation=observed)
+    if not is_guest_exit(changed):
+        return []
     events = reconcile_change(pool, operation.host, changed, context)
     return [*events, *decide_restart_after_stop(pool, changed, events)]
 

@@ -80,7 +80,8 @@ def decide_crash(
 
     `preserve` marks the VM as Paused. A dump starts an operation, or is logged as failed if it is
     impossible. A guest that crashes within CRASH_LOOP_WINDOW_S of its boot is restarted with
-    backoff, if `platform` asks for that. All restarts are subject to the conditions of `halt_and_restart`.
+    backoff if `platform:crash-backoff` is set, and otherwise stays halted. All restarts are subject
+    to the conditions of `halt_and_restart`.
     """
     action = vm.config.actions_after_crash
     if action is OnCrashBehaviour.PRESERVE:

@@ -7,8 +7,9 @@ import pytest
 from pool_master.core.apply.alerts import GUEST_ALERTS_MAX
 from pool_master.core.log import events as ev
 from pool_master.core.recovery.restarts import decide_restarts
+from pool_master.core.state.task import Operation
 from shared.protocol.guest_limits import RESTARTS
-from shared.protocol.messages import DomainChange, DomainChanged, DomainState
+from shared.protocol.messages import CommandSucceeded, DomainChange, DomainChanged, DomainState
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit, PowerState
 from tests.support.controllers import alerts, run_until_stable
 from tests.support.facts import (
@@ -77,6 +78,28 @@ def test_a_crash_loop_is_restarted_with_a_bounded_backoff_that_is_forgotten_late
     assert seconds_until_restart(example) == 0
     crash(example.after(5))
     assert seconds_until_restart(example) == 20
+
+
+@pytest.mark.parametrize("is_reported_first", [True, False])
+@pytest.mark.parametrize("uptime_s", [5, 3_600])
+def test_a_panic_that_a_sysrq_key_causes_is_a_crash(
+    uptime_s: int, *, is_reported_first: bool
+) -> None:
+    example = a_guest().after(uptime_s).when_called("VM.send_sysrq", VM, "c").then_apply()
+    (sysrq,) = example.pool.in_flight(Operation).values()
+    if is_reported_first:
+        crash(example)
+    result = CommandSucceeded(
+        command_id=sysrq.command_id,
+        task=sysrq.task,
+        vm_uuid=VM_UUID,
+        incarnation=sysrq.incarnation,
+        observation=domain_observation(DomainState.CRASHED, domid=-1),
+    )
+    example.when_host_reports(result).then_apply()
+    assert len(alerts(example, "VM_CRASHED")) == 1
+    assert seconds_until_restart(example) == (10 if uptime_s == 5 else 0)
+    assert example.vm().power_state is PowerState.RUNNING
 
 
 def test_a_waiting_restart_is_cancelled_with_the_setting() -> None:
