@@ -253,8 +253,9 @@ def decide_restart_after_stop(
 ) -> list[ev.Event]:
     """Return the events that decide whether a guest is restarted after an unrequested stop.
 
-    A guest that its host self-fenced is always restarted, and a crashed guest if it is protected. A
-    guest that shut itself down loses its protection, unless its settings ask for a restart.
+    A guest that its host self-fenced is always restarted. A guest that crashed, or that its
+    watchdog has halted, is restarted if it is protected. A guest that shut itself down loses its
+    protection, unless its settings ask for a restart.
 
     `events` is the result of reconciling the report. The function returns nothing unless that is a
     single VmHalted.
@@ -267,9 +268,12 @@ def decide_restart_after_stop(
         is_reboot = report.change is DomainChange.REBOOTED
         action = vm.config.actions_after_reboot if is_reboot else vm.config.actions_after_shutdown
         # If its own host cannot restart the guest, it stays protected and starts elsewhere.
-        # A reset by the watchdog is a failure, and not the guest's wish to stop.
-        should_run = action is OnNormalExit.RESTART or report.is_by_watchdog
-        return [] if should_run else decide_always_run(vm, should_run=False)
+        if action is OnNormalExit.RESTART:
+            return []
+        # A reset by the watchdog is a failure, which the guest can repeat as often as a crash.
+        if report.is_by_watchdog:
+            return schedule_ha_crash_restart(pool, vm)
+        return decide_always_run(vm, should_run=False)
     if report.change is DomainChange.FENCED:
         return [ev.VmRestartDue(vm=vm.ref, reason="its host self-fenced", is_owed=True)]
     return schedule_ha_crash_restart(pool, vm) if report.change is DomainChange.CRASHED else []

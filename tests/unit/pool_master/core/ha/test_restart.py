@@ -6,6 +6,7 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.recovery.crashes import CRASH_LOOP_WINDOW_S
 from pool_master.core.recovery.restarts import (
     ATTEMPTS_MAX,
     BACKOFF_INITIAL_S,
@@ -16,8 +17,8 @@ from pool_master.core.recovery.restarts import (
     decide_restarts,
 )
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.messages import DomainChange, DomainState
-from shared.xenapi.enums import OnCrashBehaviour, PowerState, VmOperation
+from shared.protocol.messages import DomainChange, DomainChanged, DomainState
+from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit, PowerState, VmOperation
 from shared.xenapi.refs import NULL_HOST, HostRef, VmRef, derive, derive_ref
 from tests.support.facts import (
     GIB,
@@ -317,6 +318,18 @@ def test_a_protected_vm_that_crashes_runs_again_but_not_in_a_tight_loop() -> Non
     ).then_apply()
     assert example.pool.restarts[VM].reason == "it crashed"
     assert look(example.after(BACKOFF_MAX_S - 1)) == [ev.VmRestartPlanned(vm=VM, host=HOST)]
+    assert begun(look(example.after(2))) == {VM: HOST}
+
+
+def test_a_protected_vm_that_its_watchdog_halts_runs_again_but_not_in_a_tight_loop() -> None:
+    example = given(
+        *a_pool(1), ENABLED, *running(**PROTECTED, actions_after_reboot=OnNormalExit.DESTROY)
+    )
+    halted = domain_observation(DomainState.SHUTOFF, domid=-1)
+    example.when_host_reports(
+        DomainChanged(change=DomainChange.REBOOTED, observation=halted, is_by_watchdog=True)
+    ).then_apply()
+    assert begun(look(example.after(CRASH_LOOP_WINDOW_S - 1))) == {}
     assert begun(look(example.after(2))) == {VM: HOST}
 
 
