@@ -83,20 +83,17 @@ def xml_for_migration(
 
 
 def with_console(xml: str, file: str) -> str:
-    """Return the domain's XML with its console logs redirected to `file`, or removed for "".
+    """Return the domain's XML with `file` as the log of its first serial port, or no log for "".
 
-    The first serial port gets a log if it has none, which the guest cannot see.
+    The logs of other devices are removed, because virtlogd refuses to open a file twice. The guest
+    cannot see these changes.
     """
     domain: Element = defusedxml.ElementTree.fromstring(xml)
-    serial = domain.find("devices/serial[@type='pty']")
-    if file and serial is not None and serial.find("log") is None:
-        SubElement(serial, "log", append="on")
     for device in domain.iterfind("devices/*"):
         for log in device.findall("log"):
-            if file:
-                log.set("file", file)
-            else:
-                device.remove(log)
+            device.remove(log)
+    if file and (serial := domain.find("devices/serial[@type='pty']")) is not None:
+        SubElement(serial, "log", file=file, append="on")
     return tostring(domain, encoding="unicode")
 
 

@@ -79,7 +79,7 @@ def with_local_io_modes(data: bytes, call: Call, suits_io_uring: Callable[[str],
 def with_local_consoles(data: bytes, call: Call, file: str) -> bytes:
     """Return the message `data` with the guest's consoles and tap names reset to local values.
 
-    Any console log is redirected to `file`, or removed if that is "". Graphical consoles get a Unix
+    The only console log is `file`, or there is none if that is "". Graphical consoles get a Unix
     socket whose path libvirt chooses, whatever the source host has sent. A definition that is
     malformed or ambiguous raises NotAllowed.
     """

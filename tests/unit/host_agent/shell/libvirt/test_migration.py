@@ -5,8 +5,10 @@ from typing import Final
 
 import libvirt
 import pytest
+from defusedxml.ElementTree import fromstring
 
 from host_agent.core.domains.images_xml import with_backing_chains
+from host_agent.core.domains.moved_xml import with_console
 from host_agent.core.domains.xml import domain_name
 from host_agent.core.incoming_migration.calls import Procedure, read_call
 from host_agent.core.incoming_migration.definitions import assert_expected, with_local_consoles
@@ -44,3 +46,16 @@ def test_a_guest_migrates_regardless_of_its_backing_chains(name: str) -> None:
         migration_call(Procedure.FINISH, finished, kept),
     ):
         assert_expected(read_call(data, DRIVER), ARRIVAL, CONSOLE)
+
+
+def test_only_one_device_of_an_adopted_guest_gets_the_console_log() -> None:
+    """virtlogd refuses to open a file twice, which would fail the migration."""
+    devices = "".join(
+        f'<{tag} type="{kind}"><log file="/var/log/{number}.log"/></{tag}>'
+        for number, (tag, kind) in enumerate(
+            [("serial", "pty"), ("serial", "pty"), ("channel", "unix")]
+        )
+    )
+    domain = fromstring(with_console(f"<domain><devices>{devices}</devices></domain>", CONSOLE))
+    logs = [[log.attrib for log in device] for device in domain.iterfind("devices/*")]
+    assert logs == [[{"file": CONSOLE, "append": "on"}], [], []]
