@@ -23,3 +23,12 @@ def test_a_log_is_obsolete_if_its_vm_is_gone_even_if_the_uuid_is_reused() -> Non
     assert obsolete_logs(pool, {VM_UUID: VM, "gone": ""}) == {"gone": ""}
     assert obsolete_logs(pool, {VM_UUID: ""}) == {}
     assert obsolete_logs(pool, {VM_UUID: "earlier"}) == {VM_UUID: "earlier"}
+
+
+def test_output_in_a_directory_that_hosts_share_is_shown_once() -> None:
+    example = given(*a_pool(3), *running())
+    hosts = list(example.pool.hosts.values())
+    tail = ConsoleLogTail(data=b"Kernel panic", written_at_s=1)
+    text = format_console_log(example.vm(), [(host, tail) for host in hosts])
+    assert text.count("Kernel panic") == 1
+    assert text.startswith(f"--- output on {hosts[0].name_label} until ")
