@@ -23,6 +23,7 @@ from tests.e2e.sdk.test_disk_transfers import attach, new_disk
 from tests.support.browser import logged_in, needs_browser, open_view, region
 from tests.support.cli import vmpool
 from tests.support.pool import RunningPool, polling_in_background, running_pool, until
+from tests.support.vms import halted_vm
 
 pytestmark = [needs_browser, pytest.mark.nightly]
 PASSWORD: Final = "correct horse"
@@ -444,6 +445,21 @@ def test_the_url_in_a_mail_opens_the_subject_of_the_alert(
         alert = Alert(ref=MessageRef(""), uuid="", name="", cls=cls, obj_uuid=uuid)
         page.goto(web_ui_url(leader, alert))
         page.get_by_role("complementary", name=name).wait_for()
+
+
+def test_the_response_of_a_guest_agent_resolves_the_alert_about_its_silence(
+    page: Any, xenapi: Any, alert: Any
+) -> None:
+    vm = halted_vm(xenapi, "silent")
+    uuid = xenapi.VM.get_uuid(vm)
+    alert("VM_GUEST_AGENT_SILENT", "VM", uuid, "silent may hang")
+    page.get_by_role("link", name=re.compile(r"^\d+ alerts?$")).click()
+    alerts = region(page, "Alerts").get_by_role("listitem")
+    alerts.filter(has_text="silent may hang").wait_for()
+    alert("VM_GUEST_AGENT_RESPONDS", "VM", uuid, "silent responds again")
+    alerts.filter(has_text="silent may hang").wait_for(state="hidden")
+    assert not alerts.filter(has_text="silent responds again").is_visible()
+    xenapi.VM.destroy(vm)
 
 
 def test_a_resolved_alert_needs_no_attention(page: Any, xenapi: Any, alert: Any) -> None:
