@@ -19,7 +19,7 @@ from tests.support.cli import (
     refusal,
     vmpool,
 )
-from tests.support.pool import RunningPool, running_pool
+from tests.support.pool import RunningPool, running_pool, until
 
 pytestmark = pytest.mark.nats
 
@@ -98,6 +98,21 @@ def test_earlier_output_is_replayed_as_plain_text_and_outlives_the_guest(pool: R
     events = vmpool(pool, "log", "export").stdout
     assert "ConsoleLogRead" in events
     assert "Kernel" not in events
+
+
+def test_stopping_a_vm_in_a_crash_loop_warns_that_it_will_start_again(pool: RunningPool) -> None:
+    create_vm(pool, "looping")
+    vmpool(pool, "vm", "start", "looping")
+    with pool.session() as xenapi:
+        (vm,) = xenapi.VM.get_by_name_label("looping")
+        # The restart must stay pending, however long the next command takes.
+        xenapi.pool.ha_prevent_restarts_for("600")
+        xenapi.VM.send_sysrq(vm, "c")
+        until(xenapi.pool.ha_get_pending_restarts, what="the restart is scheduled")
+        errors = vmpool(pool, "vm", "poweroff", "looping", code=1).stderr
+        xenapi.VM.destroy(vm)
+        xenapi.pool.ha_prevent_restarts_for("0")
+    assert "will be started again: it crashed soon" in " ".join(errors.split())
 
 
 def test_a_pipe_is_carried_until_the_guest_ends(pool: RunningPool) -> None:

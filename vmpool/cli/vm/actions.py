@@ -13,6 +13,7 @@ from vmpool.client.output import views as view
 from vmpool.client.output.render import Terminal, state_text
 from vmpool.client.output.tasks import print_task, run_command_task
 from vmpool.client.pool_client import NULL, PoolClient, name_of
+from vmpool.client.restarts import pending_restarts
 from vmpool.client.tasks import follow_task, start_task
 
 
@@ -51,6 +52,18 @@ def run_vm_tasks(
         with batch.item(name):
             result = follow_task(client, terminal, method, task, label=f"{label} {name}")
             show_state(client, ref, terminal, seconds=result.seconds)
+
+
+def warn_of_pending_restarts(client: PoolClient, refs: Sequence[str], terminal: Terminal) -> None:
+    """Print a warning for each halted VM that the pool will start, which a stop cannot prevent."""
+    reasons = pending_restarts(client)
+    for ref in refs:
+        if ref in reasons:
+            terminal.print_note(
+                f"{name_of(client, ref)} is halted, but will be started again: {reasons[ref]}. "
+                "To keep a VM halted after a crash, see docs/how-to/crashes-and-hangs.md.",
+                "yellow",
+            )
 
 
 def show_state(client: PoolClient, ref: str, terminal: Terminal, *, seconds: float | None) -> None:

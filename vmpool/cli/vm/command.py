@@ -19,6 +19,7 @@ from vmpool.cli.vm.actions import (
     run_vm_tasks,
     show_state,
     storage_errors,
+    warn_of_pending_restarts,
 )
 from vmpool.cli.vm.devices import device_rows
 from vmpool.cli.vm.listing import TABLES, ListedVm, guest_addresses, listed_vm
@@ -49,6 +50,7 @@ app = typer.Typer(no_args_is_help=True, help="Manage VMs.")
 ForceFlag = Annotated[
     bool, typer.Option("--force", help="Do not ask the guest to shut down first.")
 ]
+_SHUTDOWN_METHODS: Final = ("clean_shutdown", "hard_shutdown")
 _CERTIFICATES: Final = {
     "update_available": "expired Secure Boot certificates: run `vmpool vm update-certificates`",
     "update_on_boot": "the Secure Boot certificates will be updated at the next start",
@@ -534,6 +536,8 @@ def _run_operation(
         refs = [find(client, "VM", vm) for vm in dict.fromkeys(vms)]
         if on:
             method, parameters = f"{method}_on", (find(client, "host", on), *parameters)
+        if method in _SHUTDOWN_METHODS:
+            warn_of_pending_restarts(client, refs, Terminal(is_json=as_json))
         calls = [(f"VM.{method}", ref, *parameters) for ref in refs]
         if len(calls) > 1:
             batch = Batch(client, Terminal(is_json=as_json), len(calls))
