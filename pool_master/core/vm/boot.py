@@ -39,6 +39,7 @@ from pool_master.core.vm.operations import accept, cancel_preempted, host_for_op
 from pool_master.core.vm.resizing import size_for_reboot, start_with_pending_size
 from pool_master.core.vm.saga import Saga, fail_on_host_loss
 from pool_master.core.vm.shutdown import SHUTDOWN_TIMEOUT_S
+from shared.protocol.codec import EPOCH
 from shared.protocol.messages import DomainConfig, RestartDomain, StartDomain
 from shared.xenapi.enums import OnNormalExit, Role, VmOperation
 from shared.xenapi.errors import VmIncompatibleWithThisHost, VmRequiresSr
@@ -236,6 +237,7 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
     """
     config, host = vm.config, pool.hosts[operation.host]
     images = boot_images(pool, vm.ref, operation.host)
+    task = pool.tasks.get(operation.task)  # The simulator restores guests without a task.
     # Computing the share iterates over all guests of the host, so skip it if possible.
     share = balloon_share(pool, operation.host) if is_dynamic(config) else 0
     return DomainConfig(
@@ -263,7 +265,7 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         actions_after_reboot=OnNormalExit.DESTROY if images else config.actions_after_reboot,
         actions_after_crash=config.actions_after_crash,
         platform=platform_at_boot(
-            pool, with_offered_machine_type(config, host), pool.tasks[operation.task].created
+            pool, with_offered_machine_type(config, host), task.created if task else EPOCH
         ),
         # Send only customized strings. The hypervisor supplies its own defaults.
         bios_strings={
