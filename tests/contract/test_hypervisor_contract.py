@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from host_agent.shell.qemu.accelerator import can_run_guest
+from shared.protocol.hotplug import ADDRESS_BITS
 from shared.protocol.messages import (
     AttachNic,
     DetachNic,
@@ -337,7 +338,8 @@ async def test_the_host_describes_itself(kind: str) -> None:
         assert host.cpu_count > 0
         assert 0 < host.memory_free <= host.memory_total
         kind_of_cpu = {"vendor", "modelname", "family", "model", "stepping", "features"}
-        assert host.cpu_info.keys() == {"arch", "cpu_count", "socket_count", "speed", *kind_of_cpu}
+        always = {"arch", "cpu_count", "socket_count", "speed", *kind_of_cpu}
+        assert host.cpu_info.keys() - {ADDRESS_BITS} == always
         assert "pause" in host.capabilities
 
 

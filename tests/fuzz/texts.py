@@ -74,6 +74,7 @@ FREE: Final = (
     *("DomainConfig.kernel_args", "DomainConfig.bootloader", "DomainConfig.bootloader_args"),
     *("DomainConfig.boot_order", "DomainConfig.platform", "DomainConfig.vcpus_params"),
     "DomainConfig.bios_strings",
+    "DomainConfig.addresses",  # lower-case words, which are only looked up by device name
     "StorageConfig.device_config",  # its path, and keys that mean nothing
 )
 EXAMPLES: Final[Mapping[str, tuple[Mapping[str, Any], ...]]] = {

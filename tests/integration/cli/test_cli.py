@@ -148,10 +148,10 @@ def test_a_vm_is_copied_reverted_and_given_a_larger_disk(pool: RunningPool) -> N
     assert json_output(pool, "vm", "show", "origin")["name_description"] == ""
 
     twins = [json_output(pool, "vm", how, "origin", how)["uuid"] for how in ("clone", "copy")]
-    disks = [x for x in json_output(pool, "vdi", "list") if x["name_label"].startswith("origin")]
-    assert len(disks) == 4, "of the snapshot, too"
-    several = refusal(pool, "vdi", "resize", disks[0]["name_label"], "16MiB")
-    assert "(of clone)" in several
+    names = [disk["name_label"] for disk in json_output(pool, "vdi", "list")]
+    assert [names.count(f"{vm} disk") for vm in ("origin", "clone", "copy")] == [2, 1, 1]
+    several = refusal(pool, "vdi", "resize", "origin disk", "16MiB")
+    assert "(of before)" in several
     assert "(of origin)" in several
     disk = vmpool(pool, "vbd-list", f"vm-uuid={twins[0]}", "params=vdi-uuid", "--minimal").stdout
     assert json_output(pool, "vdi", "resize", disk.strip(), "16MiB")["virtual_size"] == 16 * 2**20
@@ -620,8 +620,8 @@ def test_a_vm_that_cannot_join_a_schedule_is_named_and_the_others_join(pool: Run
 
 
 def test_devices_are_added_to_and_removed_from_running_and_halted_vms(pool: RunningPool) -> None:
-    create_vm(pool, "plain", "--disk", "1MiB")
-    vmpool(pool, "vm", "rename", "plain", "shop")
+    create_vm(pool, "kiosk", "--disk", "1MiB")
+    vmpool(pool, "vm", "rename", "kiosk", "shop")
     with pool.session() as api:
         (vm,) = api.VM.get_by_name_label("shop")
         for verb, is_running in (("poweron", True), ("poweroff", False)):

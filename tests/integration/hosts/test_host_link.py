@@ -561,7 +561,8 @@ async def test_a_host_is_told_which_guest_comes_from_where_and_of_no_other() -> 
         assert await arrivals(2, "unknown") == ()
         assert await arrivals(1, VM_UUID) == ()
         source = pool.writer.pool.hosts[host_ref(1)].address
-        assert await arrivals(2, VM_UUID) == (IncomingVmPermit(vm_uuid=VM_UUID, source=source),)
+        permit = IncomingVmPermit(vm_uuid=VM_UUID, vm_ref=VM, source=source)
+        assert await arrivals(2, VM_UUID) == (permit,)
 
 
 @virtual
