@@ -94,6 +94,7 @@ CURRENT_HARDWARE_CAPABILITY: Final = "hardware-version-2"
 HARDWARE_CHANGES: Final[tuple[str, ...]] = (
     "A USB tablet makes the pointer in the console accurate, unless platform:usb_tablet is false.",
     "A virtio random number generator is added.",
+    "A VM generation ID is added, by which the guest detects that it was reverted or cloned.",
     "Virtio NICs get one queue for each VCPU, up to 8.",
     "Disks get serial numbers (vmpool-disk-N), and appear in /dev/disk/by-id.",
     "SATA disks get new names in /dev/disk/by-id. Check /etc/fstab if the guest uses these.",

@@ -14,7 +14,7 @@ from pool_master.core.ha.planner import is_protected
 from pool_master.core.log.context import Context
 from pool_master.core.schema.datamodel import ApiMethod
 from pool_master.core.state.pool import Pool
-from pool_master.core.vm.hardware_identity import record_before_upgrade
+from pool_master.core.vm.hardware_identity import complete_upgrade
 
 _FIELDS: Final = (
     *("platform", "HVM_boot_params", "hardware_platform_version", "actions_after_crash"),
@@ -39,7 +39,7 @@ def with_plan_check(class_name: str, method: ApiMethod) -> ApiMethod:
     def decide_within_plan(pool: Pool, request: Any, context: Context) -> list[Any]:
         events = decide(pool, request, context)
         vm = pool.vms[request.self]
-        events = [*events, *record_before_upgrade(pool, vm, events)]
+        events = [*events, *complete_upgrade(pool, vm, events, context)]
         return guard_failover_plan(pool, events, context) if is_protected(vm) else events
 
     return replace(method, decide=decide_within_plan)

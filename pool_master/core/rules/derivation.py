@@ -187,7 +187,7 @@ def apply_part_policies(
             assert own is not None, "only a revert uses the VM's current settings"
             value = getattr(own, field).get(key, "") if key else getattr(own, field)
         elif policy is PartPolicy.NEW:
-            value = _regenerate(part, value, new.name_label, identity)
+            value = _regenerate(part, value, new, identity)
         elif policy is PartPolicy.HERE:
             value = _filter_to_pool(part, value, pool)
         else:
@@ -199,19 +199,19 @@ def apply_part_policies(
     return new
 
 
-def _regenerate(part: str, current: str, name: str, identity: str) -> str:
+def _regenerate(part: str, current: str, config: VmConfig, identity: str) -> str:
     """Return a new value for a setting that must be unique, such as the generation ID.
 
     Args:
         part: the field, or "field:key" for an entry of a map.
-        current: the old value. A VM without a generation ID or cloud-init identity gets none.
-        name: the new VM's name, for the cloud-init host name.
+        current: the old value. A VM without a cloud-init identity gets none.
+        config: the new VM's settings. Its name becomes the cloud-init host name.
         identity: the command's ID, from which the value is derived.
     """
     if part == "generation_id":
-        return new_generation_id(current, identity)
+        return new_generation_id(config, identity)
     if part == "platform:cloud-init":
-        return current and cloud_identity(name, derive(identity, "VM"))
+        return current and cloud_identity(config.name_label, derive(identity, "VM"))
     return derive(identity, part.rpartition(":")[2])
 
 
@@ -227,7 +227,7 @@ def renew_generation_id(vm: Vm, identity: str) -> list[FieldSet]:
 
     The new ID shows the guest that its disks were rolled back.
     """
-    new = new_generation_id(vm.config.generation_id, identity)
+    new = new_generation_id(vm.config, identity)
     if new == vm.config.generation_id:
         return []
     return [FieldSet(object_class="VM", ref=vm.ref, field="generation_id", value=new)]

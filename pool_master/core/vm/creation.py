@@ -101,10 +101,10 @@ def create(pool: Pool, context: Context, args: Annotated[NewVm, record_of("VM")]
         other_config=other_config,
         blocked_operations=EMPTY_MAP,
         ha_always_run=False,
-        generation_id=new_generation_id(config.generation_id, context.command_id),
     )
     if not _describes_existing_vm(args):
         config = with_changes(config, platform=new_vm_platform(pool, config.platform))
+    config = with_changes(config, generation_id=new_generation_id(config, context.command_id))
     created = new_vm(context.command_id, config)
     was_suspended = args.power_state is PowerState.SUSPENDED
     return [created, *([memory_lost_alert(created)] if was_suspended else [])]

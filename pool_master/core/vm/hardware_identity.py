@@ -17,9 +17,11 @@ from pool_master.core.rules.addresses import (
     set_platform_key,
 )
 from pool_master.core.rules.compatibility import pinned_machine_type
+from pool_master.core.rules.derivation import renew_generation_id
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.vm import Vm
+from pool_master.core.state.vm import NO_GENERATION_ID, Vm
+from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import encode
 from shared.protocol.found_domains import HARDWARE
 from shared.protocol.machine_types import parse_machine_type
@@ -109,11 +111,13 @@ def record_existing_vm(pool: Pool, vm: Vm, booted: Mapping[str, str]) -> list[ev
     return [*_pin(vm, machine), *record_addresses(vm, addresses)]
 
 
-def record_before_upgrade(pool: Pool, vm: Vm, events: Sequence[ev.Event]) -> list[ev.Event]:
-    """Return the events that record a VM's old addresses if `events` raise its hardware version.
+def complete_upgrade(
+    pool: Pool, vm: Vm, events: Sequence[ev.Event], context: Context
+) -> list[ev.Event]:
+    """Return the events that must follow `events` if these raise the VM's hardware version.
 
-    Without a record, the new devices of a Q35 machine would move its NICs. Append the result to
-    `events`, which may replace the whole `platform`.
+    The result records the VM's old addresses, because the new devices of a Q35 machine would
+    otherwise move its NICs, and gives the VM a generation ID if it has none.
     """
     platform = vm.config.platform
     for event in events:
@@ -121,9 +125,13 @@ def record_before_upgrade(pool: Pool, vm: Vm, events: Sequence[ev.Event]) -> lis
             platform = event.value
         elif isinstance(event, ev.MapKeySet) and event.field == "platform":
             platform = {**platform, event.key: event.value}
-    if DEVICE_ADDRESSES in platform or not has_current_hardware(platform):
+    if has_current_hardware(vm.config.platform) or not has_current_hardware(platform):
         return []
-    return record_existing_vm(pool, vm, {})
+    added = [] if DEVICE_ADDRESSES in platform else record_existing_vm(pool, vm, {})
+    if vm.config.generation_id == NO_GENERATION_ID:
+        upgraded = with_changes(vm, config=with_changes(vm.config, platform=platform))
+        added += renew_generation_id(upgraded, context.command_id)
+    return added
 
 
 def _pin(vm: Vm, machine: str) -> list[ev.Event]:

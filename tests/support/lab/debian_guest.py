@@ -30,8 +30,8 @@ database.execute("PRAGMA synchronous=FULL")
 database.execute("CREATE TABLE IF NOT EXISTS rows (id TEXT PRIMARY KEY, filler BLOB)")
 sender = socket.socket(type=socket.SOCK_DGRAM)
 while True:
-    # A guest can repeat its random numbers after a revert to a checkpoint.
-    row = f"{{time.time_ns():x}}{{os.urandom(2).hex()}}"
+    # Without a new generation ID, these numbers would repeat after a revert to a checkpoint.
+    row = os.urandom(8).hex()
     with database:
         database.execute("INSERT INTO rows VALUES (?, randomblob(500))", (row,))
     with contextlib.suppress(OSError):

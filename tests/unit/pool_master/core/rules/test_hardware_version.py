@@ -7,6 +7,7 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.rules.placement import eligible_hosts
 from pool_master.core.schema.default_records import IMPORTED_RECORD
+from pool_master.core.state.vm import NO_GENERATION_ID
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.boot import domain_config
 from pool_master.core.vm.templates import create_default_templates
@@ -220,3 +221,17 @@ def test_an_ova_preserves_the_version(platform: dict[str, str]) -> None:
     )
     (imported,) = read_ovf(render_ovf(exported).encode())
     assert imported.platform == platform
+
+
+def test_only_vms_of_the_current_version_get_a_generation_id() -> None:
+    example = updated_pool(vm_created())
+    example.and_given(*create_default_templates(example.pool, POOL, UUID))
+    example.when_called("VM.create", vm_record("new")).then_apply()
+    example.when_called("VM.clone", ref_of(example, WINDOWS), "installed").then_apply()
+    example.when_called("VM.clone", ref_of(example, "new"), "clone").then_apply()
+    example.when_called("VM.clone", VM, "old clone").then_apply()
+    assert example.vm(ref_of(example, "old clone")).config.generation_id == NO_GENERATION_ID
+    example.when_called("VM.add_to_platform", VM, HARDWARE_VERSION, "2").then_apply()
+
+    vms = VM, *(ref_of(example, name) for name in ("new", "installed", "clone"))
+    assert len({example.vm(vm).config.generation_id for vm in vms} - {NO_GENERATION_ID}) == 4
