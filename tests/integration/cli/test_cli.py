@@ -150,10 +150,11 @@ def test_a_vm_is_copied_reverted_and_given_a_larger_disk(pool: RunningPool) -> N
     twins = [json_output(pool, "vm", how, "origin", how)["uuid"] for how in ("clone", "copy")]
     names = [disk["name_label"] for disk in json_output(pool, "vdi", "list")]
     assert [names.count(f"{vm} disk") for vm in ("origin", "clone", "copy")] == [2, 1, 1]
-    several = refusal(pool, "vdi", "resize", "origin disk", "16MiB")
-    assert "(of before)" in several
-    assert "(of origin)" in several
     disk = vmpool(pool, "vbd-list", f"vm-uuid={twins[0]}", "params=vdi-uuid", "--minimal").stdout
+    vmpool(pool, "vdi-param-set", f"uuid={disk.strip()}", "name-label=origin disk")
+    several = refusal(pool, "vdi", "resize", "origin disk", "16MiB")
+    assert "(of clone)" in several
+    assert "(of origin)" in several
     assert json_output(pool, "vdi", "resize", disk.strip(), "16MiB")["virtual_size"] == 16 * 2**20
     assert "a disk can only grow" in refusal(pool, "vdi", "resize", disk.strip(), "12MiB")
     vmpool(pool, "vm", "start", twins[0])
