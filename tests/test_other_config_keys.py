@@ -20,6 +20,7 @@ USER_KEYS: Final = {
     "stop-at": "stops only this VM, which its user may do",
     "ready-port": "affects only VMs that a pool-operator has made depend on this one",
     "ready-wait-s": "affects only VMs that a pool-operator has made depend on this one",
+    "rto-s": "affects only the failover forecast, whose alerts are limited to one a day",
     "backup-expect": "decides only this VM's boot check, and is matched in linear time",
     "maintenance-window": "on a VM, silences only the alerts about that VM",
     "filesystem-full-percent": "on a VM, affects only the rate-limited alerts about that VM",

@@ -18,6 +18,7 @@ from shared.protocol.ranges import (
     READY_WAIT_RANGE,
     REPLICATION_INTERVAL_RANGE,
     RETENTION_DAYS_RANGE,
+    RTO_RANGE,
     Range,
 )
 from shared.protocol.setting_values import (
@@ -169,6 +170,14 @@ READY_WAIT: Final = Setting(
     values=integer_within(READY_WAIT_RANGE),
     default=300,
     doc="how long after the VM's start its dependent VMs wait for it to become ready",
+)
+RTO: Final = Setting(
+    key="rto-s",
+    classes=("VM",),
+    values=integer_within(RTO_RANGE),
+    default=0,
+    doc="the recovery time objective: the longest acceptable downtime after a host failure, "
+    "with which the failover forecast compares its result; 0 sets no objective",
 )
 
 # --- replicas and backups
@@ -421,6 +430,7 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     READY_PORT,
     READY_ADDRESS,
     READY_WAIT,
+    RTO,
     BACKUP_EXPECT,
     SHARED_ADDRESSES,
     COUNTERPART,

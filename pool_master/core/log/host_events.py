@@ -1,5 +1,7 @@
 """Events about hosts. The rules in events.py apply."""
 
+from typing import Final
+
 from msgspec import field
 
 from pool_master.core.schema.datamodel import StringMap
@@ -7,6 +9,10 @@ from pool_master.core.schema.event import Event
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.usb import UsbDevice
 from shared.xenapi.refs import HostRef, VmRef
+
+# The beginning of the evidence that a host's lease has expired. The seconds since its last renewal
+# follow. Stored format: do not reword.
+LEASE_EVIDENCE: Final = "no lease for"
 
 
 class HostJoined(Event, frozen=True, kw_only=True):

@@ -33,6 +33,7 @@ from pool_master.core.leases.first_lease import lacks_steady_member
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind, Event
+from pool_master.core.log.host_events import LEASE_EVIDENCE
 from pool_master.core.reconciler.host_death import decide_declare_dead, decide_lease_lost
 from pool_master.core.reconciler.inventory import decide_host_unreachable
 from pool_master.core.rules.internal_errors import contain_errors
@@ -46,9 +47,6 @@ from shared.process.event_loop import loop_time
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.errors import HostIsLive, XenApiError
 from shared.xenapi.refs import HostRef
-
-# The prefix of `HostLost.evidence` after a lease has expired. The simulator selects events by it.
-LEASE_EVIDENCE: Final = "no lease for"
 
 log = structlog.get_logger(__name__)
 

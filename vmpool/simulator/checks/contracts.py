@@ -25,11 +25,11 @@ from host_agent.shell.lease.loop import read_reply
 from host_agent.shell.simulated.fabric import ACTIVE_STATES
 from host_agent.shell.simulated.fabric_store import SimulatedDomain
 from pool_master.core.log import events as ev
+from pool_master.core.log.host_events import LEASE_EVIDENCE
 from pool_master.core.reconciler.inventory import HALT_REASONS
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.shell.election.leadership import decode_leader_key
-from pool_master.shell.hosts.failure_detector import LEASE_EVIDENCE
 from shared.messaging.topics import host_of
 from shared.protocol.codec import decode
 from shared.protocol.messages import (
