@@ -14,6 +14,7 @@ import pytest
 
 from shared.xenapi.xva import END, tar_file
 from tests.e2e.sdk.test_disk_transfers import CONTENT, SIZE, ask, attach, get, new_disk, put
+from tests.support.cli import vmpool
 from tests.support.disks import assert_same_disks
 from tests.support.installer import installer_iso
 from tests.support.ovf import ovf
@@ -133,3 +134,32 @@ def test_a_file_that_is_no_disk_is_refused_with_advice(pool: RunningPool, xenapi
 def test_the_pools_own_addresses_are_not_requested(pool: RunningPool, xenapi: Any) -> None:
     for url in (f"{pool.server}/metrics", "http://[::ffff:7f00:1]/", "http://169.254.169.254/x"):
         assert "masters do not connect to it for users" in refused(pool, xenapi, "", b"", url=url)
+
+
+def test_an_ova_preserves_the_hardware_identity(
+    pool: RunningPool, xenapi: Any, make_vm: Any, tmp_path: Path
+) -> None:
+    identity = {
+        "device-model": "q35",
+        "machine-type": "pc-q35-6.0",
+        "device-addresses": "chipset=q35 ports=12 vbd.2=05:00 vif.3=02:00",
+        "timeoffset": "-7200",
+        "localtime": "true",
+    }
+    original, file = make_vm("gaps", platform=identity), tmp_path / "gaps.ova"
+    attach(xenapi, original, new_disk(xenapi), 2)
+    network = xenapi.network.get_all()[0]
+    for device in ("3", "1"):
+        xenapi.VIF.create({"VM": original, "network": network, "device": device})
+    vmpool(pool, "vm", "export", "gaps", str(file))
+    vmpool(pool, "vm", "import", str(file), "--name", "gaps again")
+
+    streamed = imported(pool, xenapi, file.name, file.read_bytes())
+    for vm in (streamed, *xenapi.VM.get_by_name_label("gaps again")):
+        record = xenapi.VM.get_record(vm)
+        assert identity.items() <= record["platform"].items()
+        assert [xenapi.VBD.get_userdevice(vbd) for vbd in record["VBDs"]] == ["2"]
+        assert [xenapi.VIF.get_device(vif) for vif in record["VIFs"]] == ["1", "3"]
+        (disk,) = disks_of(xenapi, vm)
+        xenapi.VM.destroy(vm)
+        xenapi.VDI.destroy(disk)

@@ -17,13 +17,14 @@ def disks_of(client: PoolClient, vm: str, *, writable_only: bool = False) -> lis
 
     With `writable_only`, read-only disks are omitted too.
     """
+    return [str(x["VDI"]) for x in disk_vbds(client, vm) if x["mode"] == "RW" or not writable_only]
+
+
+def disk_vbds(client: PoolClient, vm: str) -> list[dict[str, Any]]:
+    """Return the VBD records of a VM's disks in device order, without CD drives."""
     devices = [client.call("VBD.get_record", vbd) for vbd in client.call("VM.get_VBDs", vm)]
-    return [
-        str(device["VDI"])
-        for device in sorted(devices, key=lambda device: int(device["userdevice"]))
-        if device["type"] == "Disk" and not device["empty"]
-        if device["mode"] == "RW" or not writable_only
-    ]
+    disks = (device for device in devices if device["type"] == "Disk" and not device["empty"])
+    return sorted(disks, key=lambda device: int(device["userdevice"]))
 
 
 def owned_disks(client: PoolClient, vm: dict[str, Any]) -> dict[str, dict[str, Any]]:

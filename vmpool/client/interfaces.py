@@ -4,7 +4,8 @@ A VM gets one NIC by default, because installers and cloud images expect a netwo
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from itertools import count
 from typing import Any, Final
 
 from shared.xenapi.vm_keys import network_identity
@@ -54,9 +55,11 @@ def default_network(client: PoolClient) -> str:
     return str(max(sorted(hosts, key=bridges.__getitem__), key=rank))
 
 
-def create_vifs(client: PoolClient, vm: str, networks: Iterable[str]) -> None:
-    """Create a VIF for a new VM in each network, with device numbers from 0."""
-    for number, network in enumerate(networks):
+def create_vifs(
+    client: PoolClient, vm: str, networks: Iterable[str], *, devices: Sequence[str] = ()
+) -> None:
+    """Create a VIF for a new VM in each network, numbered by `devices`, or else from 0."""
+    for number, network in zip(devices or count(), networks, strict=False):
         client.call("VIF.create", {"VM": vm, "network": network, "device": str(number)})
 
 

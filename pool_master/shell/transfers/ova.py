@@ -11,6 +11,7 @@ import tarfile
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import count
 from posixpath import normpath, splitext
 from typing import Any, Final, cast
 from urllib.parse import unquote
@@ -237,9 +238,10 @@ class OvaImport:
         """
         call = self.caller.call
         ref = str(await call("VM.create", self._vm_record(vm), command_id=context.command_id))
-        for vdi in disks:
-            await call("VBD.create", {**OWNED_BOOT_VBD, "VM": ref, "VDI": vdi})
-        for number, name in enumerate(vm.networks):
+        for number, vdi in zip(vm.disk_devices or count(), disks, strict=False):
+            device = {"VM": ref, "VDI": vdi, "userdevice": str(number)}
+            await call("VBD.create", OWNED_BOOT_VBD | device)
+        for number, name in zip(vm.nic_devices or count(), vm.networks, strict=False):
             network = counterpart(self.caller.pool, {"name_label": name})
             if network not in self.caller.pool.networks:
                 network = next(iter(self.caller.pool.networks), network)

@@ -2,14 +2,26 @@
 
 Only the properties that vmpool uses are written: CPUs, memory, disks in their order, networks by
 name, the firmware, the presence of a TPM, the disk and NIC types, and the hardware version. Only
-vmpool and XenServer's tools read the last two. ovf_reader.py reads OVF files.
+vmpool and XenServer's tools read the last two. A section that only vmpool reads has the hardware
+identity (ADR 77). ovf_reader.py reads OVF files.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 from xml.sax.saxutils import escape, quoteattr
 
-from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_VERSION, HARDWARE_VERSION
+from shared.protocol.device_addresses import ADDRESSES_RULE
+from shared.protocol.key_rules import PLATFORM_NUMBERS
+from shared.protocol.machine_types import MACHINE_TYPE_RULE
+from shared.protocol.rtc import LOCAL_TIME, TIME_OFFSET
+from shared.xenapi.virtual_hardware import (
+    CURRENT_HARDWARE_VERSION,
+    DEVICE_ADDRESSES,
+    HARDWARE_VERSION,
+    MACHINE_TYPE,
+    Q35,
+)
 
 MIB: Final = 1 << 20
 # CIM resource types.
@@ -18,6 +30,14 @@ _FORMAT: Final = "http://www.vmware.com/interfaces/specifications/vmdk.html#stre
 # Entries of VM.platform. EMULATED_HARDWARE selects devices for which Windows has built-in drivers.
 CORES_PER_SOCKET: Final = "cores-per-socket"
 EMULATED_HARDWARE: Final = {"disk_type": "sata", "nic_type": "e1000"}
+# The name of vmpool's own section, and its keys for the device numbers of the disks and NICs.
+OWN_SECTION, DISK_DEVICES, NIC_DEVICES = "vmpool", "disks", "nics"
+_IDENTITY_RULES: Final = {
+    MACHINE_TYPE: MACHINE_TYPE_RULE,
+    DEVICE_ADDRESSES: ADDRESSES_RULE,
+    TIME_OFFSET: PLATFORM_NUMBERS[TIME_OFFSET],
+}
+_IDENTITY_CHOICES: Final = {"device-model": (Q35,), LOCAL_TIME: ("true", "1")}
 _SIZE_DIGITS: Final = 20
 # VMware's resource subtype for a TPM, and its configuration keys for the firmware.
 VTPM: Final = "vmware.vtpm"
@@ -25,7 +45,7 @@ FIRMWARE, SECURE_BOOT = "firmware", "bootOptions.efiSecureBootEnabled"
 _SETTING: Final = """
       <vmw:Config ovf:required="false" vmw:key="{}" vmw:value="{}"/>"""
 _XEN: Final = """
-      <xen:VirtualSystemOtherConfigurationData ovf:required="false" Name="platform">
+      <xen:VirtualSystemOtherConfigurationData ovf:required="false" Name="{}">
         <xen:Value>{}</xen:Value>
       </xen:VirtualSystemOtherConfigurationData>"""
 _CORES: Final = """
@@ -97,6 +117,9 @@ class OvfVm:
         disk_type: the value for VM.platform, or "" for the default. The same applies to `nic_type`.
         has_current_hardware: whether vmpool has exported the VM with the current hardware version.
         has_viridian: whether such a VM has Hyper-V enlightenments.
+        identity: the result of `identity_entries` for the exported VM.
+        disk_devices: the `VBD.userdevice` of each disk, or () to number the disks from 0. Serial
+            numbers and recorded addresses depend on it. `nic_devices` is the same for `VIF.device`.
         order: the VM's position in the start order.
         start_delay: the delay in seconds that belongs to the start order.
         left_out: descriptions of the devices and other items in the file that are not imported.
@@ -116,6 +139,9 @@ class OvfVm:
     nic_type: str = ""
     has_current_hardware: bool = False
     has_viridian: bool = False
+    identity: tuple[tuple[str, str], ...] = ()
+    disk_devices: tuple[str, ...] = ()
+    nic_devices: tuple[str, ...] = ()
     order: int = 0
     start_delay: int = 0
     left_out: tuple[str, ...] = ()
@@ -123,9 +149,10 @@ class OvfVm:
 
     @property
     def platform(self) -> dict[str, str]:
-        """The entries of VM.platform for the CPU topology and the device types."""
+        """The entries of VM.platform for the CPU topology, the device types and the identity."""
         cores = str(self.cores_per_socket) if self.cores_per_socket > 1 else ""
-        return {**self.device_platform, **({CORES_PER_SOCKET: cores} if cores else {})}
+        topology = {CORES_PER_SOCKET: cores} if cores else {}
+        return {**self.device_platform, **dict(self.identity), **topology}
 
     @property
     def device_platform(self) -> dict[str, str]:
@@ -137,6 +164,15 @@ class OvfVm:
             "viridian": "true" if self.has_viridian else "",
         }
         return {key: value for key, value in entries.items() if value}
+
+
+def identity_entries(platform: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    """Return the valid entries of `platform` for the chipset, machine type, addresses and RTC."""
+    found = {key: rule.check(platform.get(key, ""))[0] for key, rule in _IDENTITY_RULES.items()}
+    for key, choices in _IDENTITY_CHOICES.items():
+        if (value := platform.get(key, "").lower()) in choices:
+            found[key] = value
+    return tuple((key, value) for key, value in found.items() if value)
 
 
 def render_ovf(vm: OvfVm) -> str:
@@ -172,7 +208,6 @@ def render_ovf(vm: OvfVm) -> str:
         items.append(_item(number, NIC, "Network adapter", connection=name, subtype="E1000"))
     if vm.has_vtpm:
         items.append(_item(4 + len(disks) + len(vm.networks), OTHER, "Virtual TPM", subtype=VTPM))
-    platform = ";".join(f"{key}={value}" for key, value in vm.device_platform.items())
     settings = _SETTING.format(FIRMWARE, "efi") if vm.has_uefi else ""
     settings += _SETTING.format(SECURE_BOOT, "true") if vm.has_secure_boot else ""
     return _ENVELOPE.format(
@@ -181,7 +216,21 @@ def render_ovf(vm: OvfVm) -> str:
         networks=_NETWORKS.format(networks) if networks else "",
         id=quoteattr(vm.name),
         name=escape(vm.name),
-        hardware="".join(items) + settings + (_XEN.format(escape(platform)) if platform else ""),
+        hardware="".join(items) + settings + _xen_sections(vm),
+    )
+
+
+def _xen_sections(vm: OvfVm) -> str:
+    """Return the XML of the settings that OVF has no elements for, in XenServer's format.
+
+    The identity has its own section, because XenServer would pass those values to its emulator.
+    """
+    devices = {DISK_DEVICES: ",".join(vm.disk_devices), NIC_DEVICES: ",".join(vm.nic_devices)}
+    sections = {"platform": vm.device_platform, OWN_SECTION: dict(vm.identity) | devices}
+    return "".join(
+        _XEN.format(name, escape(text))
+        for name, entries in sections.items()
+        if (text := ";".join(f"{key}={value}" for key, value in entries.items() if value))
     )
 
 

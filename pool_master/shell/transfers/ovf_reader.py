@@ -22,15 +22,19 @@ from pool_master.shell.transfers.ovf import (
     CORES_PER_SOCKET,
     CPU,
     DISK,
+    DISK_DEVICES,
     EMULATED_HARDWARE,
     FIRMWARE,
     MEMORY,
     NIC,
+    NIC_DEVICES,
+    OWN_SECTION,
     SECURE_BOOT,
     VTPM,
     OvfDisk,
     OvfError,
     OvfVm,
+    identity_entries,
 )
 from shared.protocol.ranges import DELAY_RANGE, MEMORY_RANGE, ORDER_RANGE, VCPUS_RANGE
 from shared.xenapi.virtual_hardware import (
@@ -42,6 +46,7 @@ from shared.xenapi.virtual_hardware import (
 
 # CIM resource types. Some products, such as XenServer, describe disks as storage extents (19).
 _DISKS: Final = (DISK, "19", "31", "32")
+_DEVICE_NUMBER: Final = re.compile(r"0|[1-9][0-9]{0,2}")
 _DRIVES: Final = ("14", "15", "16")  # floppy, CD and DVD drives
 # Devices that every VM has: IDE, SCSI, other storage and USB controllers, and a display adapter.
 _STANDARD_TYPES: Final = ("5", "6", "20", "23", "24")
@@ -225,7 +230,7 @@ class _SystemReader:
             start_delay=_parse_number(startup.get("startDelay", "")),
             left_out=tuple(self._omitted_items()),
         )
-        return _clamp_to_ranges(vm)
+        return _clamp_to_ranges(_with_identity(vm, self._xen_settings(OWN_SECTION)))
 
     def _device_types(self, platform: dict[str, str], *, is_windows: bool) -> dict[str, str]:
         """Return the disk and NIC types for VM.platform, or {} for the defaults.
@@ -446,6 +451,23 @@ def _quantity(item: _Item, default_unit: str) -> int:
     if not 0 < quantity < _BYTES_MAX:
         raise _SizeUnknown(item.name)
     return quantity
+
+
+def _with_identity(vm: OvfVm, section: dict[str, str]) -> OvfVm:
+    """Return the VM with the valid parts of vmpool's own section, which may be empty."""
+    return replace(
+        vm,
+        identity=identity_entries(section),
+        disk_devices=_device_numbers(section.get(DISK_DEVICES, ""), len(vm.disks)),
+        nic_devices=_device_numbers(section.get(NIC_DEVICES, ""), len(vm.networks)),
+    )
+
+
+def _device_numbers(text: str, count: int) -> tuple[str, ...]:
+    """Return the numbers in a comma-separated list, or () unless these are `count` distinct ones."""
+    numbers = tuple(text.split(","))
+    is_valid = len(numbers) == len({*numbers}) == count
+    return numbers if is_valid and all(map(_DEVICE_NUMBER.fullmatch, numbers)) else ()
 
 
 def _clamp_to_ranges(vm: OvfVm) -> OvfVm:

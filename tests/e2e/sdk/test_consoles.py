@@ -21,7 +21,7 @@ from websockets.typing import Origin, Subprotocol
 from deploy.lab.guest import GuestUnavailable, build_guest
 from deploy.lab.hosts import default_cache
 from tests.support.cli import argv, environment, reset_sigint, vmpool
-from tests.support.consoles import raw_console
+from tests.support.consoles import RawConsole, raw_console
 from tests.support.pool import RunningPool, running_pool
 from tests.support.vms import vm_record
 
@@ -212,6 +212,7 @@ def test_a_real_guest_is_seen_by_connect_and_by_websocket() -> None:
             assert (
                 screen.read_until(b"\x01\x01") == b"\x01\x01"
             )  # one way to prove who one is: none
+            assert_keys_are_taken_by_position(screen)
         url = found["rfb"].replace("http:", "ws:") + f"&session_id={session}"
         with connect(url, subprotocols=[BINARY]) as websocket:
             assert websocket.recv(timeout=60) == b"RFB 003.008\n"
@@ -219,6 +220,17 @@ def test_a_real_guest_is_seen_by_connect_and_by_websocket() -> None:
         with raw_console(pool.server, found["vt100"], headers=cookie(session)) as line:
             line.read_until(b"tick ")
             line.read_until(b"tick ")
+
+
+def assert_keys_are_taken_by_position(screen: RawConsole) -> None:
+    """Finish the RFB handshake, and expect QEMU's extended key events, which suit every layout."""
+    extended_key_events = (-258).to_bytes(4, signed=True)
+    screen.send(b"\x01")  # Select the security type None.
+    screen.read_until(bytes(4))
+    screen.send(b"\x01")  # ClientInit
+    screen.read_until(b"QEMU")
+    screen.send(b"\x02\x00\x00\x01" + extended_key_events)  # SetEncodings
+    screen.read_until(extended_key_events)
 
 
 def kept_kernel(pool: RunningPool, built: Path) -> str:

@@ -94,14 +94,22 @@ def add_tpm(client: PoolClient, vm: str, *, is_wanted: bool) -> None:
 
 
 def attach(
-    client: PoolClient, vm: str, vdi: str, *, is_cd: bool = False, is_read_only: bool = False
+    client: PoolClient,
+    vm: str,
+    vdi: str,
+    *,
+    is_cd: bool = False,
+    is_read_only: bool = False,
+    number: str = "",
 ) -> None:
-    """Attach a VDI to a halted VM as its next device.
+    """Attach a VDI to a halted VM as the device `number`, by default the next one.
 
     A disk is marked as owned by the VM, so that both are deleted together. A CD is not, and is
     always read-only. The device is bootable unless `is_read_only`.
     """
     device = {**OWNED_BOOT_VBD, "VM": vm, "VDI": vdi}
+    if number:
+        device["userdevice"] = number
     if is_read_only:
         device |= {"mode": "RO", "bootable": False}
     if is_cd:

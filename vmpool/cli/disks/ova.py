@@ -11,12 +11,18 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
-from pool_master.shell.transfers.ovf import CORES_PER_SOCKET, OvfDisk, OvfVm, render_ovf
+from pool_master.shell.transfers.ovf import (
+    CORES_PER_SOCKET,
+    OvfDisk,
+    OvfVm,
+    identity_entries,
+    render_ovf,
+)
 from shared.xenapi.virtual_hardware import has_current_enlightenments, has_current_hardware
 from vmpool.cli.disks.vmdk import VmdkWriter
-from vmpool.client.disks import disks_of
+from vmpool.client.disks import disk_vbds
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import transfer_progress
@@ -46,25 +52,11 @@ def export_ova(client: PoolClient, terminal: Terminal, vm: str, path: Path) -> N
     if record["VTPMs"]:
         terminal.print_note(_TPM_WARNING, "yellow")
     name = _UNSAFE.sub("_", record["name_label"]) or "vm"
-    sizes = {vdi: int(client.call("VDI.get_virtual_size", vdi)) for vdi in disks_of(client, vm)}
+    devices = {vbd["VDI"]: vbd["userdevice"] for vbd in disk_vbds(client, vm)}
+    sizes = {vdi: int(client.call("VDI.get_virtual_size", vdi)) for vdi in devices}
     files = {vdi: f"{name}-disk{number}.vmdk" for number, vdi in enumerate(sizes, 1)}
-    networks = [client.call("VIF.get_network", vif) for vif in record["VIFs"]]
-    cores = record["platform"].get(CORES_PER_SOCKET, "")
-    ovf_vm = OvfVm(
-        name=record["name_label"],
-        vcpus=int(record["VCPUs_max"]),
-        memory=int(record["memory_static_max"]),
-        cores_per_socket=int(cores) if cores.isdecimal() else int(record["VCPUs_max"]),
-        disks=tuple(OvfDisk(file=files[vdi], capacity=size) for vdi, size in sizes.items()),
-        networks=tuple(client.call("network.get_name_label", each) for each in networks),
-        has_uefi=record["HVM_boot_params"].get("firmware") == "uefi",
-        has_secure_boot=record["platform"].get("secureboot") == "true",
-        has_vtpm=bool(record["VTPMs"]),
-        disk_type=record["platform"].get("disk_type", ""),
-        nic_type=record["platform"].get("nic_type", ""),
-        has_current_hardware=has_current_hardware(record["platform"]),
-        has_viridian=has_current_enlightenments(record["platform"]),
-    )
+    disks = tuple(OvfDisk(file=files[vdi], capacity=size) for vdi, size in sizes.items())
+    ovf_vm = _describe_vm(client, record, disks, tuple(devices.values()))
     with atomic_output(path) as file:
         archive = _TarWriter(file)
         # The file sizes are filled in later. They do not change the descriptor's length.
@@ -81,6 +73,33 @@ def export_ova(client: PoolClient, terminal: Terminal, vm: str, path: Path) -> N
         lines = [f"SHA256({file})= {digest}\n" for file, digest in archive.digests.items()]
         archive.add(f"{name}.mf", "".join(lines).encode())
         file.write(bytes(2 * _BLOCK))
+
+
+def _describe_vm(
+    client: PoolClient, record: dict[str, Any], disks: tuple[OvfDisk, ...], devices: tuple[str, ...]
+) -> OvfVm:
+    """Return the description of the VM `record`, whose `disks` have the numbers in `devices`."""
+    platform, vifs = record["platform"], [client.call("VIF.get_record", x) for x in record["VIFs"]]
+    vifs.sort(key=lambda vif: int(vif["device"]))
+    cores = platform.get(CORES_PER_SOCKET, "")
+    return OvfVm(
+        name=record["name_label"],
+        vcpus=int(record["VCPUs_max"]),
+        memory=int(record["memory_static_max"]),
+        cores_per_socket=int(cores) if cores.isdecimal() else int(record["VCPUs_max"]),
+        disks=disks,
+        networks=tuple(client.call("network.get_name_label", vif["network"]) for vif in vifs),
+        has_uefi=record["HVM_boot_params"].get("firmware") == "uefi",
+        has_secure_boot=platform.get("secureboot") == "true",
+        has_vtpm=bool(record["VTPMs"]),
+        disk_type=platform.get("disk_type", ""),
+        nic_type=platform.get("nic_type", ""),
+        has_current_hardware=has_current_hardware(platform),
+        has_viridian=has_current_enlightenments(platform),
+        identity=identity_entries(platform),
+        disk_devices=devices,
+        nic_devices=tuple(vif["device"] for vif in vifs),
+    )
 
 
 class _TarWriter:

@@ -5,6 +5,7 @@ If an import fails or is interrupted by Ctrl-C, all VMs and disks that it create
 
 from collections.abc import Sequence
 from contextlib import ExitStack
+from itertools import zip_longest
 from typing import Any
 
 from pool_master.shell.transfers.ovf import OvfDisk, OvfVm
@@ -64,15 +65,15 @@ def _import_vm(
         rollback.enter_context(undo_on_error(client.call, "VDI.destroy", disks[-1]))
     vm = str(client.call("VM.create", record))
     rollback.enter_context(undo_on_error(client.call, "VM.destroy", vm))
-    for vdi in disks:
-        attach(client, vm, vdi)
+    for vdi, device in zip_longest(disks, ovf_vm.disk_devices, fillvalue=""):
+        attach(client, vm, vdi, number=device)
     if ovf_vm.has_vtpm and not restore_tpm(client, vm, ""):
         terminal.print_note(
             f"{record['name_label']} was imported without its TPM, because no host of this pool "
             "supports TPMs",
             "yellow",
         )
-    _create_nics(client, terminal, vm, ovf_vm.networks)
+    _create_nics(client, terminal, vm, ovf_vm)
     return vm
 
 
@@ -123,7 +124,7 @@ def _read_to_end(image: DiskFile) -> None:
         pass
 
 
-def _create_nics(client: PoolClient, terminal: Terminal, vm: str, names: tuple[str, ...]) -> None:
+def _create_nics(client: PoolClient, terminal: Terminal, vm: str, ovf_vm: OvfVm) -> None:
     """Create a NIC on each named network.
 
     Unknown names fall back to the pool's first network, and a note is printed. If the pool has no
@@ -135,9 +136,10 @@ def _create_nics(client: PoolClient, terminal: Terminal, vm: str, names: tuple[s
     }
     if not networks:
         return
-    first = [*networks][-1]
+    first, names = [*networks][-1], ovf_vm.networks
     if others := sorted({*names} - {*networks}):
         terminal.print_note(
             f"The pool has no network named {' or '.join(others)}. Using {first} instead."
         )
-    create_vifs(client, vm, [networks[name if name in networks else first] for name in names])
+    refs = [networks[name if name in networks else first] for name in names]
+    create_vifs(client, vm, refs, devices=ovf_vm.nic_devices)

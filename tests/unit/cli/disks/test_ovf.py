@@ -53,6 +53,13 @@ def as_in_2008(text: str) -> str:
     return text
 
 
+@pytest.mark.parametrize("numbers", [("0",), ("2", "2"), ("0", "xvdb"), ("0", "9" * 5000)])
+def test_an_edited_identity_is_ignored(numbers: tuple[str, ...]) -> None:
+    invalid = (("machine-type", "isapc"), ("timeoffset", "late"), ("hardware-xml", "<domain/>"))
+    edited = replace(VM, identity=invalid, disk_devices=numbers)
+    assert read_ovf(render_ovf(edited).encode()) == (VM,)
+
+
 def test_a_descriptor_round_trips() -> None:
     own = replace(VM, disk_type="sata", nic_type="virtio")
     for vm in (VM, own):
