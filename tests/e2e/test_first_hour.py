@@ -84,6 +84,7 @@ def test_a_driver_cd_follows_the_installer_and_suspend_images_are_no_installers(
     sr = xenapi.pool.get_default_SR(xenapi.pool.get_all()[0])
     xenapi.VDI.create(disk_record("memory.iso", sr, 1 << 20) | {"type": "suspend"})
     assert "no ISO library has memory.iso" in cli.refusal(pool, *words, "memory.iso")
+    assert "are both windows.iso" in vmpool(pool, *words, "windows.iso", code=2).stderr
     assert xenapi.VM.get_by_name_label("desk") == []
 
     vmpool(pool, *words, "virtio-win.iso")

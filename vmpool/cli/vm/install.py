@@ -12,7 +12,7 @@ from vmpool.cli.disks.contents import add_tpm, attach, create_vm, destroy_vm_on_
 from vmpool.cli.disks.vdi import SrOption
 from vmpool.cli.vm.actions import run_vm_task
 from vmpool.client.disks import default_sr
-from vmpool.client.errors import NotFound
+from vmpool.client.errors import NotFound, UsageError
 from vmpool.client.interfaces import create_vifs, networks_for
 from vmpool.client.lookup import GRAPHICAL_CONSOLE, consoles_of, find
 from vmpool.client.options import (
@@ -79,8 +79,7 @@ def install(
     )
     with pool_session(context) as client:
         sr_ref = find(client, "SR", sr) if sr else default_sr(client)
-        installer = _find_iso(client, iso, sr_ref)
-        driver_cd = _find_iso(client, drivers, sr_ref) if drivers else ""
+        installer, driver_cd = _find_cds(client, iso, drivers, sr_ref)
         networks = networks_for(client, network)
         vm = create_vm(client, record, disk, sr=sr_ref)
         start = ("VM.start", vm, False, False)
@@ -98,6 +97,15 @@ def install(
     terminal.print_text(
         f"To open the installer, run: vmpool vm console {record['name_label']}{option}"
     )
+
+
+def _find_cds(client: PoolClient, iso: str, drivers: str, sr: str) -> tuple[str, str]:
+    """Return the VDIs of the installer and of the driver CD, which is "" without `drivers`."""
+    installer = _find_iso(client, iso, sr)
+    driver_cd = _find_iso(client, drivers, sr) if drivers else ""
+    if driver_cd == installer:
+        raise UsageError(f"--iso and --drivers are both {iso}: omit --drivers, or change it")
+    return installer, driver_cd
 
 
 def _find_iso(client: PoolClient, name: str, sr: str) -> str:
