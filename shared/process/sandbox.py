@@ -53,8 +53,9 @@ MEMORY_BYTES_MAX: Final = 4 << 30
 # The CPU time limit for checking an image. A valid image takes minutes; a crafted one could take
 # days.
 IMAGE_CHECK_CPU_S_MAX: Final = 1_800
-# Half of the maximum, so that the OOM killer prefers the sandboxed process.
-_OOM_SCORE_ADJ: Final = "500"
+# The maximum, so that the OOM killer prefers the sandboxed process even to a guest that has most of
+# the machine's memory.
+_OOM_SCORE_ADJ: Final = "1000"
 # A lower priority than the parent process, which may have a lease to renew.
 _NICENESS: Final = 10
 _PRLIMIT_FLAGS: Final = {RLIMIT_CPU: "--cpu", RLIMIT_DATA: "--data"}
@@ -65,6 +66,7 @@ def start_sandboxed(
     argv: Sequence[str],
     files: Iterable[Path],
     *,
+    read_only: Iterable[Path] = (),
     cpu_s_max: int = resource.RLIM_INFINITY,
     memory_bytes_max: int = MEMORY_BYTES_MAX,
     **options: Any,
@@ -83,6 +85,7 @@ def start_sandboxed(
     Args:
         argv: The command line.
         files: The files and directories that the process may read and write.
+        read_only: The files and directories that the process may only read.
         cpu_s_max: The CPU time after which the process receives SIGXCPU.
         memory_bytes_max: The limit of its data segment (RLIMIT_DATA).
         options: Passed to `subprocess.Popen`.
@@ -113,7 +116,7 @@ def start_sandboxed(
         with suppress(ChildProcessError):
             os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
 
-    with _landlock_ruleset(files) as rules:
+    with _landlock_ruleset(files, read_only) as rules:
         Thread(target=start, args=(rules,), name="sandbox", daemon=True).start()
         process = started.result()
     # The restricted thread cannot do this, because it cannot open files in /proc.
@@ -146,11 +149,12 @@ def _apply_limits(pid: int, limits: Mapping[int, tuple[int, int]]) -> None:
 
 
 @contextmanager
-def _landlock_ruleset(files: Iterable[Path]) -> Iterator[int]:
+def _landlock_ruleset(files: Iterable[Path], read_only: Iterable[Path]) -> Iterator[int]:
     """Yield the descriptor of a Landlock ruleset for these files, or -1 without Landlock.
 
-    The ruleset allows reading and writing `files` and /dev/null, and reading system files and the
-    Python installation. It is not applied here, and the descriptor is closed after the block.
+    The ruleset allows reading and writing `files` and /dev/null, and reading `read_only`, system
+    files and the Python installation. It is not applied here, and the descriptor is closed after
+    the block.
     """
     handled = struct.pack("Q", _READ | _WRITE)
     rules = int(_libc.syscall(_CREATE_RULESET, handled, len(handled), 0))
@@ -158,7 +162,7 @@ def _landlock_ruleset(files: Iterable[Path]) -> Iterator[int]:
         yield -1
         return
     try:
-        for name in (*_READABLE, *_PYTHON_PATHS):
+        for name in (*_READABLE, *_PYTHON_PATHS, *map(str, read_only)):
             _allow(rules, Path(name), _READ)
         for file in (Path("/dev/null"), *files):
             _allow(rules, file, _READ | _WRITE)

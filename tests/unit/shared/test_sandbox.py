@@ -33,8 +33,9 @@ def test_a_process_that_exceeds_a_limit_is_terminated(code: str, told: str) -> N
 def test_oom_score_and_limits_apply_only_to_the_sandboxed_process() -> None:
     before = resource.getrlimit(resource.RLIMIT_DATA)
     with start_sandboxed(("sleep", "1000"), []) as process:
-        assert Path(f"/proc/{process.pid}/oom_score_adj").read_text() == "500\n"
+        score = Path(f"/proc/{process.pid}/oom_score_adj").read_text()
         process.kill()
+    assert score == "1000\n"
     assert resource.getrlimit(resource.RLIMIT_DATA) == before
 
 

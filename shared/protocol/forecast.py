@@ -1,0 +1,185 @@
+"""The request and the result of a failover forecast.
+
+A forecast simulates failures of a pool's machines, starting from the pool's real state. It runs in
+a separate process (`vmpool.simulator.forecast`), which `vmpool.client.forecast` starts. The result
+is also the output of `vmpool ha forecast --json`. It contains names and times, and no secrets.
+"""
+
+from collections.abc import Container
+from enum import StrEnum
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+TIME_LIMIT_S_DEFAULT: Final = 300
+
+
+class CaseKind(StrEnum):
+    """The failure that a case simulates."""
+
+    MACHINE = "machine"  # One machine loses power.
+    TOGETHER = "together"  # Several machines lose power simultaneously.
+    SEQUENCE = "sequence"  # A second machine loses power after the first failover has finished.
+    SWITCH = "switch"  # All machines are isolated from each other for a while.
+    POWER = "power"  # All machines lose power, and boot again.
+
+
+class Wait(Struct, frozen=True):
+    """A part of a VM's downtime: its cause, such as "detection" or "boot", and its duration."""
+
+    cause: str
+    seconds: float
+
+
+class VmForecast(Struct, frozen=True, kw_only=True):
+    """The outcome of one case for a VM whose guest stops.
+
+    Attributes:
+        vm: The VM's reference.
+        priority: The restart priority: "restart" (protected), "best-effort", or "" (unprotected).
+        host: The name of the host on which the VM ran before the failure.
+        restarted_on: The name of the host on which it runs afterwards, or "" if it stays down.
+        restart_s: The time from the failure until the guest is started. None if it stays down.
+        downtime_s: The time from the failure until the guest has booted. None if it stays down.
+        is_boot_assumed: Whether the event log has no boot time for the VM.
+        waits: The parts of the downtime, in order.
+        reason: The reason why the VM stays down, in whole sentences. It names no other VM.
+        data_loss_s: The age of the replica to which the VM fails over, or None if it uses none.
+        rto_s: The VM's recovery time objective, or 0 if it has none.
+    """
+
+    vm: str
+    name: str
+    priority: str
+    host: str
+    restarted_on: str = ""
+    restart_s: float | None = None
+    downtime_s: float | None = None
+    is_boot_assumed: bool = False
+    waits: tuple[Wait, ...] = ()
+    reason: str = ""
+    data_loss_s: float | None = None
+    rto_s: int = 0
+
+    @property
+    def is_protected(self) -> bool:
+        """Whether the VM has the restart priority "restart"."""
+        return self.priority == "restart"
+
+    @property
+    def stays_down(self) -> bool:
+        """Whether the VM is not restarted."""
+        return self.downtime_s is None
+
+    @property
+    def misses_objective(self) -> bool:
+        """Whether the VM has an objective, and stays down or is down for longer."""
+        return self.rto_s > 0 and (self.downtime_s is None or self.downtime_s > self.rto_s)
+
+
+class CaseForecast(Struct, frozen=True, kw_only=True):
+    """The outcome of one simulated failure.
+
+    Attributes:
+        name: Identifies the case across forecasts: "a", "a+b" (simultaneously), "a,b" (in
+            sequence), "switch-outage" or "power-failure", where a and b are names of machines.
+        machines: The names of the machines that fail, in order. Empty if all are affected.
+        is_tolerated: Whether the pool is configured to tolerate this number of machine failures.
+            A single failure always counts as tolerated, and a failure of all machines never does.
+        detection_s: The time from the failure until the pool records it, or None if it never does.
+        fencing_s: The time from the failure until the pool may restart the host's VMs, or None.
+        vms: The VMs whose guests stop. All other VMs keep running.
+        defects: The invariants that vmpool violated in the simulation. If there are any, `vms` is
+            empty, and the case predicts nothing.
+    """
+
+    name: str
+    kind: CaseKind
+    machines: tuple[str, ...] = ()
+    is_tolerated: bool = False
+    detection_s: float | None = None
+    fencing_s: float | None = None
+    vms: tuple[VmForecast, ...] = ()
+    defects: tuple[str, ...] = ()
+
+
+class Forecast(Struct, frozen=True, kw_only=True):
+    """The result of a forecast.
+
+    Attributes:
+        sequence: The number of the last event of the simulated state.
+        time_us: The time of that event, in microseconds since the Unix epoch.
+        cases_left_out: The number of cases that did not run because of the time limit.
+        tolerated_left_out: How many of those cases are within the tolerated failures.
+        assumptions: Sentences about the inputs that the event log does not provide.
+        cpu_s: The CPU time of the forecast's process.
+        memory_bytes: The peak resident memory of that process.
+    """
+
+    sequence: int
+    time_us: int
+    cases: tuple[CaseForecast, ...]
+    cases_left_out: int = 0
+    tolerated_left_out: int = 0
+    assumptions: tuple[str, ...] = ()
+    cpu_s: float = 0.0
+    memory_bytes: int = 0
+
+    def restricted_to(self, vms: Container[str]) -> "Forecast":
+        """Return the forecast for a user who may see only the VMs with these references (I32).
+
+        The text of a defect may name any VM, so it is replaced.
+        """
+        hidden = ("The details require access to all VMs.",)
+        cases = tuple(
+            replace(
+                case,
+                vms=tuple(x for x in case.vms if x.vm in vms),
+                defects=hidden if case.defects else (),
+            )
+            for case in self.cases
+        )
+        return replace(self, cases=cases)
+
+
+class ForecastRequest(Struct, frozen=True, kw_only=True):
+    """The input of a forecast.
+
+    Attributes:
+        log: The path of a master's log replica, or of a file from `vmpool log export`.
+        kill: The names or UUIDs of machines that fail simultaneously. Only this case then runs.
+        case: The name of the only case to run, as in `CaseForecast.name`.
+        time_limit_s: The real time after which no further pair of machines is simulated.
+    """
+
+    log: str
+    kill: tuple[str, ...] = ()
+    case: str = ""
+    time_limit_s: float = TIME_LIMIT_S_DEFAULT
+
+
+class ForecastProgress(Struct, frozen=True, tag="progress"):
+    """A message from the forecast's process: `done` of `total` cases have finished."""
+
+    done: int
+    total: int
+
+
+class ForecastRefused(Struct, frozen=True, tag="refused"):
+    """The last message from a process that cannot make the forecast.
+
+    `is_pointless` means that the input is valid, but that the pool has no failover to forecast.
+    """
+
+    reason: str
+    is_pointless: bool = False
+
+
+class ForecastFinished(Struct, frozen=True, tag="finished"):
+    """The last message from a process that has made the forecast."""
+
+    forecast: Forecast
+
+
+ForecastMessage = ForecastProgress | ForecastRefused | ForecastFinished
