@@ -11,8 +11,16 @@ from shared.protocol.usb import UsbDevice
 from shared.xenapi.refs import HostRef, VmRef
 
 # The beginning of the evidence that a host's lease has expired. The seconds since its last renewal
-# follow. Stored format: do not reword.
+# follow.
+# Stored format: do not reword.
 LEASE_EVIDENCE: Final = "no lease for"
+# The values of `VmHalted.reason` after a host failure. Each takes the host's name.
+# Stored format: do not reword.
+HOST_REBOOTED: Final = "{} lost power or was restarted"
+# Stored format: do not reword.
+HOST_WAS_UNREACHABLE: Final = "it stopped while {} was unreachable"
+# Stored format: do not reword.
+HOST_SELF_FENCED: Final = "its host could not reach the pool, and stopped it by self-fencing"
 
 
 class HostJoined(Event, frozen=True, kw_only=True):

@@ -23,6 +23,7 @@ from pool_master.core.devices.running_disks import reconcile_disks
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HostSilent, HostWatchdogSeen
+from pool_master.core.log.host_events import HOST_REBOOTED, HOST_SELF_FENCED, HOST_WAS_UNREACHABLE
 from pool_master.core.log.live_events import VmWatchdogExpired
 from pool_master.core.networks.networks import decide_bridges
 from pool_master.core.networks.uplinks import decide_uplinks
@@ -65,7 +66,7 @@ HALT_REASONS: Final = {
     DomainChange.POWERED_OFF: "the guest powered itself off",
     DomainChange.REBOOTED: "the guest rebooted, which ends its domain",
     DomainChange.DESTROYED: "stopped outside the pool",
-    DomainChange.FENCED: "its host could not reach the pool, and stopped it by self-fencing",
+    DomainChange.FENCED: HOST_SELF_FENCED,
 }
 
 LOCKS_REVOKED: Final = "the storage server revoked its disk locks, so its host had to stop it"
@@ -284,10 +285,10 @@ def _refine_halt_reason(
         return event
     host = pool.hosts[ref]
     if _has_booted(host, inventory):
-        return with_changes(event, reason=f"{host.name_label} lost power or was restarted")
+        return with_changes(event, reason=HOST_REBOOTED.format(host.name_label))
     if pool.is_reachable(ref):
         return event
-    return with_changes(event, reason=f"it stopped while {host.name_label} was unreachable")
+    return with_changes(event, reason=HOST_WAS_UNREACHABLE.format(host.name_label))
 
 
 def _has_booted(host: Host, inventory: HostInventory) -> bool:

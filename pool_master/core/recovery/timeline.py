@@ -25,11 +25,15 @@ from pool_master.core.ha.planner import ALIVE, BEST_EFFORT, RESTART, is_protecte
 from pool_master.core.log import events as ev
 from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.ha_events import HostResponsive, HostSilent, HostUnresponsive
-from pool_master.core.log.host_events import LEASE_EVIDENCE
+from pool_master.core.log.host_events import (
+    HOST_REBOOTED,
+    HOST_SELF_FENCED,
+    HOST_WAS_UNREACHABLE,
+    LEASE_EVIDENCE,
+)
 from pool_master.core.log.live_events import VmAnswered
 from pool_master.core.recovery.downtime_causes import Cause, CauseKey, RestartQueue, cause_of
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.restart import HELD_BACK
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.settings import READY_PORT, RTO
@@ -38,6 +42,8 @@ from shared.xenapi.refs import HostRef, VmRef
 SECOND_US: Final = 1_000_000
 # The causes of all waits are determined at most this often, which limits their precision.
 SAMPLE_INTERVAL_US: Final = SECOND_US // 2
+# In a long outage, the interval grows to this fraction of the time since the last halt.
+SAMPLE_DIVISOR: Final = 100
 RESET_DELAY_MAX_US: Final = 3 * SECOND_US
 # A host that has returned reports its stopped guests within this time.
 INVENTORY_DELAY_MAX_US: Final = 10 * SECOND_US
@@ -49,9 +55,19 @@ OTHER_STARTS: Final = "other starts"
 RESERVED_MEMORY: Final = "reserved memory"
 BOOT: Final = "boot"
 
-_SILENCE: Final = re.compile(rf"{LEASE_EVIDENCE} (\d{{1,9}}(?:\.\d+)?) s")
-# Parts of `VmHalted.reason` that mean a host failure (reconciler/inventory.py).
-_HOST_FAILURE_REASON: Final = re.compile("lost power or was restarted$|was unreachable$|fencing$")
+# Both patterns also match the wording of version 0.1.0.
+_SILENCE: Final = re.compile(rf"(?:{LEASE_EVIDENCE}|no lease since) (\d{{1,9}}(?:\.\d+)?) s")
+_HOST_FAILURE_REASON: Final = re.compile(
+    "|".join(
+        reason.format(".*")
+        for reason in (
+            *(HOST_REBOOTED, HOST_WAS_UNREACHABLE, HOST_SELF_FENCED),
+            "{} had lost its power, or was restarted",
+            "it ended while {} did not respond",
+            "its host could not reach the pool, and had to stop it",
+        )
+    )
+)
 _NO_TIMES: Final[Mapping[HostRef, int]] = MappingProxyType({})
 
 
@@ -187,7 +203,7 @@ class TimelineBuilder:
     def __init__(self, pool: Pool, failed_at_us: Mapping[HostRef, int] = _NO_TIMES) -> None:
         self.pool = pool
         self.now_us = self._sampled_us = pool.time_us
-        self._clock_steps_us = 0
+        self.last_restart_us = self._last_halt_us = self._clock_steps_us = 0
         self._known_us = dict(failed_at_us)
         self._failures: list[HostFailure] = []
         self._last_failure: dict[HostRef, int] = {}
@@ -202,13 +218,18 @@ class TimelineBuilder:
         restarts = (self.pool.restarts.get(vm) for vm in self._down)
         return any(restart and not restart.is_given_up for restart in restarts)
 
+    def time_of(self, recorded: ev.RecordedEvent) -> int:
+        """Return the time of the next event on the timeline's clock."""
+        steps_us = self._clock_steps_us + _clock_step_us(recorded.event)
+        return max(self.now_us, recorded.time_us - steps_us)
+
     def add(self, recorded: ev.RecordedEvent) -> None:
         """Record the next event of the log, and apply it."""
         event = recorded.event
-        if isinstance(event, ClockStepped) and not event.may_be_downtime:
-            self._clock_steps_us += event.by_us
-        self.now_us = max(self.now_us, recorded.time_us - self._clock_steps_us)
-        if self.now_us >= self._sampled_us + SAMPLE_INTERVAL_US:
+        self.now_us = self.time_of(recorded)
+        self._clock_steps_us += _clock_step_us(event)
+        interval_us = max(SAMPLE_INTERVAL_US, (self.now_us - self._last_halt_us) // SAMPLE_DIVISOR)
+        if self.now_us >= self._sampled_us + interval_us:
             self._sample_waits()
         self._record_host_event(event)
         self._record_vm_event(event)
@@ -292,11 +313,12 @@ class TimelineBuilder:
             case ev.VmReset(vm=ref):
                 self._record_halt(ref, is_host_failure=True)
             case ev.VmHalted(vm=ref, reason=reason):
-                self._record_halt(ref, is_host_failure=bool(_HOST_FAILURE_REASON.search(reason)))
+                self._record_halt(ref, is_host_failure=is_host_failure_reason(reason))
             case ev.VmStarted(vm=ref, host=host) if ref in self._down:
                 self._sample_wait(self._down[ref], RestartQueue(self.pool))
                 outage = self._booting[ref] = self._down.pop(ref)
                 outage.restarted_us, outage.obstacle = self.now_us, ""
+                self.last_restart_us = self.now_us
                 outage.restarted_on = self.pool.hosts[host].name_label
             case VmAnswered(vm=ref) if ref in self._booting:
                 self._booting.pop(ref).responded_us = self.now_us
@@ -322,6 +344,7 @@ class TimelineBuilder:
             if self.pool.is_reachable(host):
                 self._update_failure(host, returned_us=self.now_us)
         self._down[ref] = _Outage(vm, self._last_failure[host], halted_us=self.now_us)
+        self._last_halt_us = self.now_us
         self._outages.append(self._down[ref])
 
     def _has_just_returned(self, host: HostRef) -> bool:
@@ -367,8 +390,8 @@ class TimelineBuilder:
             return Cause("not protected", "High availability does not restart it.")
         cause = cause_of(self.pool, vm, datetime_from_us(self.pool.time_us), queue)
         if restart is not None and cause.key in {CauseKey.UNKNOWN, CauseKey.START_ORDER}:
-            if restart.decoded_reason.is_held_back:
-                return Cause(RESERVED_MEMORY, f"It is not restarted, because {HELD_BACK}.")
+            if (reason := restart.decoded_reason).is_held_back:
+                return Cause(RESERVED_MEMORY, f"It is not restarted, because {reason.obstacle}.")
             if cause.key == CauseKey.UNKNOWN:
                 return Cause(OTHER_STARTS, "It waits for the starts of other VMs.")
         return cause
@@ -408,6 +431,15 @@ class TimelineBuilder:
             waits_us[BOOT] = outage.responded_us - outage.restarted_us
         waits = (Wait(cause, round(us / SECOND_US, 1)) for cause, us in waits_us.items())
         return tuple(wait for wait in waits if wait.seconds > 0)
+
+
+def is_host_failure_reason(reason: str) -> bool:
+    """Return whether a `VmHalted.reason` states that a host failure stopped the guest."""
+    return bool(_HOST_FAILURE_REASON.fullmatch(reason))
+
+
+def _clock_step_us(event: ev.Event) -> int:
+    return event.by_us if isinstance(event, ClockStepped) and not event.may_be_downtime else 0
 
 
 def _priority_of(vm: Vm) -> str:
