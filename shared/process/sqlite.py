@@ -16,16 +16,22 @@ FETCH_ROWS: Final = 64
 
 
 async def open_database(
-    path: Path, *, busy_timeout_s: float = BUSY_TIMEOUT_S
+    path: Path | str, *, busy_timeout_s: float = BUSY_TIMEOUT_S
 ) -> aiosqlite.Connection:
     """Return a connection in autocommit mode, which the caller must close.
+
+    A `path` that is a string is an SQLite URI.
 
     Raises:
         sqlite3.Error: the file cannot be opened.
     """
     # This call only opens the file; SQLite reads and locks it at the first statement.
     connection = sqlite3.connect(
-        path, isolation_level=None, timeout=busy_timeout_s, check_same_thread=False
+        path,
+        isolation_level=None,
+        timeout=busy_timeout_s,
+        check_same_thread=False,
+        uri=isinstance(path, str),
     )
     try:
         return await aiosqlite.Connection(lambda: connection, FETCH_ROWS)

@@ -13,6 +13,7 @@ from typing import Final
 
 from shared.protocol.names import is_guest_address, is_mail_address, is_server, is_uuid
 from shared.protocol.ranges import (
+    LOCK_RELEASE_RANGE,
     PORT_RANGE,
     POSTPONEMENT_RANGE,
     READY_WAIT_RANGE,
@@ -178,6 +179,14 @@ RTO: Final = Setting(
     default=0,
     doc="the recovery time objective: the longest acceptable downtime after a host failure, "
     "with which the failover forecast compares its result; 0 sets no objective",
+)
+LOCK_RELEASE: Final = Setting(
+    key="lock-release-s",
+    classes=("SR",),
+    values=integer_within(LOCK_RELEASE_RANGE),
+    default=90,
+    doc="how long the SR's file server retains the disk locks of a failed host; only simulations "
+    "and forecasts use this value",
 )
 
 # --- replicas and backups
@@ -433,6 +442,7 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     RTO,
     BACKUP_EXPECT,
     SHARED_ADDRESSES,
+    LOCK_RELEASE,
     COUNTERPART,
     ALERT_SECRETS,
     BACKUPS_WITH_SECRETS,

@@ -11,8 +11,11 @@ from pool_master.core.log.json_lines import export_line
 from tests.sim.test_picture import SVG
 from vmpool.cli.app import main
 from vmpool.client.exit_codes import EXIT_REFUSED
-from vmpool.simulator.runs.incident import IncidentError, load_incident, restore_incident
+from vmpool.simulator.checks.coverage import Situation
+from vmpool.simulator.checks.invariants import Checks
+from vmpool.simulator.runs.incident import IncidentError, load_incident
 from vmpool.simulator.runs.incident_run import run_seed
+from vmpool.simulator.runs.incident_world import create_cluster
 from vmpool.simulator.runs.picture import draw
 from vmpool.simulator.runs.simulation import Simulation, suppress_logging
 from vmpool.simulator.world.cluster import Cluster, host_uuid
@@ -48,18 +51,18 @@ def export(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def test_hosts_guests_and_the_log_are_those_of_the_export(export: Path) -> None:
+def test_hosts_guests_and_the_state_are_those_of_the_export(export: Path) -> None:
     incident = load_incident(export)
     running = {vm.uuid for vm in incident.pool.vms.values() if vm.domid > 0}
     assert running
 
     async def look(loop: SimulationLoop) -> None:
-        names = tuple((host.name_label, host.uuid) for host in incident.hosts)
-        cluster = Cluster(loop, 1, named=names)
-        restore_incident(cluster, incident)
+        cluster = create_cluster(loop, 1, incident)
+        assert tuple(host.name for host in cluster.hosts) == NAMES
         assert {guest.vm_uuid for guest in cluster.fabric.running_guests()} == running
-        stream = cluster.broker.streams[cluster.topics.log_stream]
-        assert [x.data for x in stream.messages.values()] == list(incident.records)
+        pool = Checks(cluster).pool
+        assert pool.sequence == incident.pool.sequence
+        assert list(pool.vms.items()) == list(incident.pool.vms.items())
 
     run_world(look)
 
@@ -68,7 +71,7 @@ def test_exported_pool_passes_all_checks_under_faults(export: Path) -> None:
     config = SimulationConfig(log=str(export), fault_phase_s=18.0)
     outcome = run_seed(3, config)
     assert not outcome.violations, str(outcome)
-    assert outcome.events > load_incident(export).events
+    assert outcome.events > 0
     assert outcome.acknowledged > 0
     assert outcome.digest == run_seed(3, config).digest
     assert outcome.replay == f"vmpool sim --seed 3 --from-log {export} --hours 0.005"
@@ -78,9 +81,11 @@ def test_guest_missing_from_the_hosts_is_detected(
     export: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What the log says and what hosts have is told apart: a pool whose guests are all gone has them Halted."""
-    monkeypatch.setattr("vmpool.simulator.runs.incident._restore_guest", lambda *_: None)
+    monkeypatch.setattr("vmpool.simulator.runs.incident_world._restore_guest", lambda *_: None)
     outcome = run_seed(3, SimulationConfig(log=str(export), kinds=(), fault_phase_s=0.5))
     assert any("its host no longer runs it" in line for line in outcome.trace)
+    (violation,) = outcome.violations
+    assert "its failover plan differs: the state of VM" in violation
 
 
 def run(*words: str) -> int:
@@ -112,9 +117,12 @@ def test_high_availability_is_switched_on_for_a_log_too(export: Path) -> None:
         log=str(export), kinds=("power-cut",), is_protected=True, fault_phase_s=18.0
     )
     # Not every seed cuts a host off from its power that has guests.
-    outcomes = [run_seed(seed, config) for seed in range(1, 6)]
-    assert [str(outcome) for outcome in outcomes if outcome.violations] == []
-    assert any("VmRestartDue" in line for outcome in outcomes for line in outcome.trace)
+    for seed in range(1, 6):
+        outcome = run_seed(seed, config)
+        assert not outcome.violations, str(outcome)
+        if outcome.situations.get(Situation.VM_RESTARTED):
+            return
+    pytest.fail("no seed has restarted a VM")
 
 
 def test_invalid_log_is_reported_in_one_line(

@@ -21,15 +21,19 @@ from shared.protocol.codec import datetime_from_us
 from shared.xenapi.refs import NULL, VmGuestMetricsRef, derive, derive_ref
 
 _PURPOSE = "VM_guest_metrics"
+# A later first response has another cause than the boot, such as the installation of the agent.
+BOOT_TIME_S_MAX = 900.0
 
 
 @applies_placement_neutral
 def _(pool: Pool, event: ev.VmGuestSeen, recorded: ev.RecordedEvent, vm: Vm) -> Touched:
-    """Update the VM's guest metrics."""
+    """Update the VM's guest metrics. The first report after a start gives its boot time."""
     touched: Touched = []
     if vm.guest_metrics not in pool.vm_guest_metrics:
         vm, touched = ensure_guest_metrics(pool, vm, recorded)
         touched += pool.put(vm)
+    if event.live and not pool.vm_guest_metrics[vm.guest_metrics].PV_drivers_detected:
+        pool.put(with_changes(vm, agent_boot_s=_boot_time_s(vm, recorded) or vm.agent_boot_s))
     metrics = with_changes(
         pool.vm_guest_metrics[vm.guest_metrics],
         live=event.live,
@@ -44,9 +48,16 @@ def _(pool: Pool, event: ev.VmGuestSeen, recorded: ev.RecordedEvent, vm: Vm) -> 
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: VmAnswered, _recorded: ev.RecordedEvent, vm: Vm) -> Touched:
-    pool.put(with_changes(vm, answered_incarnation=event.incarnation))
+def _(pool: Pool, event: VmAnswered, recorded: ev.RecordedEvent, vm: Vm) -> Touched:
+    boot_s = _boot_time_s(vm, recorded) or vm.port_boot_s
+    pool.put(with_changes(vm, answered_incarnation=event.incarnation, port_boot_s=boot_s))
     return []
+
+
+def _boot_time_s(vm: Vm, recorded: ev.RecordedEvent) -> float:
+    """Return the time from the VM's start to this event, or 0 if that cannot be its boot time."""
+    elapsed_s = (datetime_from_us(recorded.time_us) - vm.booted_at).total_seconds()
+    return elapsed_s if 0.0 < elapsed_s <= BOOT_TIME_S_MAX else 0.0
 
 
 @applies_placement_neutral

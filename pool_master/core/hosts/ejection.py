@@ -151,6 +151,7 @@ def set_machines(self: PoolRecord, value: dict[str, dict[str, str]]) -> list[ev.
     """vmpool extension: record the machines that can be removed from the pool, by UUID.
 
     Each entry has the machine's `name`. The key `needed` gives the reason why the machine cannot be
-    removed now, if there is one.
+    removed now, if there is one. The key `nats_servers` is 1 for a master, 2 for a master that also
+    runs the arbiter, and otherwise 0.
     """
     return [ev.FieldSet(object_class="pool", ref=self.ref, field="machines", value=value)]

@@ -193,13 +193,14 @@ def without_secrets(event: Event) -> Event:
             else event
         )
     if isinstance(event, TaskCreated):
-        return replace(event, parameters=tuple(_without_ticket(each) for each in event.parameters))
+        return replace(event, parameters=tuple(without_ticket(each) for each in event.parameters))
     if not getattr(event, "credential", ""):
         return event
     return replace(event, credential="")
 
 
-def _without_ticket(value: Any) -> Any:
+def without_ticket(value: Any) -> Any:
+    """Return a call's parameter without the migration ticket that it may contain."""
     is_secret = isinstance(value, dict) and _TICKET in value
     return {key: x for key, x in value.items() if key != _TICKET} if is_secret else value
 

@@ -108,4 +108,8 @@ def _parse_line(line: bytes, number: int) -> tuple[bytes, str]:
         plain = msgspec.json.decode(line)
         return base64.b64decode(plain["data"], validate=True), str(plain["hash"])
     except (msgspec.DecodeError, LookupError, TypeError, binascii.Error, ValueError) as error:
+        if line.startswith(b"{") and not line.endswith((b"}", b"\n")):
+            raise InvalidExport(
+                f"line {number}: the file is truncated; export the log again"
+            ) from error
         raise InvalidExport(f"line {number}: not a log record: {error!r}") from error

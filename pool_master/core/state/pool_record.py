@@ -32,6 +32,10 @@ from shared.xenapi.refs import (
     VdiRef,
 )
 
+# The key of an entry of `PoolRecord.machines` that gives the machine's number of nats-servers: 0
+# for a host alone, 1 for a master, and 2 for a master with the arbiter. Older versions omit it.
+NATS_SERVERS_KEY: Final = "nats_servers"
+
 
 class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """pool: the single object that holds pool-wide settings and state.
@@ -145,8 +149,8 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
         dict[str, StringMap],
         runtime(
             "vmpool extension: the machines that joined with a token, which pool.eject can remove, "
-            "by host UUID; each entry has the name and, if applicable, the reason why the pool "
-            "depends on the machine"
+            "by host UUID; each entry has the name, the number of nats-servers and, if applicable, "
+            "the reason why the pool depends on the machine"
         ),
     ] = field(default_factory=dict)
     time_zone: Annotated[str, runtime("vmpool extension: the IANA time zone of new schedules")] = (

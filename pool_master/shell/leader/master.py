@@ -65,7 +65,7 @@ from pool_master.shell.leader.frame_filter import FrameFilterSync
 from pool_master.shell.leader.guest_alerts import check_addresses, check_filesystems
 from pool_master.shell.leader.log_check import report_foreign_records, report_log_damage
 from pool_master.shell.leader.notifier import Notifier
-from pool_master.shell.leader.outgoing import OutgoingVms
+from pool_master.shell.leader.outgoing import OutgoingVms, SendRequest, send_to_masters
 from pool_master.shell.leader.readiness import probe_readiness
 from pool_master.shell.leader.reconcile_loop import ReconcileLoop
 from pool_master.shell.leader.replica_transfers import ReplicaTransfers
@@ -142,6 +142,8 @@ class MasterParts:
     # The UUIDs of the hosts that have exceeded the rate limit, until an alert is raised for them.
     flooding: set[str] = field(default_factory=set)
     sources: Sources = REAL_SOURCES
+    # Sends the requests of a migration to another pool.
+    send_to_pool: SendRequest = send_to_masters
     # `restore_guard.wait_for_complete_log`, in deployments whose log can be lost and restored.
     wait_for_complete_log: Callable[[], Awaitable[bool]] = _assume_complete_log
 
@@ -483,7 +485,12 @@ class Master:
             jobs.runner(FrameFilterSync(writer, hosts, parts.master_registry).poll),
             *map(jobs.runner, parts.leader_jobs),
             OutgoingVms(
-                writer, changes, hosts, parts.host_ca, masters=parts.master_registry.addresses
+                writer,
+                changes,
+                hosts,
+                parts.host_ca,
+                masters=parts.master_registry.addresses,
+                send=parts.send_to_pool,
             ).run,
             ReplicaTransfers(writer, changes, parts.bus, parts.topics).run,
             notifier.run,

@@ -217,6 +217,23 @@ class LogReplica:
         archive = Archive(path.with_name(ARCHIVE))
         return cls(writer, reader, archive, is_synced=is_synced)
 
+    @classmethod
+    async def open_read_only(cls, path: Path) -> Self:
+        """Open an existing log replica without write access, even while its master runs.
+
+        Raises:
+            LogReplicaError: the file cannot be used.
+        """
+        uri = _read_only_uri(path)
+        async with AsyncExitStack() as opened:
+            with _translate_errors():
+                writer = _WriteConnection(uri)
+                opened.push_async_callback(writer.close)
+                await writer.run(_check_schema)
+                reader = await open_database(uri, busy_timeout_s=BUSY_TIMEOUT_S)
+            opened.pop_all()
+        return cls(writer, reader, Archive(path.with_name(ARCHIVE)), is_synced=False)
+
     async def close(self) -> None:
         """Close both connections, even if the caller is cancelled."""
         try:
@@ -515,10 +532,14 @@ class _WriteConnection:
     aiosqlite switches threads for each statement, which costs more than most statements do.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path | str) -> None:
         self._thread = ThreadPoolExecutor(1, "log-copy")
         self._connection = sqlite3.connect(
-            path, isolation_level=None, timeout=BUSY_TIMEOUT_S, check_same_thread=False
+            path,
+            isolation_level=None,
+            timeout=BUSY_TIMEOUT_S,
+            check_same_thread=False,
+            uri=isinstance(path, str),
         )
 
     async def run(self, function: Callable[[sqlite3.Connection], T]) -> T:
@@ -586,14 +607,25 @@ def _initialize_database(connection: sqlite3.Connection, *, is_synced: bool) -> 
     """
     connection.execute("PRAGMA journal_mode=WAL")
     connection.execute(f"PRAGMA synchronous={'FULL' if is_synced else 'NORMAL'}")
+    _check_schema(connection)
+    connection.executescript(_TABLES)
+    connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
+
+
+def _read_only_uri(path: Path) -> str:
+    # Without a write-ahead log, no process has the database open. SQLite would create that file
+    # unless the database is declared immutable.
+    is_in_use = path.with_name(f"{path.name}-wal").exists()
+    return f"{path.absolute().as_uri()}?{'mode=ro' if is_in_use else 'immutable=1'}"
+
+
+def _check_schema(connection: sqlite3.Connection) -> None:
     ((version,),) = connection.execute("PRAGMA user_version")
     if version not in {0, SCHEMA_VERSION}:  # A new file has version 0.
         raise LogReplicaDamaged(
             f"the log replica has schema version {version}, but this version of vmpool "
             f"supports only {SCHEMA_VERSION}"
         )
-    connection.executescript(_TABLES)
-    connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
 
 
 async def _fetch_one(

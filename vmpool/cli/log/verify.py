@@ -11,6 +11,7 @@ import typer
 from shared.process.extras import install_command
 from vmpool.cli.log.export import export
 from vmpool.cli.log.restore import ConfigOption, DataOption, restore
+from vmpool.cli.log.savepoint import savepoint
 from vmpool.client.errors import OperationError, wrap_os_error
 from vmpool.client.exit_codes import EXIT_REFUSED
 from vmpool.client.log_location import LogLocation, locate_log, log_connection
@@ -33,6 +34,7 @@ app = typer.Typer(
 
 app.command()(restore)
 app.command()(export)
+app.command()(savepoint)
 CheckpointsOption = Annotated[
     list[Path] | None,
     typer.Option(

@@ -40,7 +40,8 @@ LogFile = Annotated[
     Path | None,
     typer.Option(
         metavar="FILE",
-        help="Start from the state at the end of this log, as written by `vmpool log export`.",
+        help="Simulate the real pool in this file from `vmpool log savepoint` or `vmpool log "
+        "export`.",
     ),
 ]
 Hours = Annotated[
@@ -183,14 +184,17 @@ def reject_conflicting_options(context: typer.Context) -> None:
     """Raise a `UsageError` if an option would have no effect in combination with another.
 
     The conflicts are --scenario with any option outside `SCENARIO_OPTIONS`, --from-log with
-    --hosts, and --only with --seeds. Only options on the command line count.
+    --hosts or --masters, and --only with --seeds. Only options on the command line count.
     """
     given = given_options(context)
     others = [x for x in given if x not in SCENARIO_OPTIONS]
     if "--scenario" in given and others:
         raise UsageError(f"--scenario cannot be combined with {', '.join(others)}")
-    if "--from-log" in given and "--hosts" in given:
-        raise UsageError("--hosts cannot be combined with --from-log, which has its own hosts")
+    for kind in ("hosts", "masters"):
+        if "--from-log" in given and f"--{kind}" in given:
+            raise UsageError(
+                f"--{kind} cannot be combined with --from-log, which has its own {kind}"
+            )
     if "--only" in given and "--seeds" in given:
         raise UsageError("--only needs a single seed: omit --seeds")
 
@@ -229,8 +233,9 @@ def validate_fault_numbers(seed: int, config: "SimulationConfig") -> None:
     Otherwise the run could pass merely because no fault was injected.
     """
     from vmpool.simulator.faults.draw import draw_faults
+    from vmpool.simulator.runs.incident_run import with_size_of_log
 
-    drawn = len(draw_faults(seed, replace(config, only=())))
+    drawn = len(draw_faults(seed, replace(with_size_of_log(config), only=())))
     if unknown := [number for number in config.only if not 0 < number <= drawn]:
         raise UsageError(
             f"seed {seed} has only {drawn} faults, so there is no fault number {unknown[0]}"
@@ -238,15 +243,16 @@ def validate_fault_numbers(seed: int, config: "SimulationConfig") -> None:
 
 
 def validate_log_file(file: Path) -> str:
-    """Check that a simulation can start from an exported event log, and return its path.
+    """Check that a simulation can start from this file, and return its path.
 
     Raises:
         OperationError: The log cannot be loaded.
     """
-    from vmpool.simulator.runs.incident import IncidentError, load_incident
+    from vmpool.simulator.runs.incident import IncidentError
+    from vmpool.simulator.runs.incident_run import load_cached
 
     try:
-        load_incident(file)
+        load_cached(str(file))
     except IncidentError as error:
         raise OperationError(str(error)) from error
     return str(file)

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from rich.console import Group
 from rich.text import Text
@@ -16,6 +16,11 @@ if TYPE_CHECKING:
     from vmpool.simulator.runs.shrink import ShrunkFailure
     from vmpool.simulator.runs.simulation import Outcome
     from vmpool.simulator.world.config import SimulationConfig
+
+NO_RESTART_TESTED: Final = (
+    "No restart was tested: no VM was restarted after a host failure. Run more seeds, or add --ha "
+    "if no VM is protected."
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,15 +50,28 @@ class ResultReporter:
         """
         if not terminal.is_json:
             terminal.out.print(render_summary(summary, took_s))
+            for note in self._notes(summary):
+                terminal.out.print(Text(note, style="yellow"))
         failed = min(summary.failed, key=lambda outcome: outcome.seed, default=None)
         shrunk = None if failed is None else self._shrink(failed, terminal)
         if terminal.is_json:
             record = None if shrunk is None else shrunk.as_record()
-            terminal.print_json({**summary.as_record(took_s=took_s), "fewer_faults": record})
+            totals, notes = summary.as_record(took_s=took_s), self._notes(summary)
+            terminal.print_json({**totals, "fewer_faults": record, "notes": notes})
         elif shrunk is not None:
             terminal.out.print(render_shrunk_failure(shrunk))
         if self.timeline is not None:
             self._draw(self.timeline, failed if shrunk is None else shrunk.outcome)
+
+    def _notes(self, summary: "Summary") -> list[str]:
+        """Return the assumptions about a real pool, and a warning if no failover was tested."""
+        from vmpool.simulator.checks.coverage import Situation
+        from vmpool.simulator.runs.incident_run import load_cached
+
+        notes = list(load_cached(self.config.log).assumptions) if self.config.log else []
+        if summary.seeds and not summary.situations[Situation.VM_RESTARTED]:
+            notes.append(NO_RESTART_TESTED)
+        return notes
 
     def _shrink(self, failed: "Outcome", terminal: Terminal) -> "ShrunkFailure | None":
         from vmpool.simulator.runs.shrink import shrink_failure

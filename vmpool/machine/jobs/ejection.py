@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Final
 
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
+from pool_master.core.state.pool_record import NATS_SERVERS_KEY
 from shared.process.periodic_jobs import periodic
 from shared.xenapi.jobs import RemovalJob
 from vmpool.client.errors import ApiError, ClientError, OperationError, Unreachable
@@ -75,11 +76,15 @@ def report_machines(client: PoolClient, store: PlanStore) -> None:
 def removable_machines(plan: Plan) -> dict[str, dict[str, str]]:
     """Return the value of the pool's `machines` field for the plan's members.
 
-    It maps each UUID to the machine's `name`, and to `needed`: the reason why the machine cannot be
-    removed, or "".
+    It maps each UUID to the machine's `name`, to its number of `nats_servers`, and to `needed`: the
+    reason why the machine cannot be removed, or "".
     """
     return {
-        each.uuid: {"name": each.name, "needed": why_indispensable(plan, each)}
+        each.uuid: {
+            "name": each.name,
+            "needed": why_indispensable(plan, each),
+            NATS_SERVERS_KEY: str(plan.is_master(each) + (each.name == plan.arbiter)),
+        }
         for each in plan.members
     }
 

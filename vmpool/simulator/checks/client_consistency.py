@@ -97,7 +97,7 @@ def check_consistency(checks: LogChecks) -> ConsistencyResult:
     """Check that the operations on each VM have a valid sequential order."""
     consistency = ConsistencyResult()
     for vm, operations in operations_of(checks).items():
-        result = check(operations, None)
+        result = check(operations, checks.initial_states.get(vm))
         consistency.operations += len(operations)
         consistency.steps += result.steps
         if result.verdict is Verdict.ABORTED:
@@ -382,7 +382,6 @@ class _PoolOperations:
         effects: list[tuple[type, VmRef]] = []
         for each in group:
             is_client_event = each.actor.kind is ev.ActorKind.USER
-            is_client_event &= each.sequence > self._history.begins_after
             match each.event:
                 case ev.OperationAccepted(task=task, operation=kind) if is_client_event:
                     if is_modelled(each):

@@ -12,13 +12,14 @@ from typing import Final
 from host_agent.core.control.lease import Expiring, Failsafe, Lapsed, MustFence, Valid
 from host_agent.shell.simulated.fabric import ACTIVE_STATES
 from pool_master.core.log import events as ev
+from pool_master.core.log.ha_events import HostBootAccepted
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.state.task import Operation
 from pool_master.core.vm.migration_steps import MIGRATION_OPERATIONS
 from shared.xenapi.enums import VmOperation
-from shared.xenapi.refs import NULL_HOST, HostRef
+from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
 from vmpool.simulator.world.cluster import Cluster, Host, MasterNode
 from vmpool.simulator.world.timeline import Timeline
 
@@ -60,6 +61,7 @@ class Situation(StrEnum):
     FULL_DURING_IMPORT = "an SR ran out of space during an import"
     CLIENT_LEFT_IMPORT = "a client disconnected during an import"
     WENT_ON_WITH_COPY = "a VM failed over to its replica on another host"
+    VM_RESTARTED = "a VM was restarted after its host had failed"
     GUEST_ENDED_ITSELF = "a guest powered itself off, rebooted or crashed"
     OPERATION_CANCELLED = "an operation was cancelled"
     LOG_HAS_ANOTHER_LEADER = "the stream of the event log got a new leader"
@@ -103,6 +105,8 @@ class Observer:
         self._pool = Pool()
         self._states: dict[str, str] = {}
         self._in_failsafe: set[str] = set()
+        # The VMs whose host has failed since their last start.
+        self._stranded: set[VmRef] = set()
         cluster.on_fault_point = self._on_fault_point
         cluster.on_death = self._on_death
         cluster.on_guest_action = self._on_guest_action
@@ -211,6 +215,8 @@ class Observer:
                 self._on_election(master, pool)
             case ev.HostLost(host=host, evidence=evidence):
                 self._on_host_lost(host, evidence, pool)
+            case HostBootAccepted(host=host):
+                self._stranded.update(pool.residents_of(host))
             case ev.HostCameAlive(host=host):
                 self.timeline.mark(_host_name(pool, host), "alive", "marked as live")
             case ev.StaleDomainFound(host=host, vm_uuid=vm) if self._has_active_domain(
@@ -224,6 +230,9 @@ class Observer:
                 self.timeline.mark(pool.vms[vm].uuid, "halted", reason)
             case ev.VmStarted(vm=vm) if vm in pool.vms:
                 self.timeline.names[pool.vms[vm].uuid] = pool.vms[vm].config.name_label
+                if vm in pool.restarts and vm in self._stranded:
+                    self._count(Situation.VM_RESTARTED, POOL)
+                self._stranded.discard(vm)
             case AlertRaised(name="HA_GUESTS_RESUMED"):
                 self._count(Situation.GUESTS_THAWED, POOL)
             case ev.CancelRequested():
@@ -251,6 +260,7 @@ class Observer:
 
     def _on_host_lost(self, host: HostRef, evidence: str, pool: Pool) -> None:
         name = _host_name(pool, host)
+        self._stranded.update(pool.residents_of(host))
         self.timeline.mark(name, "lost", f"declared dead: {evidence}")
         if _is_involved(pool, name, STARTS):
             self._count(Situation.HOST_LOST_DURING_START, name)

@@ -55,15 +55,15 @@ class FencingChecks:
         # Each HA timeout in the event log, with the time at which it was set.
         self._timeouts: list[tuple[float, int]] = [(-math.inf, TIMEOUT_S_MIN)]
 
-    def record_timeout(self) -> None:
+    def record_timeout(self, *, since: float) -> None:
         """Record the pool's HA timeout if HA is enabled and the timeout has changed.
 
-        Call this after every log record.
+        Call this at the start and after every log record. The timeout applies from the time `since`.
         """
         if self._pool.pools and self._pool.record.ha_enabled:
             timeout_s = timeout_of(self._pool.record.ha_configuration)
             if timeout_s != self._timeouts[-1][1]:
-                self._timeouts.append((self._cluster.loop.time(), timeout_s))
+                self._timeouts.append((since, timeout_s))
 
     @property
     def longest_grace_period_s(self) -> float:

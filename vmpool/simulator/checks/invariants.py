@@ -4,6 +4,7 @@ The masters' own state is never taken as the truth. Domains are checked after ev
 first violation ends the run. The checks that also apply to real processes are in `log_checks`.
 """
 
+import math
 from collections import Counter
 from collections.abc import Callable
 from datetime import timedelta
@@ -36,10 +37,11 @@ class Checks(LogChecks):
     """Checks the invariants of one simulated cluster."""
 
     def __init__(self, cluster: Cluster) -> None:
-        super().__init__(cluster.loop.time, cluster.history)
+        super().__init__(cluster.loop.time, cluster.history, cluster.origin)
         self.starts: Counter[tuple[str, int]] = Counter()
         self.observer = Observer(cluster)
         self.fencing = FencingChecks(cluster, self.pool, self.fail)
+        self.fencing.record_timeout(since=-math.inf)
         self.contracts = Contracts(cluster, self.pool, self.fail)
         self.contracts.on_self_fenced = self.fencing.check_kill
         self.listeners: list[Callable[[ev.RecordedEvent], None]] = []
@@ -128,7 +130,7 @@ class Checks(LogChecks):
     def _on_stored(self, subject: str, data: bytes) -> None:
         if subject == self._cluster.topics.log:
             self._state_checks.record_changes(self.replay_record(data))
-            self.fencing.record_timeout()
+            self.fencing.record_timeout(since=self.clock())
         else:
             self.contracts.on_stored(subject, data)
 

@@ -9,6 +9,7 @@ from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from itertools import islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -18,7 +19,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.codec import events_of
 from pool_master.core.log.context import Context
-from pool_master.core.log.hash_chain import EMPTY_TAIL, ChainBreak, Tail, verify_next
+from pool_master.core.log.hash_chain import EMPTY_TAIL, ChainBreak, Tail, unseal, verify_next
 from pool_master.core.rules.placement import memory_needed
 from pool_master.core.rules.vm_operations import (
     ADVERTISED,
@@ -27,8 +28,11 @@ from pool_master.core.rules.vm_operations import (
 )
 from pool_master.core.rules.vm_traits import TRAITS
 from pool_master.core.schema.datamodel import MANDATORY, ApiMethod, MethodKind
+from pool_master.core.state.backup import BackupWork
+from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.savepoint import open_savepoint
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import datetime_from_us
@@ -37,6 +41,8 @@ from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VmRef
 from vmpool.simulator.checks.protection import find_ha_failures
+from vmpool.simulator.checks.vm_model import RUNNING, State
+from vmpool.simulator.memory.replica import LogOrigin
 from vmpool.simulator.world.history import History
 
 REPORTED_TRACE_LINES: Final = 40
@@ -99,9 +105,14 @@ class Guest(NamedTuple):
 
 
 class LogChecks:
-    """Replays the event log of one pool, and collects violations in `violations`."""
+    """Replays the event log of one pool, and collects violations in `violations`.
 
-    def __init__(self, clock: Callable[[], float], history: History) -> None:
+    With an `origin`, the replay begins at that savepoint, and `recorded` has only later events.
+    """
+
+    def __init__(
+        self, clock: Callable[[], float], history: History, origin: LogOrigin | None = None
+    ) -> None:
         self.violations: list[str] = []
         self.history = history
         self.pool = Pool()
@@ -117,6 +128,20 @@ class LogChecks:
         self._ends: dict[TaskRef, ev.RecordedEvent] = {}
         # VMs that have changed since their allowed_operations were last checked.
         self._unchecked_vms: dict[VmRef, None] = {}
+        # The power state and the host of each VM at the origin.
+        self.initial_states: dict[str, State] = {}
+        if origin is not None:
+            self._begin_at(origin)
+
+    def _begin_at(self, origin: LogOrigin) -> None:
+        self.pool = open_savepoint(origin.savepoint.data, origin.record.hash)
+        self.tail = Tail(position=origin.record.position, head=unseal(origin.record.data).head)
+        self.data.append(origin.record.data)
+        self._unchecked_vms = dict.fromkeys(islice(self.pool.vms, EXISTING_VMS_CHECKED_MAX))
+        self.initial_states = {
+            vm.ref: (vm.power_state.value, "" if vm.resident_on == NULL_HOST else vm.resident_on)
+            for vm in self.pool.vms.values()
+        }
 
     def fail(self, invariant: str, text: str) -> None:
         """Record a violation of `invariant` (its number and title) with the current time."""
@@ -151,10 +176,7 @@ class LogChecks:
         self.pool.record_changes(touched)
         refs = dict.fromkeys(VmRef(ref) for name, ref in touched if name == "VM")
         self.check_memory([self.pool.vms[ref] for ref in refs if ref in self.pool.vms])
-        # In a large pool that was loaded from a log, only a sample of the existing VMs is checked.
-        is_new = self.pool.sequence > self.history.begins_after
-        if is_new or len(self._unchecked_vms) < EXISTING_VMS_CHECKED_MAX:
-            self._unchecked_vms |= refs
+        self._unchecked_vms |= refs
         return touched
 
     def _replay_event(self, recorded: ev.RecordedEvent) -> list[tuple[str, str]]:
@@ -340,7 +362,7 @@ class LogChecks:
                 return True
             # A VM that is already on the destination is not migrated.
             case "VM.pool_migrate" if not _has_event(new, ev.OperationAccepted, acked.vm):
-                return any(
+                return self.initial_states.get(acked.vm) == (RUNNING, acked.host) or any(
                     isinstance(x.event, ev.VmStarted | ev.VmMigrated | ev.VmResumed)
                     and (x.event.vm, x.event.host) == (acked.vm, acked.host)
                     for x in self.recorded
@@ -378,8 +400,14 @@ class LogChecks:
         pool = self.pool
         lost = [host for host in pool.hosts.values() if not pool.is_reachable(host.ref)]
         unfinished = [x for task, x in self._accepted.items() if task not in self._ends]
-        # Clients finish the tasks that they create.
-        pending = [x for x in pool.tasks.values() if not (x.is_finished or x.is_client_managed)]
+        # Clients finish the tasks that they create. The jobs of a real pool need the machine
+        # service, which is not simulated.
+        jobs = {*pool.in_flight(BackupWork), *pool.in_flight(Ejection)}
+        pending = [
+            x
+            for x in pool.tasks.values()
+            if not (x.is_finished or x.is_client_managed or x.ref in jobs)
+        ]
         return [
             *(f"unfinished operation: {recorded.event}" for recorded in unfinished),
             *(f"operation {x.kind} of {x.task}" for x in pool.in_flight(Operation).values()),

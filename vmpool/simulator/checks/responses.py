@@ -66,13 +66,12 @@ def _key(method: str, first_argument: object) -> Key:
 def _count_executions(checks: LogChecks) -> Counter[Key]:
     """Count the successful client calls in the event log, per method and VM.
 
-    Only modelled operations, `VM.create` and `VM.destroy` count, and only those of this run.
+    Only modelled operations, `VM.create` and `VM.destroy` count.
     """
     executed: Counter[Key] = Counter()
     in_flight: dict[TaskRef, Key] = {}
     for recorded in checks.recorded:
         is_client_event = recorded.actor.kind is ev.ActorKind.USER
-        is_client_event &= recorded.sequence > checks.history.begins_after
         match recorded.event:
             case ev.OperationAccepted(task=task, vm=vm) if is_client_event and is_modelled(
                 recorded

@@ -6,9 +6,10 @@ Each function injects a fault, and returns a function that ends it.
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from vmpool.simulator.memory.servers import IsolatedMachine
-from vmpool.simulator.world.cluster import Cluster, Host, MasterNode
+from vmpool.simulator.world.cluster import Cluster, Host, Machine, MasterNode
 
 Undo = Callable[[], None]
 
@@ -39,26 +40,43 @@ def freeze(cluster: Cluster, host: Host) -> Undo | None:
     return thaw
 
 
-def unplug_cable(cluster: Cluster, host: Host, *, loses_storage: bool) -> Undo:
-    """Isolate a host, together with the master and nats-server of the same number, if any.
+def unplug_cable(cluster: Cluster, machine: Machine, *, loses_storage: bool) -> Undo:
+    """Isolate a machine from the network, and return the function that ends the fault.
 
-    With `loses_storage`, the host's storage stalls as well. The returned function ends the fault.
+    With `loses_storage`, its host's storage stalls as well, and retains the host's disk locks.
+    """
+    host = machine.host
+    clients = frozenset(node.name for node in (host, machine.master) if node is not None)
+    isolated = IsolatedMachine(clients, machine.servers)
+    cluster.broker.isolate_machine(isolated)
+    undo: list[Undo] = [partial(cluster.broker.reconnect_machine, isolated)]
+    if host is not None:
+        cluster.isolated_peers.append(host.name)
+        undo.append(partial(cluster.isolated_peers.remove, host.name))
+        if loses_storage:
+            undo += [host.storage_stall.begin(), cluster.retain_locks(host)]
+    return undo_all(undo)
+
+
+def undo_all(undos: list[Undo]) -> Undo:
+    """Return a function that calls these functions in order."""
+
+    def undo() -> None:
+        for each in undos:
+            each()
+
+    return undo
+
+
+def machine_with(cluster: Cluster, host: Host) -> Machine:
+    """Return the host's machine.
+
+    In a generated pool, that is the host with the master and nats-server of the same number, if any.
     """
     index = host.number - 1
-    masters = [node.name for node in cluster.masters[index : index + 1]]
-    server = cluster.broker.nats[index] if index < len(cluster.broker.nats) else None
-    machine = IsolatedMachine(frozenset({host.name, *masters}), server)
-    cluster.broker.isolate_machine(machine)
-    cluster.isolated_peers.append(host.name)
-    end_stall = host.storage_stall.begin() if loses_storage else None
-
-    def plug_in() -> None:
-        cluster.broker.reconnect_machine(machine)
-        cluster.isolated_peers.remove(host.name)
-        if end_stall is not None:
-            end_stall()
-
-    return plug_in
+    master = cluster.masters[index] if index < len(cluster.masters) else None
+    servers = tuple(cluster.broker.nats[index : index + 1])
+    return cluster.machine_of(host) or Machine(host.name, host.uuid, host, master, servers)
 
 
 def hang(cluster: Cluster, host: Host) -> Undo:

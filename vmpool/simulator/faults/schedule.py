@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from itertools import zip_longest
 
 from host_agent.shell.simulated.fabric import ACTIVE_STATES
@@ -15,11 +16,12 @@ from vmpool.simulator.faults import machine as machine_faults
 from vmpool.simulator.faults.fault import Fault
 from vmpool.simulator.faults.messaging import (
     MessagingFault,
+    ServerPause,
     inject_messaging_fault,
     messaging_disruption,
 )
 from vmpool.simulator.memory.broker import LinkFaults
-from vmpool.simulator.world.cluster import Cluster, Host, MasterNode
+from vmpool.simulator.world.cluster import Cluster, Host, Machine, MasterNode
 from vmpool.simulator.world.direct_links import DirectLinks
 from vmpool.simulator.world.disruptions import Disruption
 from vmpool.simulator.world.ports import BadLink
@@ -111,9 +113,19 @@ class AgentPause(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PowerCut(Fault):
-    """A host loses power, and boots at the end with its disk intact and no guests."""
+    """A host loses power, and boots at the end with its disk intact and no guests.
+
+    In a real pool, the master and the nats-server of its machine lose power too.
+    """
 
     host: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MachinePowerCut(Fault):
+    """The named machine of a real pool loses power, and boots at the end. It need not be a host."""
+
+    machine: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,7 +153,8 @@ class MachineCopy(Fault):
 class SwitchOutage(Fault):
     """All machines are isolated from each other.
 
-    The master and the host with the same number still reach each other.
+    The master and the host of one machine still reach each other. In a generated pool, those have
+    the same number.
     """
 
 
@@ -149,8 +162,8 @@ class SwitchOutage(Fault):
 class CableCut(Fault):
     """A machine loses its network.
 
-    The host, master and nats-server with this number still reach each other. With `loses_storage`,
-    the host's storage uses the same cable, and stalls.
+    Its host, master and nats-server still reach each other. In a generated pool, those have the
+    same number. With `loses_storage`, the host's storage uses the same cable, and stalls.
     """
 
     host: int
@@ -397,6 +410,8 @@ def start_fault(cluster: Cluster, fault: Fault) -> Callable[[], None]:
     """
     if isinstance(fault, DiskLocks):
         return _enforce_locks(cluster, fault)
+    if isinstance(fault, MachinePowerCut):
+        return _cut_power_of_machine(cluster, cluster.machine(fault.machine))
     undo = _inject(cluster, fault)
     if undo is no_undo or (disruption := _disruption(cluster, fault)) is None:
         return undo
@@ -426,11 +441,7 @@ def _disruption(cluster: Cluster, fault: Fault) -> Disruption | None:
             host = cluster.hosts[fault.host - 1].name
             return Disruption(hosts=(host,), masters=(f"master{fault.master}",))
         case CableCut(host=number):
-            return Disruption(
-                hosts=(cluster.hosts[number - 1].name,),
-                masters=tuple(node.name for node in cluster.masters[number - 1 : number]),
-                servers=tuple(server.name for server in cluster.broker.nats[number - 1 : number]),
-            )
+            return machine_faults.machine_with(cluster, cluster.hosts[number - 1]).disruption()
         case AgentCrash() | AgentStop() | AgentPause() | HostPause() | PowerCut() | MachineStop():
             return Disruption(hosts=(cluster.hosts[fault.host - 1].name,))
         case HypervisorHang() | MachineCopy():
@@ -543,6 +554,13 @@ def _enforce_locks(cluster: Cluster, fault: DiskLocks) -> Callable[[], None]:
     return release
 
 
+def _cut_power_of_machine(cluster: Cluster, machine: Machine) -> Callable[[], None]:
+    if machine.outage is not None:
+        return no_undo
+    cluster.power_off(machine)
+    return lambda: cluster.power_on(machine)
+
+
 def _cut_power_of_local_guest(cluster: Cluster, fault: HomeLost) -> Callable[[], None]:
     """Cut the power of a host that runs a guest on a local disk, if there is such a host.
 
@@ -574,11 +592,14 @@ def _degrade_direct_links(links: DirectLinks, piece_s: float) -> Callable[[], No
 def _isolate_all_machines(cluster: Cluster) -> Callable[[], None]:
     """Put each host into a separate partition, together with the master of the same number.
 
-    The hosts cannot reach each other directly either.
+    The hosts cannot reach each other directly either. In a real pool, each machine loses its cable.
 
     Returns:
         A function that ends the partitions.
     """
+    if cluster.machines:
+        unplug = partial(machine_faults.unplug_cable, cluster, loses_storage=False)
+        return machine_faults.undo_all(list(map(unplug, cluster.machines)))
     hosts = [host.name for host in cluster.hosts]
     masters = [node.name for node in cluster.masters]
     machines = [frozenset(filter(None, names)) for names in zip_longest(hosts, masters)]
@@ -617,16 +638,28 @@ def _inject_machine_fault(
         case DiskFull():
             return machine_faults.fill_disk(cluster, fault.who)
         case HostPause():
-            return machine_faults.freeze(cluster, cluster.hosts[fault.host - 1]) or no_undo
+            return _freeze_machine(cluster, cluster.hosts[fault.host - 1])
         case ClockDrift():
             return machine_faults.drift(cluster, cluster.hosts[fault.host - 1], fault.rate)
         case HypervisorHang():
             return machine_faults.hang(cluster, cluster.hosts[fault.host - 1])
         case CableCut():
-            host = cluster.hosts[fault.host - 1]
-            return machine_faults.unplug_cable(cluster, host, loses_storage=fault.loses_storage)
+            machine = machine_faults.machine_with(cluster, cluster.hosts[fault.host - 1])
+            return machine_faults.unplug_cable(cluster, machine, loses_storage=fault.loses_storage)
         case StorageStall():
             return cluster.hosts[fault.host - 1].storage_stall.begin()
+
+
+def _freeze_machine(cluster: Cluster, host: Host) -> Callable[[], None]:
+    """Freeze a host and, in a real pool, the master and the nats-servers of its machine."""
+    thaw, machine = machine_faults.freeze(cluster, host), cluster.machine_of(host)
+    if thaw is None or machine is None or machine.master is None:
+        return thaw or no_undo
+    pauses: list[Fault] = [MasterPause(at=0.0, master=cluster.masters.index(machine.master) + 1)]
+    pauses += [
+        ServerPause(at=0.0, server=cluster.broker.nats.index(x) + 1) for x in machine.servers
+    ]
+    return machine_faults.undo_all([thaw, *(start_fault(cluster, pause) for pause in pauses)])
 
 
 def _slow_down_disk(cluster: Cluster, fault: SlowDisk) -> Callable[[], None]:

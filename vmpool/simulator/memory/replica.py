@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from pool_master.shell.archive.records import ReplicaRecord
 from pool_master.shell.log.replica import (
@@ -19,6 +20,13 @@ from pool_master.shell.log.replica import (
 from vmpool.simulator.memory.full_disk import DISK_FULL_MESSAGE, LogReplicaFull
 
 
+class LogOrigin(NamedTuple):
+    """The first record of a log that continues a real pool, and the savepoint at that record."""
+
+    record: ReplicaRecord
+    savepoint: Savepoint
+
+
 class MemoryReplicaDisk:
     """The content of one master's disk.
 
@@ -34,6 +42,12 @@ class MemoryReplicaDisk:
         self.records: list[ReplicaRecord] = []
         self.rows: list[IndexRow] = []
         self.savepoints: dict[int, Savepoint] = {}
+        self.origin: LogOrigin | None = None
+
+    def begin_at(self, origin: LogOrigin) -> None:
+        """Store the origin of the log on an empty disk. No fault or retention rule removes it."""
+        self.origin = origin
+        self.records.append(origin.record)
 
     def assert_has_space(self) -> None:
         """Raise `LogReplicaFull` if the disk is full."""
@@ -41,6 +55,7 @@ class MemoryReplicaDisk:
             raise LogReplicaFull(DISK_FULL_MESSAGE)
 
     def truncate_from(self, position: int) -> None:
+        position = position if self.origin is None else max(position, 2)
         del self.records[max(0, position - 1) :]
         self.rows = [row for row in self.rows if row.position < position]
         self.savepoints = {
@@ -133,6 +148,8 @@ class MemoryLogReplica:
     async def latest_savepoint(self, *, before: int = POSITION_MAX) -> Savepoint | None:
         await asyncio.sleep(0)
         position = max((at for at in self._disk.savepoints if at < before), default=0)
+        if not position and self._disk.origin is not None and before > 1:
+            return self._disk.origin.savepoint
         return self._disk.savepoints.get(position)
 
     async def truncate_from(self, position: int) -> None:

@@ -56,6 +56,7 @@ class NatsServer:
     name: str
     is_up: bool = True
     is_stopped: bool = False
+    has_power: bool = True
     # The number of active faults that separate it from the other servers.
     cuts: int = 0
     lag_s: float = LAG_S
@@ -78,10 +79,10 @@ class NatsServer:
 
 
 class IsolatedMachine(NamedTuple):
-    """The names of the clients on an isolated machine, and its nats-server, if any."""
+    """The names of the clients on an isolated machine, and its nats-servers."""
 
     clients: frozenset[str]
-    server: NatsServer | None
+    servers: tuple[NatsServer, ...]
 
 
 def _ignore(_situation: str) -> None:
@@ -312,9 +313,28 @@ class ReplicatedBroker(MemoryBroker):
         self._reconnect_clients(server, RECONNECT_DELAY_S)
 
     def start_server(self, server: NatsServer) -> None:
-        """Restart a server that was killed or shut down."""
-        server.is_up = True
+        """Restart a server that was killed or shut down, unless its machine has no power."""
+        server.is_up = server.has_power
         self._update_leaders()
+
+    def power_off_server(self, server: NatsServer) -> None:
+        """Stop a server with its machine. Its clients notice that when their pings time out."""
+        self._save_state(server)
+        server.is_up = server.has_power = False
+        self._update_leaders()
+        self._reconnect_clients(server, PING_TIMEOUT_S)
+
+    def power_on_server(self, server: NatsServer) -> None:
+        """Start a server with its machine."""
+        server.has_power = True
+        self.start_server(server)
+
+    def remove_server(self, server: NatsServer) -> None:
+        """Stop a server permanently, before any client has connected."""
+        server.is_up = server.has_power = False
+        successor = next(other for other in self.nats if other.is_up)
+        self.leaders = {name: successor if x is server else x for name, x in self.leaders.items()}
+        self._update_health()
 
     def pause_server(self, server: NatsServer) -> None:
         """Pause a server, as by SIGSTOP.
@@ -351,8 +371,8 @@ class ReplicatedBroker(MemoryBroker):
         """Disconnect a machine from the network. Clients that lose their server try another one."""
         self._server_by_client = {x: self._server_of(x) for x in self.clients}
         self._isolated.append(machine)
-        if machine.server is not None:
-            self.isolate_server(machine.server)
+        for separated in self._minority_side(machine):
+            self.isolate_server(separated)
         self._update_health()
         loop = asyncio.get_running_loop()
         for client, server in self._server_by_client.items():
@@ -363,9 +383,14 @@ class ReplicatedBroker(MemoryBroker):
     def reconnect_machine(self, machine: IsolatedMachine) -> None:
         """Connect an isolated machine to the network again."""
         self._isolated.remove(machine)
-        if machine.server is not None:
-            self.rejoin_server(machine.server)
+        for server in self._minority_side(machine):
+            self.rejoin_server(server)
         self._update_health()
+
+    def _minority_side(self, machine: IsolatedMachine) -> list[NatsServer]:
+        """Return the servers that the isolation of this machine separates from the quorum."""
+        has_quorum = len(machine.servers) >= QUORUM
+        return [server for server in self.nats if (server in machine.servers) != has_quorum]
 
     def change_leader(self, stream: str, successor: NatsServer | None = None) -> bool:
         """Make a stream's leader step down, and return False if the stream has no leader.
@@ -460,7 +485,7 @@ class ReplicatedBroker(MemoryBroker):
     def _can_use(self, client: Client, server: NatsServer) -> bool:
         """Return whether the server is running, and the client can reach it."""
         return server.is_running and all(
-            (client.name in machine.clients) == (server is machine.server)
+            (client.name in machine.clients) == (server in machine.servers)
             for machine in self._isolated
         )
 

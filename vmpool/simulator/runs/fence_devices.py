@@ -18,8 +18,13 @@ POWER_ON_DELAY_S: Final = 10.0
 def add_fence_devices(cluster: Cluster, checks: Checks, seed: int) -> None:
     """Give every host a working fence device. Call this before the masters start."""
     cluster.add_fence_devices()
+    watch_fence_devices(cluster, checks, seed)
+
+
+def watch_fence_devices(cluster: Cluster, checks: Checks, seed: int) -> None:
+    """Check each power cut by an existing fence device, and switch the host on again later."""
     rng = random.Random(f"fence devices/{seed}")
-    for host in cluster.hosts:
+    for host in (host for host in cluster.hosts if host.uuid in cluster.fence_devices):
         device = cluster.fence_devices[host.uuid]
         device.delay_s = rng.choice(DELAYS_S)
         device.switch = partial(_switch, cluster, checks, host)

@@ -1,4 +1,4 @@
-"""Generates the event log of a large pool, for simulations that start with existing VMs.
+"""Generates the state of a large pool, for simulations that start with existing VMs.
 
 Each VM is what `VM.create` would produce for a simulated client, and most of them are running.
 Creating a hundred thousand VMs through the API would take a hundred times as long.
@@ -16,9 +16,7 @@ from pool_master.core.api.classes import method_table
 from pool_master.core.apply.record import apply_record
 from pool_master.core.ha.planner import RESTART
 from pool_master.core.log import events as ev
-from pool_master.core.log.codec import event_to_plain
 from pool_master.core.log.context import Context
-from pool_master.core.log.hash_chain import GENESIS_HASH, UnsealedRecord, hash_of, seal
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.requests import parse_request
 from shared.xenapi.refs import HostRef, PoolRef, VmRef, derive, derive_ref
@@ -38,25 +36,15 @@ BEGINNING_US: Final = int(START_TIME.timestamp()) * 1_000_000
 
 
 def generate_pool(config: SimulationConfig) -> Incident:
-    """Return the event log and state of a pool with the configured numbers of hosts and VMs.
+    """Return the state of a pool with the configured numbers of hosts and VMs.
 
     Every fifth VM is halted, and the others run. The hosts get enough memory for all VMs.
     """
-    pool, records, previous = Pool(), [], GENESIS_HASH
+    pool = Pool()
     events = _recorded_events(config)
     while batch := list(islice(events, EVENTS_PER_RECORD)):
         apply_record(pool, batch)
-        data = seal(
-            UnsealedRecord(
-                term=1,
-                first_sequence=batch[0].sequence,
-                previous_hash=previous,
-                events=[event_to_plain(recorded) for recorded in batch],
-            )
-        )
-        records.append(data)
-        previous = hash_of(data)
-    return Incident(tuple(records), pool.sequence, pool)
+    return Incident(pool)
 
 
 def _recorded_events(config: SimulationConfig) -> Iterator[ev.RecordedEvent]:

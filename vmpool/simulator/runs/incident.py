@@ -1,58 +1,63 @@
-"""Loads the exported event log of a real pool, and recreates its final state in a cluster.
+"""Loads the state of a real pool for a simulation, and saves it as a savepoint file.
 
-All log records are used unchanged. The state that only the hosts know is approximated:
+The source is an exported event log, a master's log replica, or a savepoint file. Only the export is
+replayed from its first event. Loading the other two takes time in proportion to the size of the
+pool, regardless of the length of its log.
 
-- Agents have new command journals.
-- Guests run where the event log says, except on hosts that have been declared dead.
-- Unfinished operations have not done any work, except that a migration past its commit point has
-  moved its guest.
+The loaded state has no password hashes, token hashes or migration tickets.
 """
 
+import asyncio
+import hashlib
+import re
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import timedelta
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
-from host_agent.shell.simulated.fabric import new_domid
-from host_agent.shell.simulated.fabric_store import SimulatedDomain
-from host_agent.shell.simulated.machine import SimulatedMachine
-from host_agent.shell.simulated.storage import MARKER, SimulatedDisk
 from pool_master.core.apply.record import apply_record
-from pool_master.core.log.codec import events_of
-from pool_master.core.log.hash_chain import unseal
+from pool_master.core.log.codec import events_of, without_ticket
 from pool_master.core.log.json_lines import InvalidExport, parse_export
+from pool_master.core.rules.needs_graph import is_guest
+from pool_master.core.state import arguments
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA, open_savepoint, seal_savepoint
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
-from pool_master.core.storage.disk_configs import storage_config
-from pool_master.core.vm.boot import domain_config
-from pool_master.core.vm.migration_steps import is_migration_committed
-from pool_master.shell.log.audit import audit_entry
-from shared.protocol.codec import DecodeError, datetime_from_us, encode
-from shared.protocol.messages import DomainState
-from shared.xenapi.enums import PowerState, VmOperation
-from shared.xenapi.refs import NULL_TASK, HostRef
-from vmpool.simulator.world.cluster import HOST_MEMORY, Cluster
+from pool_master.core.state.with_changes import with_changes
+from pool_master.shell.leader.savepoints import NoStream
+from pool_master.shell.log.follower import Follower, HistoryBroken
+from pool_master.shell.log.replica import LogReplica
+from shared.process.files import write_atomically
+from shared.protocol.codec import DecodeError
+from vmpool.simulator.runs.topology import (
+    BootTime,
+    MachineRoles,
+    assumptions_of,
+    boot_time_of,
+    leader_of,
+    machines_of,
+)
 
-STATES: Final = {PowerState.RUNNING: DomainState.RUNNING, PowerState.PAUSED: DomainState.PAUSED}
-# The memory of a host that is not described in the event log.
-MEMORY_MIN: Final = HOST_MEMORY
+SQLITE_HEADER: Final = b"SQLite format 3\0"
+# A savepoint file is this text, the savepoint's schema, a newline and the sealed savepoint.
+SAVEPOINT_HEADER: Final = b"vmpool savepoint "
+HEADER_BYTES_MAX: Final = 32
+# The names of simulated masters, and the separator in the keys of simulated disks.
+RESERVED_NAME: Final = re.compile(r"master\d|.*\|.*|", re.DOTALL)
 
 
 class IncidentError(Exception):
-    """An exported event log cannot be simulated. The message gives the reason."""
+    """A real pool cannot be simulated. The message gives the reason."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Incident:
-    """The records of an event log, the number of its events, and the resulting pool state."""
+    """The state of a real pool, from which any number of simulations can start."""
 
-    records: tuple[bytes, ...]
-    events: int
     pool: Pool
 
     @property
@@ -60,127 +65,168 @@ class Incident:
         """The pool's hosts, in the order in which they joined."""
         return list(self.pool.hosts.values())
 
+    @cached_property
+    def machines(self) -> tuple[MachineRoles, ...]:
+        """The pool's machines: first the hosts, then the machines that run no guests."""
+        return machines_of(self.pool)
+
+    @property
+    def leader(self) -> str:
+        """The name of the leader's machine."""
+        return leader_of(self.pool, self.machines).name
+
+    @property
+    def unreachable_hosts(self) -> tuple[str, ...]:
+        """The names of the hosts that are unreachable or declared dead."""
+        return tuple(x.name_label for x in self.hosts if not self.pool.is_reachable(x.ref))
+
+    @property
+    def assumptions(self) -> tuple[str, ...]:
+        """A sentence for each fact that a simulation needs, and that the event log lacks."""
+        return assumptions_of(self.pool, self.machines)
+
+    def boot_time(self, vm: Vm) -> BootTime:
+        """Return the time from the VM's start to its first response."""
+        return boot_time_of(vm)
+
+    def machine(self, name: str) -> MachineRoles:
+        """Return the machine with this name or UUID.
+
+        Raises:
+            IncidentError: the pool has no such machine.
+        """
+        for machine in self.machines:
+            if name in (machine.name, machine.uuid):
+                return machine
+        known = ", ".join(repr(machine.name) for machine in self.machines)
+        raise IncidentError(f"the pool has no machine {name!r}; its machines are {known}")
+
+    def vm(self, name: str) -> Vm:
+        """Return the VM with this name or UUID. Templates and snapshots do not count.
+
+        Raises:
+            IncidentError: no VM, or more than one VM, has this name.
+        """
+        vms = filter(is_guest, self.pool.vms.values())
+        found = [vm for vm in vms if name in (vm.config.name_label, vm.uuid)]
+        if not found:
+            raise IncidentError(f"the pool has no VM {name!r}; `vmpool vm list` shows the names")
+        if len(found) > 1:
+            uuids = ", ".join(vm.uuid for vm in found)
+            raise IncidentError(f"several VMs are named {name!r}; use one of the UUIDs {uuids}")
+        return found[0]
+
 
 def load_incident(path: Path) -> Incident:
-    """Read and replay a file from `vmpool log export`.
+    """Read a file from `vmpool log export` or `vmpool log savepoint`, or a master's log replica.
+
+    The file is not changed, so the replica of a running master can be used. The call blocks, and
+    must not be made in an event loop.
 
     Raises:
         IncidentError: the file is unreadable or invalid, or its pool cannot be simulated.
     """
-    pool, records, events = Pool(), [], 0
     try:
-        with path.open("rb") as lines:
-            for data, record in parse_export(lines):
-                records.append(data)
-                events += len(apply_record(pool, events_of(record)))
+        pool = _read_pool(path)
     except OSError as error:
         raise IncidentError(f"{path} cannot be read: {error}") from error
-    except InvalidExport as error:
+    except (InvalidExport, HistoryBroken) as error:
         raise IncidentError(f"{path}: {error}") from error
     except DecodeError as error:
         raise IncidentError(
-            f"{path}: an event cannot be decoded, and may be from another vmpool version: {error}"
+            f"{path}: an event cannot be decoded: {error}; if a newer version of vmpool wrote the "
+            "log, upgrade vmpool"
         ) from error
-    if not pool.hosts:
-        raise IncidentError(f"{path}: the log has no hosts")
-    names = Counter(host.name_label for host in pool.hosts.values())
-    if duplicates := [name for name, count in names.items() if count > 1]:
-        raise IncidentError(
-            f"{path}: cannot simulate the pool, because several hosts are named {duplicates[0]}"
-        )
-    return Incident(tuple(records), events, pool)
+    incident = Incident(pool)
+    if obstacle := _find_obstacle(incident):
+        raise IncidentError(f"{path}: {obstacle}")
+    _remove_secrets(pool)
+    return incident
 
 
-def restore_incident(cluster: Cluster, incident: Incident) -> None:
-    """Load a pool's hardware, guests, disks and event log into a cluster before it starts.
+def save_incident(incident: Incident, path: Path) -> None:
+    """Write a savepoint file, which only its owner can read.
 
-    The cluster's wall clock continues one second after the last event. Hosts that were declared
-    dead get no guests. The checks do not attribute the loaded events to this run's clients.
+    Raises:
+        OSError: the file cannot be written.
     """
-    ended_at = datetime_from_us(incident.pool.time_us) + timedelta(seconds=1)
-    cluster.beginning = ended_at - timedelta(seconds=cluster.loop.time())
-    for simulated, host in zip(cluster.hosts, incident.hosts, strict=True):
-        simulated.machine = _machine(incident.pool, host)
-        # The new journal needs a new name, because the old one's reports are already in the event
-        # log.
-        simulated.disk.name = f"{host.journal or host.uuid} continued"
-    _restore_storage(cluster, incident.pool)
-    for vm in incident.pool.vms.values():
-        if not vm.is_control_domain:
-            _restore_guest(cluster, incident.pool, vm)
-    cluster.history.begins_after = incident.events
-    for data in incident.records:
-        cluster.broker.store(cluster.topics.log, data)
-    _restore_event_stream(cluster, incident)
+    header = b"%b%d\n" % (SAVEPOINT_HEADER, SAVEPOINT_SCHEMA)
+    write_atomically(path, header + seal_savepoint(incident.pool, _digest(header)), mode=0o600)
 
 
-def _restore_event_stream(cluster: Cluster, incident: Incident) -> None:
-    """Store the last event in the event stream, so that the leader publishes from there on."""
-    last = events_of(unseal(incident.records[-1]))[-1]
-    subject = cluster.topics.event("pool", incident.pool.record.uuid, type(last.event).__name__)
-    cluster.broker.store(
-        subject, msgspec.json.encode(audit_entry(last)), message_id=str(last.sequence)
-    )
+def _digest(header: bytes) -> bytes:
+    """Return the hash to which a savepoint file is tied, in place of a log record's hash."""
+    return hashlib.sha256(header).digest()
 
 
-def _machine(pool: Pool, host: Host) -> SimulatedMachine:
-    metrics = pool.host_metrics[host.metrics]
-    bridges = tuple(pif.device for pif in pool.pifs.values() if pif.host == host.ref)
-    defaults = SimulatedMachine()
-    return SimulatedMachine(
-        memory_total=metrics.memory_total or MEMORY_MIN,
-        cpu_count=metrics.cpu_count or defaults.cpu_count,
-        vendor=host.cpu_info.get("vendor", defaults.vendor),
-        features=host.cpu_info.get("features", defaults.features),
-        bridges=bridges or defaults.bridges,
-    )
+def _read_pool(path: Path) -> Pool:
+    with path.open("rb") as file:
+        # The first bytes are not consumed, so that the file may be a pipe.
+        start = file.peek(HEADER_BYTES_MAX)
+        if start.startswith(SAVEPOINT_HEADER):
+            return _open_savepoint_file(path, file.readline(HEADER_BYTES_MAX), file.read())
+        if not start.startswith(SQLITE_HEADER):
+            return _replay_export(file)
+    return asyncio.run(_load_replica(path))
 
 
-def _restore_guest(cluster: Cluster, pool: Pool, vm: Vm) -> None:
-    state = STATES.get(vm.power_state)
-    host = _current_host(pool, vm)
-    if state is None or not pool.may_run_guests(host):
-        return
-    operation = Operation(
-        task=NULL_TASK,
-        kind=VmOperation.START_ON,
-        vm=vm.ref,
-        host=host,
-        incarnation=vm.incarnation,
-    )
-    domain = SimulatedDomain(
-        config=domain_config(pool, vm, operation),
-        state=state,
-        # Use the ID of a domain that arrived by migration, so that it does not count as a start.
-        domid=new_domid(vm.incarnation, moves=1),
-        has_run=True,
-    )
-    cluster.fabric.put(pool.hosts[host].name_label, domain)
+def _open_savepoint_file(path: Path, header: bytes, sealed: bytes) -> Pool:
+    schema = header.removeprefix(SAVEPOINT_HEADER).strip()
+    advice = "create it again with `vmpool log savepoint`"
+    if sealed and schema.isdigit() and int(schema) != SAVEPOINT_SCHEMA:
+        age = "a newer" if int(schema) > SAVEPOINT_SCHEMA else "an older"
+        raise IncidentError(
+            f"{path}: the savepoint is from {age} version of vmpool; use that version, or {advice}"
+        )
+    try:
+        return open_savepoint(sealed, _digest(header))
+    except (DecodeError, LookupError, TypeError) as error:
+        raise IncidentError(f"{path}: the savepoint is truncated or damaged; {advice}") from error
 
 
-def _current_host(pool: Pool, vm: Vm) -> HostRef:
-    """Return the VM's host, or the destination if a migration is past its commit point."""
-    for operation in pool.operations_of(vm):
-        if is_migration_committed(operation):
-            return operation.destination
-    return vm.resident_on
+def _replay_export(lines: Iterable[bytes]) -> Pool:
+    pool = Pool()
+    for _, record in parse_export(lines):
+        apply_record(pool, events_of(record))
+    return pool
 
 
-def _restore_storage(cluster: Cluster, pool: Pool) -> None:
-    for pbd in pool.pbds.values():
-        storage = storage_config(pool, pbd.SR, pbd.host)
-        if storage is None or "location" not in storage.device_config:
-            continue
-        location = storage.device_config["location"]
-        name = pool.hosts[pbd.host].name_label
-        prefix = location if storage.shared else f"{name}:{location}"
-        cluster.storage[f"{prefix}|{MARKER}"] = storage.sr_uuid.encode()
-        for vdi in pool.vdis.values():
-            if vdi.config.SR == pbd.SR and not vdi.missing:
-                parent = pool.vdis.get(vdi.parent)
-                disk = SimulatedDisk(
-                    size=vdi.config.virtual_size,
-                    format=vdi.format,
-                    backing="" if parent is None else parent.location,
-                )
-                cluster.storage[f"{prefix}|{vdi.location}"] = encode(disk)
+async def _load_replica(path: Path) -> Pool:
+    replica = await LogReplica.open_read_only(path)
+    try:
+        follower = Follower(NoStream(), replica)
+        await follower.load_replica()
+    finally:
+        await replica.close()
+    return follower.pool
+
+
+def _find_obstacle(incident: Incident) -> str:
+    """Return the reason why the pool cannot be simulated, or "" if it can."""
+    if not incident.hosts:
+        return "the log has no hosts"
+    for name, count in Counter(machine.name for machine in incident.machines).items():
+        if count > 1:
+            return f"cannot simulate the pool, because several hosts are named {name!r}; rename one"
+    for host in incident.hosts:
+        if RESERVED_NAME.fullmatch(host.name_label):
+            return (
+                f"cannot simulate the host {host.name_label!r}, because its name is empty, "
+                "contains '|' or is that of a simulated master; rename the host"
+            )
+    for operation in incident.pool.in_flight(Operation).values():
+        if isinstance(operation.arguments, arguments.Outgoing | arguments.Incoming):
+            return (
+                "cannot simulate the pool while a VM migrates to or from another pool; try again "
+                "after the migration"
+            )
+    return ""
+
+
+def _remove_secrets(pool: Pool) -> None:
+    """Remove the hashes of passwords and tokens, and the tickets for migrations between pools."""
+    for subject in list(pool.subjects.values()):
+        pool.put(with_changes(subject, credential="", totp_enrolment=""))
+    for task in list(pool.tasks.values()):
+        parameters = tuple(map(without_ticket, task.parameters))
+        pool.put(with_changes(task, parameters=parameters, result=""))

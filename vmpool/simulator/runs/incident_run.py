@@ -1,4 +1,4 @@
-"""Runs a seed on an existing pool, which comes from an exported or a generated event log.
+"""Runs a seed on an existing pool, which is a real pool or a generated one.
 
 The clients, faults and checks are the same as for a new pool.
 """
@@ -11,10 +11,14 @@ from pathlib import Path
 from typing import Final
 
 from pool_master.core.ha.planner import RESTART
+from shared.protocol.ha_timeout import timeout_of
+from vmpool.simulator.checks.invariants import Violation
 from vmpool.simulator.faults.fault import Fault
 from vmpool.simulator.faults.schedule import CutOff, DiskFull, FlakyLink, SlowDisk
+from vmpool.simulator.runs.fence_devices import watch_fence_devices
 from vmpool.simulator.runs.generated_pool import generate_pool
-from vmpool.simulator.runs.incident import Incident, load_incident, restore_incident
+from vmpool.simulator.runs.incident import Incident, IncidentError, load_incident
+from vmpool.simulator.runs.incident_world import create_cluster, restore_state, start_pool
 from vmpool.simulator.runs.simulation import (
     OnProgress,
     Outcome,
@@ -40,58 +44,58 @@ def run_seed(
     `on_progress` receives the completed fraction, from 0 to 1.
 
     Raises:
-        IncidentError: the exported event log cannot be simulated.
+        IncidentError: the real pool cannot be simulated.
     """
     if not (config.log or config.is_populated):
         return simulate(seed, config, on_progress)
     began = time.perf_counter()
+    sized = with_size_of_log(config)
 
     async def run(loop: SimulationLoop) -> Outcome:
-        incident = _load_cached(config.log) if config.log else generate_pool(config)
-        sized = replace(config, hosts=len(incident.hosts))
-        replay = _ExistingPoolSimulation(loop, seed, sized, incident, on_progress)
-        restore_incident(replay.cluster, incident)
-        del incident  # The state of a large pool takes as much memory as a master.
-        return await replay.run(began)
+        kind = _RealPoolSimulation if config.log else _GeneratedPoolSimulation
+        return await kind(loop, seed, sized, on_progress).run(began)
 
     with suppress_logging(), reduce_garbage_collection():
         return run_world(run)
 
 
+def with_size_of_log(config: SimulationConfig) -> SimulationConfig:
+    """Return the configuration with the hosts, masters and HA timeout of its log, if it has one.
+
+    Raises:
+        IncidentError: the log cannot be loaded.
+    """
+    if not config.log:
+        return config
+    incident = load_cached(config.log)
+    return replace(
+        config,
+        hosts=len(incident.hosts),
+        masters=sum(machine.is_master for machine in incident.machines),
+        log_timeout_s=timeout_of(incident.pool.record.ha_configuration),
+    )
+
+
 @cache
-def _load_cached(log: str) -> Incident:
+def load_cached(log: str) -> Incident:
+    """Return `load_incident` of this path, which is read only once per process."""
     return load_incident(Path(log))
 
 
 class _ExistingPoolSimulation(Simulation):
-    """A simulation that starts from an existing event log instead of creating a pool."""
+    """A simulation that starts from a savepoint instead of creating a pool."""
 
-    def __init__(
-        self,
-        loop: SimulationLoop,
-        seed: int,
-        config: SimulationConfig,
-        incident: Incident,
-        on_progress: OnProgress,
-    ) -> None:
-        self._named = tuple((host.name_label, host.uuid) for host in incident.hosts)
-        super().__init__(loop, seed, config, on_progress)
-        self.faults = tuple(_with_real_host_name(fault, incident) for fault in self.faults)
-
-    def create_cluster(self) -> Cluster:
-        return Cluster(
-            self.loop,
-            self.seed,
-            masters=self.config.masters_of(self.seed),
-            named=self._named,
-        )
+    async def start(self) -> None:
+        """Start the masters and the agents."""
+        self.cluster.start_all()
 
     async def create_pool(self) -> None:
-        """Wait until all hosts of the existing pool are live, including those declared dead.
+        """Start the pool, and wait until all hosts are live, including those declared dead.
 
         Exceeding HOSTS_LIVE_TIMEOUT_S is a violation. With `config.is_protected`, this then
         protects the VMs and enables high availability.
         """
+        await self.start()
         pool, deadline = self.checks.pool, self.loop.time() + HOSTS_LIVE_TIMEOUT_S
         # Check the agents' own state too, because the log initially still shows the hosts as live.
         while not (self.checks.observer.poll(pool) and all(map(pool.is_reachable, pool.hosts))):
@@ -119,6 +123,39 @@ class _ExistingPoolSimulation(Simulation):
                 await session.call("VM.set_ha_restart_priority", vm.ref, RESTART)
         if not pool.record.ha_enabled:
             await session.call("pool.enable_ha", [], {})
+
+
+class _GeneratedPoolSimulation(_ExistingPoolSimulation):
+    """A simulation of a large pool whose VMs exist from the start."""
+
+    def create_cluster(self) -> Cluster:
+        masters = self.config.masters_of(self.seed)
+        cluster = Cluster(self.loop, self.seed, hosts=self.config.hosts, masters=masters)
+        restore_state(cluster, generate_pool(self.config).pool)
+        return cluster
+
+
+class _RealPoolSimulation(_ExistingPoolSimulation):
+    """A simulation of the real pool in `config.log`."""
+
+    def __init__(
+        self, loop: SimulationLoop, seed: int, config: SimulationConfig, on_progress: OnProgress
+    ) -> None:
+        self._incident = load_cached(config.log)
+        super().__init__(loop, seed, config, on_progress)
+        self.faults = tuple(_with_real_host_name(fault, self._incident) for fault in self.faults)
+        watch_fence_devices(self.cluster, self.checks, seed)
+
+    def create_cluster(self) -> Cluster:
+        return create_cluster(self.loop, self.seed, self._incident)
+
+    async def start(self) -> None:
+        """Start the pool. A failover plan that differs from the real one is a violation."""
+        try:
+            await start_pool(self.cluster, self.checks, self._incident)
+        except IncidentError as error:
+            self.checks.fail("fidelity", str(error))
+            raise Violation from error
 
 
 def _with_real_host_name(fault: Fault, incident: Incident) -> Fault:

@@ -199,7 +199,6 @@ class Simulation:
         The run ends at the first violation. An exception becomes a violation in the outcome instead
         of being raised.
         """
-        self.cluster.start_all()
         consistency = ConsistencyResult()
         with self._report_crash_as_violation():
             await self._run_until_violation(self._run_phases())
@@ -225,7 +224,8 @@ class Simulation:
         )
 
     async def create_pool(self) -> None:
-        """Add the hosts, wait until they are live, and enable HA if the seed starts protected."""
+        """Start the pool, wait until its hosts are live, and enable HA if the seed requires it."""
+        self.cluster.start_all()
         session = self.clients[0].session
         for host in self.cluster.hosts:
             await session.call("host.create", host.uuid, host.name)

@@ -9,19 +9,21 @@ import asyncio
 import errno
 import random
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, Protocol, cast
 
+import anyio
 from starlette.types import ASGIApp
 
 from host_agent.config import AgentConfig
 from host_agent.shell.agent import Agent
 from host_agent.shell.lease.cloned_host import report_clone
-from host_agent.shell.ports.hypervisor import Hypervisor, HypervisorUnavailable
+from host_agent.shell.ports.hypervisor import HostDescription, Hypervisor, HypervisorUnavailable
 from host_agent.shell.power import Power
 from host_agent.shell.request_router import RequestRouter
 from host_agent.shell.simulated.fabric import SimulatedFabric
@@ -49,25 +51,29 @@ from shared.messaging.topics import Topics
 from shared.protocol.codec import datetime_to_us
 from shared.protocol.machine import Hardware, MachineIdentity
 from shared.protocol.messages import LeaseRequest, StopMachine
+from shared.protocol.metrics import PortProbeResult, ProbePort
 from shared.xenapi.errors import SrBackendFailure, VmMigrateFailed, XenApiError
 from shared.xenapi.refs import derive
 from vmpool.simulator.memory.broker import LinkFaults
 from vmpool.simulator.memory.bus import MemoryKeyValue
 from vmpool.simulator.memory.fence_device import MemoryFenceDevice
-from vmpool.simulator.memory.full_disk import is_disk_full_error
+from vmpool.simulator.memory.full_disk import JournalFull, is_disk_full_error
 from vmpool.simulator.memory.heartbeats import MemoryHeartbeatStore, SharedHeartbeats
 from vmpool.simulator.memory.images import MemoryImages, MemoryStorage
 from vmpool.simulator.memory.journal import MemoryJournalDisk, open_memory_journal
 from vmpool.simulator.memory.libraries import MemoryLibraries
 from vmpool.simulator.memory.peers import PeerNetwork
 from vmpool.simulator.memory.received import MemoryReceivedFiles
-from vmpool.simulator.memory.replica import MemoryLogReplica, MemoryReplicaDisk
+from vmpool.simulator.memory.replica import LogOrigin, MemoryLogReplica, MemoryReplicaDisk
+from vmpool.simulator.memory.servers import NatsServer
 from vmpool.simulator.memory.stall import StorageStall
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES, create_candidacy
 from vmpool.simulator.world.direct_links import DirectLinks, MemoryStreamServer
 from vmpool.simulator.world.disruptions import Disruption
+from vmpool.simulator.world.guest_boots import GuestBoots
 from vmpool.simulator.world.history import History
 from vmpool.simulator.world.host_bus import HostBus
+from vmpool.simulator.world.isolation import NoAlertChannels, send_to_no_pool
 from vmpool.simulator.world.port import ConnectionDropped
 from vmpool.simulator.world.ports import (
     Links,
@@ -103,7 +109,8 @@ def host_uuid(number: int) -> str:
 class Host:
     """A simulated host with its hardware, its disk, and its agent's process, if any.
 
-    `fault_at(point)` returns the exception to inject at a fault point, or None.
+    `fault_at(point)` returns the exception to inject at a fault point, or None. If
+    `description` is set, the host reports it instead of the hardware of `machine`.
     """
 
     number: int
@@ -116,6 +123,7 @@ class Host:
         default_factory=lambda: SimulatedMachine(memory_total=HOST_MEMORY)
     )
     storage_stall: StorageStall = field(default_factory=StorageStall)
+    description: HostDescription | None = None
     process: Process | None = None
     agent: Agent | None = None
     boots: int = 1
@@ -166,6 +174,31 @@ class MasterNode:
         return self.process is not None and not self.process.is_dead
 
 
+@dataclass(slots=True)
+class Machine:
+    """The host, master and nats-servers that share one power supply and one network cable.
+
+    `outage` is set while the machine has no power. `release_locks` releases the disk locks that the
+    storage has retained since the power cut.
+    """
+
+    name: str
+    uuid: str
+    host: Host | None
+    master: MasterNode | None
+    servers: tuple[NatsServer, ...]
+    outage: Disruption | None = None
+    release_locks: Callable[[], None] = lambda: None
+
+    def disruption(self) -> Disruption:
+        """Return a new record of a fault that disables the whole machine."""
+        return Disruption(
+            hosts=(self.host.name,) if self.host else (),
+            masters=(self.master.name,) if self.master else (),
+            servers=tuple(server.name for server in self.servers),
+        )
+
+
 @dataclass(slots=True, kw_only=True)
 class FaultPoints:
     """The probability that a hypervisor or storage call fails, for each fault point."""
@@ -187,6 +220,12 @@ class Cluster:
     """A simulated pool of masters and hosts, with their network, storage and hypervisors.
 
     `named` lists the name and UUID of each host. If it is given, `hosts` is ignored.
+
+    Attributes:
+        machines: The machines of a real pool. If it is empty, hosts, masters and nats-servers lose
+            their power separately.
+        origin: The savepoint at which the event log begins, or None for a new pool.
+        lock_times_s: How long each shared directory retains the disk locks of a failed host.
     """
 
     def __init__(
@@ -232,6 +271,10 @@ class Cluster:
         self.on_fault_point: Callable[[str, str], None] = lambda _point, _host: None
         self.on_death: OnDeath = _ignore_death
         self.on_guest_action: Callable[[], None] = lambda: None
+        self.machines: list[Machine] = []
+        self.origin: LogOrigin | None = None
+        self.lock_times_s: dict[str, float] = {}
+        self.boots = GuestBoots(self.fabric, self._poll_guest_agents)
         self.timings = self._draw_timings(seed)
         names = named or tuple((f"host{n}", host_uuid(n)) for n in range(1, hosts + 1))
         self.hosts = [self._create_host(number, *name) for number, name in enumerate(names, 1)]
@@ -297,9 +340,20 @@ class Cluster:
             skew=timedelta(seconds=self.random.uniform(-2.0, 2.0)),
         )
 
-    def add_fence_devices(self) -> None:
-        """Give every host a fence device. Call this before the masters start."""
-        for host in self.hosts:
+    def machine(self, name: str) -> Machine:
+        """Return the machine with this name, which must be in `machines`."""
+        return next(machine for machine in self.machines if machine.name == name)
+
+    def machine_of(self, node: Host | MasterNode) -> Machine | None:
+        """Return the machine of a host or master, or None if it is not in `machines`."""
+        return next((x for x in self.machines if node is x.host or node is x.master), None)
+
+    def add_fence_devices(self, only: Collection[str] | None = None) -> None:
+        """Give a fence device to every host, or to those whose UUID is in `only`.
+
+        Call this before the masters start.
+        """
+        for host in (x for x in self.hosts if only is None or x.uuid in only):
             self.fence_devices[host.uuid] = MemoryFenceDevice(
                 is_on=partial(self._has_power, host), switch=partial(self._switch_power, host)
             )
@@ -326,8 +380,13 @@ class Cluster:
             self.start_agent(host)
 
     def start_master(self, node: MasterNode) -> None:
-        """Start a new process for a master that is down, on the master's existing disk."""
+        """Start a new process for a master that is down, on the master's existing disk.
+
+        Nothing happens while the master's machine has no power.
+        """
         assert not node.is_up
+        if (machine := self.machine_of(node)) is not None and machine.outage is not None:
+            return
         node.start_count += 1
         process = node.process = Process(self.loop, node.name)
         bus = ProcessBus(self.broker, node.name, process)
@@ -360,8 +419,13 @@ class Cluster:
             metrics=metrics,
             fencing=self._fencing(bus),
             sources=sources,
+            alerts=NoAlertChannels(),
+            send_to_pool=send_to_no_pool,
         )
-        api = node.api
+        self._run_master(node, process, parts)
+
+    def _run_master(self, node: MasterNode, process: Process, parts: MasterParts) -> None:
+        api, bus, sources = parts.api, parts.bus, parts.sources
         transfers = transfer_routes(TransferAccess(api, bus, self.topics, sources), send_tar)
         node.routes = {route.path: route.app for route in transfers}
 
@@ -425,13 +489,32 @@ class Cluster:
             agent.transfers.streams = MemoryStreamServer(
                 self.direct_links, process, agent.transfers
             )
-        await bus.serve(
-            self.topics.console(host.uuid), RequestRouter(agent.transfers.handle).dispatch
-        )
+        await bus.serve(self.topics.console(host.uuid), self._request_router(host, agent).dispatch)
         await agent.run()
         if agent.has_old_journal:
             host.disk.reset()
             self.loop.call_later(RESTART_DELAY_S, self._restart_agent, host, process, context=WORLD)
+
+    def _request_router(self, host: Host, agent: Agent) -> RequestRouter:
+        async def probe_port(request: ProbePort) -> PortProbeResult:
+            return self.boots.probe_port(host.name, request)
+
+        return RequestRouter(agent.transfers.handle, probe_port)
+
+    def _poll_guest_agents(self, name: str) -> None:
+        """Make a host query its guest agents now.
+
+        A measured boot time already includes the real host's wait for its next periodic query.
+        """
+        host = next(host for host in self.hosts if host.name == name)
+
+        async def poll(agent: Agent) -> None:
+            with suppress(HypervisorUnavailable, JournalFull):
+                async with anyio.create_task_group() as queries:
+                    await agent._guests.poll_all(queries)
+
+        if host.agent is not None and host.process is not None and not host.process.is_dead:
+            host.process.spawn(poll(host.agent))
 
     def _restart_agent(self, host: Host, ended: Process) -> None:
         if host.process is ended and not self.fabric.is_dead(host.name):
@@ -447,6 +530,8 @@ class Cluster:
             timings=self.timings,
             machine=replace(host.machine, boot_id=str(host.boots)),
             faults=host.fault_at,
+            description=host.description,
+            boots=self.boots,
         )
 
     def _supervise(self, process: Process, main: Any) -> None:
@@ -503,7 +588,61 @@ class Cluster:
             host.process.kill()
 
     def cut_power(self, host: Host) -> None:
-        """Cut a host's power, which stops its agent, guests and watchdog. Its disk survives."""
+        """Cut a host's power, which stops its agent, guests and watchdog. Its disk survives.
+
+        The master and the nats-servers of its machine stop too.
+        """
+        if (machine := self.machine_of(host)) is not None:
+            self.power_off(machine)
+        else:
+            self._stop_host(host)
+
+    def power_off(self, machine: Machine) -> None:
+        """Cut the power of a whole machine, unless it is off."""
+        if machine.outage is not None:
+            return
+        machine.outage = machine.disruption()
+        machine.outage.began_at = self.loop.time()
+        self.disruptions.append(machine.outage)
+        if machine.host is not None:
+            machine.release_locks = self.retain_locks(machine.host)
+            self._stop_host(machine.host)
+        if machine.master is not None:
+            self.kill_master(machine.master)
+        for server in machine.servers:
+            self.broker.power_off_server(server)
+
+    def power_on(self, machine: Machine) -> None:
+        """Boot a whole machine, unless it is on. Its storage then releases its old disk locks."""
+        if machine.outage is None:
+            return
+        machine.outage.ended_at, machine.outage = self.loop.time(), None
+        machine.release_locks()
+        for server in machine.servers:
+            self.broker.power_on_server(server)
+        if machine.master is not None:
+            self.start_master(machine.master)
+        if machine.host is not None:
+            self._boot_host(machine.host)
+
+    def retain_locks(self, host: Host) -> Callable[[], None]:
+        """Retain the disk locks of a host's guests for `lock_times_s`, as its storage would.
+
+        Returns:
+            A function that releases the locks earlier.
+        """
+        locks = self.fabric.locks
+        _, held = locks.locks_of(host.name)
+        retained = {x: writes for x, writes in held.items() if self._lock_time_s(x)}
+        locks.stale.append((host.name, retained))
+        for disk in retained:
+            self.loop.call_later(self._lock_time_s(disk), retained.pop, disk, None, context=WORLD)
+        return retained.clear
+
+    def _lock_time_s(self, disk_key: str) -> float:
+        return self.lock_times_s.get(disk_key.rpartition("|")[0], 0.0)
+
+    def _stop_host(self, host: Host) -> None:
         self.on_death(host.name, has_power=False)
         if host.process is not None:
             host.process.kill()
@@ -559,7 +698,13 @@ class Cluster:
             self.restore_power(host)
 
     def restore_power(self, host: Host) -> None:
-        """Boot a host that has no power, with a new boot ID, and start its agent."""
+        """Boot a host that has no power, with a new boot ID, and start its machine's services."""
+        if (machine := self.machine_of(host)) is not None:
+            self.power_on(machine)
+        else:
+            self._boot_host(host)
+
+    def _boot_host(self, host: Host) -> None:
         host.boots += 1
         host.booted_at = self.loop.time()
         host.is_shutting_down = False

@@ -97,9 +97,9 @@ KINDS: Final = (
     *LOCKS,
 )
 INSTALLED_MACHINES: Final = 3
-# For each HA timeout, the factor by which the run and the faults of an installed pool are
-# lengthened, so that failovers still happen.
-TIME_SCALES: Final = {TIMEOUT_S_MIN: 1.5, TIMEOUT_S_DEFAULT: 4.0}
+# The run and the faults of an installed or real pool are lengthened by their own length for each
+# such period of the HA timeout, so that failovers still happen.
+TIME_SCALE_PERIOD_S: Final = 20.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,7 +111,8 @@ class SimulationConfig:
         vms: The number of VMs up to which clients create new ones, or that a generated pool has.
         fault_phase_s: The duration of the fault phase.
         kinds: The names of the enabled fault kinds, or `(SWARM,)` for a random half per seed.
-        log: A file from `vmpool log export` to start from, or "".
+        log: An exported log, a savepoint file or a log replica to start from, or "".
+        log_timeout_s: The HA timeout of the pool in `log`.
         is_protected: Whether HA is enabled and protects every VM.
         operations: The total client operations per hour, or 0 for the default pace. If it is set
             and `log` is not, the pool starts with generated VMs.
@@ -125,6 +126,7 @@ class SimulationConfig:
     fault_phase_s: float = FAULT_PHASE_S
     kinds: tuple[str, ...] = KINDS
     log: str = ""
+    log_timeout_s: int = TIMEOUT_S_DEFAULT
     is_protected: bool = False
     operations: int = 0
     fault_rate: int = 0
@@ -165,17 +167,18 @@ class SimulationConfig:
     def has_installed_times(self, seed: int) -> bool:
         """Return whether a seed uses the lease times of production, which obey the HA timeout.
 
-        All installed pools and half of the other seeds do. In the rest, hosts self-fence as soon as
-        their lease expires, so that a short run has many failovers.
+        All installed and real pools, and half of the other seeds, do. In the rest, hosts self-fence
+        as soon as their lease expires, so that a short run has many failovers.
         """
-        return self.is_installed(seed) or seed % 16 >= 8
+        return bool(self.log) or self.is_installed(seed) or seed % 16 >= 8
 
     def has_fence_devices(self, seed: int) -> bool:
         """Return whether a seed's hosts have fence devices.
 
-        Every third seed has them, provided that the kind "fence-devices" is enabled.
+        Every third seed has them, provided that the kind "fence-devices" is enabled. A real pool
+        has only its own.
         """
-        return seed % 3 == 0 and FENCE_DEVICES[0] in self.kinds_of(seed)
+        return not self.log and seed % 3 == 0 and FENCE_DEVICES[0] in self.kinds_of(seed)
 
     def starts_protected(self, seed: int) -> bool:
         """Return whether HA protects every VM from the start.
@@ -187,17 +190,21 @@ class SimulationConfig:
     def ha_timeout_s(self, seed: int) -> int:
         """Return the HA timeout with which a seed enables HA.
 
-        This is the default timeout in a fifth of the installed pools, and the minimum otherwise.
+        A real pool keeps its timeout. A fifth of the installed pools have the default timeout, and
+        all other pools have the minimum.
         """
+        if self.log:
+            return self.log_timeout_s
         is_default = self.is_installed(seed) and seed % 25 in {4, 17}
         return TIMEOUT_S_DEFAULT if is_default else TIMEOUT_S_MIN
 
     def time_scale(self, seed: int) -> float:
         """Return the factor by which a seed's faults are lengthened to suit its HA timeout.
 
-        The factor is 1 unless the seed simulates an installed pool.
+        The factor is 1 unless the seed simulates an installed or a real pool.
         """
-        return TIME_SCALES[self.ha_timeout_s(seed)] if self.is_installed(seed) else 1.0
+        is_scaled = self.log or self.is_installed(seed)
+        return 1.0 + self.ha_timeout_s(seed) / TIME_SCALE_PERIOD_S if is_scaled else 1.0
 
     def duration_s(self, seed: int) -> float:
         """Return the duration of a seed's fault phase.
@@ -216,7 +223,7 @@ class SimulationConfig:
         words += [
             f"--{name} {value}"
             for name in ("hosts", "masters", "vms", "operations")
-            if not (self.log and name == "hosts")
+            if not (self.log and name in {"hosts", "masters"})
             if (value := getattr(self, name)) != getattr(defaults, name)
         ]
         if self.fault_rate:

@@ -16,13 +16,21 @@ from msgspec import structs
 from host_agent.core.control.lease import PeerRequest, PeerResponse
 from host_agent.shell.lease.loop import LEASE_REPLY
 from host_agent.shell.lease.peers import PeerRequestHandler
+from host_agent.shell.ports.hypervisor import HostDescription
+from host_agent.shell.simulated.actions import guest_info
 from host_agent.shell.simulated.fabric import ACTIVE_STATES, SimulatedFabric
 from host_agent.shell.simulated.fabric_store import MemoryStore, SimulatedDomain
 from host_agent.shell.simulated.hypervisor import Faults, SimulatedHypervisor
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
 from shared.messaging.bus import Handler
 from shared.protocol.codec import decode, encode
-from shared.protocol.messages import DomainState, LeaseGranted
+from shared.protocol.messages import (
+    DomainConfig,
+    DomainObservation,
+    DomainState,
+    GuestInfo,
+    LeaseGranted,
+)
 from vmpool.simulator.memory.broker import LinkFaults, MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus, MemoryService
 from vmpool.simulator.memory.full_disk import JournalFull
@@ -31,6 +39,7 @@ from vmpool.simulator.memory.servers import CUT, ReplicatedBroker
 from vmpool.simulator.memory.stall import StorageStall
 from vmpool.simulator.memory.streams import Client, matches
 from vmpool.simulator.memory.watchdog import MemoryWatchdog
+from vmpool.simulator.world.guest_boots import GuestBoots
 from vmpool.simulator.world.processes import WORLD, Process
 
 FENCE_REPEAT_INTERVAL_S: Final = 0.2
@@ -358,7 +367,8 @@ class ProcessPeers(MemoryPeers):
 class WorldHypervisor(SimulatedHypervisor):
     """A simulated hypervisor whose calls can hang, or block on stalled storage.
 
-    `hanging` holds, for each host, the events that its calls must wait for.
+    `hanging` holds, for each host, the events that its calls must wait for. `description` is that of
+    a real host, which this one then reports, or None.
     """
 
     def __init__(
@@ -371,10 +381,40 @@ class WorldHypervisor(SimulatedHypervisor):
         timings: SimulatedTimings,
         machine: SimulatedMachine,
         faults: Faults,
+        description: HostDescription | None,
+        boots: GuestBoots,
     ) -> None:
         super().__init__(fabric, host_name, timings=timings, machine=machine, faults=faults)
         self._hanging = hanging
         self._stall = stall
+        self._description = description
+        self._boots = boots
+        if description is not None:
+            self._connected |= {network.bridge: network for network in description.networks}
+
+    async def describe(self) -> HostDescription:
+        simulated = await super().describe()
+        if self._description is None:
+            return simulated
+        return replace(
+            self._description,
+            memory_free=simulated.memory_free,
+            boot_id=simulated.boot_id,
+            networks=tuple(self._connected.values()),
+        )
+
+    async def start(self, config: DomainConfig, *, paused: bool) -> DomainObservation:
+        observation = await super().start(config, paused=paused)
+        self._boots.record_start(self._host, config)
+        return observation
+
+    async def query_guest_agent(self, vm_uuid: str, incarnation: int) -> GuestInfo | None:
+        info = await super().query_guest_agent(vm_uuid, incarnation)
+        if vm_uuid not in self._boots.agent_delays_s:
+            return info
+        if not self._boots.has_running_agent(vm_uuid, incarnation):
+            return None
+        return guest_info(self._fabric.get(self._host, vm_uuid), incarnation, has_agent=True)
 
     async def _simulate_call(self, name: str, *, duration_s: float = 0.0) -> None:
         while waits := self._hanging.get(self._host):

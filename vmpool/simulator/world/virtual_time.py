@@ -12,12 +12,13 @@ import asyncio
 import contextvars
 import itertools
 import selectors
+import socket
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
 from functools import wraps
 from heapq import heappop, heappush
 from inspect import signature
-from typing import Any, ParamSpec, Protocol, TypeVar
+from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar
 
 import msgspec
 
@@ -96,6 +97,10 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         self._timers: list[tuple[float, int, Event]] = []
         self._timer_serials = itertools.count()
         super().__init__(_NoSelector())
+
+    async def getaddrinfo(self, host: Any, *_args: Any, **_kwargs: Any) -> NoReturn:
+        """Raise `socket.gaierror`, because a simulation must not query real name servers."""
+        raise socket.gaierror(f"{host} cannot be resolved in a simulation")
 
     # Called for every future and task, so it is a fast built-in that returns False.
     get_debug = bool
