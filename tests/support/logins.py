@@ -1,5 +1,6 @@
 """The API of a master with only what logins need: a pool's state, a secret store and a clock."""
 
+import asyncio
 import random
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -79,16 +80,18 @@ class LoginPool:
         return self.masters
 
     async def submit(self, proposal: Proposal) -> list[RecordedEvent]:
-        return self.enqueue(proposal)
+        return await self.enqueue(proposal)
 
-    def enqueue(self, proposal: Proposal) -> list[RecordedEvent]:
+    def enqueue(self, proposal: Proposal) -> asyncio.Future[list[RecordedEvent]]:
         first = len(self.log)
         for event in proposal.decide(self.pool):
             sequence, time_us = self.pool.sequence + 1, self.pool.time_us
             self.log.append(RecordedEvent(sequence, 1, time_us, proposal.actor, "id", "", event))
             apply(self.pool, self.log[-1])
         self.sessions.on_commit(cast("Any", SimpleNamespace(events=self.log[first:])))
-        return self.log[first:]
+        done = asyncio.Future[list[RecordedEvent]]()
+        done.set_result(self.log[first:])
+        return done
 
     async def call(self, method: str, *parameters: Any) -> Any:
         """Return the result of a call, or raise its error as a ReportedError."""

@@ -6,11 +6,17 @@ All other settings of the channels are in the pool's `other_config`.
 from dataclasses import dataclass
 
 from pool_master.core.rules.calls import call
-from pool_master.core.schema.datamodel import STRING, map_of, secret_call, shell_call
+from pool_master.core.schema.datamodel import STRING, Audit, map_of, secret_call, shell_call
 from shared.xenapi.enums import Role
 
 
-@call(secret_call, name="set_alert_secrets", role=Role.POOL_OPERATOR, errors=("INVALID_VALUE",))
+@call(
+    secret_call,
+    name="set_alert_secrets",
+    audit=Audit.OWN_EVENT,
+    role=Role.POOL_OPERATOR,
+    errors=("INVALID_VALUE",),
+)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetAlertSecrets:
     """vmpool extension: set mail-password, webhook-url or webhook-secret.
@@ -25,6 +31,7 @@ class SetAlertSecrets:
 @call(
     shell_call,
     name="send_test_alert",
+    audit=Audit.ACTION,
     returns=map_of(STRING, STRING),
     role=Role.POOL_OPERATOR,
 )

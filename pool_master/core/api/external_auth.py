@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from pool_master.core.rules.calls import call
-from pool_master.core.schema.datamodel import StringMap, derived, secret_call
+from pool_master.core.schema.datamodel import Audit, StringMap, derived, secret_call
 from pool_master.core.state.directory import DirectoryConfig, DirectoryType
 from pool_master.core.state.pool import Pool
 from shared.xenapi.enums import Role
@@ -46,6 +46,7 @@ _AD_DEFAULTS: Final = {
     secret_call,
     of="pool",
     name="enable_external_auth",
+    audit=Audit.OWN_EVENT,
     role=Role.POOL_ADMIN,
     errors=(
         *("HANDLE_INVALID", "OPERATION_NOT_ALLOWED"),
@@ -72,6 +73,7 @@ class EnableExternalAuth:
     secret_call,
     of="pool",
     name="disable_external_auth",
+    audit=Audit.OWN_EVENT,
     role=Role.POOL_ADMIN,
     errors=("HANDLE_INVALID",),
 )

@@ -8,7 +8,15 @@ that can run on any machine. XenAPI identifies a master by the host on the same 
 from dataclasses import dataclass
 
 from pool_master.core.rules.calls import call
-from pool_master.core.schema.datamodel import BOOL, STRING, map_of, ref_to, set_of, shell_call
+from pool_master.core.schema.datamodel import (
+    BOOL,
+    STRING,
+    Audit,
+    map_of,
+    ref_to,
+    set_of,
+    shell_call,
+)
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import HostRef
 
@@ -16,6 +24,7 @@ from shared.xenapi.refs import HostRef
 @call(
     shell_call,
     name="designate_new_master",
+    audit=Audit.ACTION,
     role=Role.POOL_OPERATOR,
     errors=("HA_IS_ENABLED", "HA_ABORT_NEW_MASTER", "HANDLE_INVALID"),
 )
@@ -29,6 +38,7 @@ class DesignateNewMaster:
 @call(
     shell_call,
     name="step_down_master",
+    audit=Audit.ACTION,
     role=Role.POOL_OPERATOR,
     errors=("HA_ABORT_NEW_MASTER",),
     has_async=False,
@@ -66,7 +76,14 @@ class GetMasters:
     """
 
 
-@call(shell_call, name="create_join_token", returns=STRING, role=Role.POOL_ADMIN, has_async=False)
+@call(
+    shell_call,
+    name="create_join_token",
+    audit=Audit.SECRET,
+    returns=STRING,
+    role=Role.POOL_ADMIN,
+    has_async=False,
+)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CreateJoinToken:
     """vmpool extension: return a token with which `vmpool pool join` adds one machine.

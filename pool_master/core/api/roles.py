@@ -7,13 +7,14 @@ to authorize calls.
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 from pool_master.core.api.accessors import class_model, record_by_ref
 from pool_master.core.rules.calls import build_method
 from pool_master.core.rules.replicator import IMPORT_DISK
 from pool_master.core.rules.roles import is_allowed
 from pool_master.core.schema.datamodel import (
+    Audit,
     ClassModel,
     fields_of,
     inert,
@@ -24,28 +25,37 @@ from pool_master.core.state.pool import Pool
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import RoleRef, derive, role_ref
 
-# The minimum roles for HTTP requests that are not API methods, by XenServer's permission names.
+
+class HttpPermission(NamedTuple):
+    """The minimum role for a route, and what its response to GET discloses."""
+
+    role: Role
+    audit: Audit
+
+
+# The HTTP requests that are not API methods, by XenServer's permission names.
 CONSOLE_METHOD: Final = "http/connect_console"
 HOST_CONSOLE_METHOD: Final = f"{CONSOLE_METHOD}/host_console"
-HTTP_ROLES: Final = {
-    CONSOLE_METHOD: Role.VM_OPERATOR,
-    HOST_CONSOLE_METHOD: Role.POOL_ADMIN,
-    "http/get_export": Role.VM_ADMIN,
-    "http/get_export_raw_vdi": Role.VM_ADMIN,
-    "http/put_import": Role.VM_ADMIN,
-    IMPORT_DISK: Role.VM_ADMIN,
-    "http/put_import_cloud_init": Role.VM_ADMIN,
-    "http/put_update": Role.POOL_ADMIN,
-    "http/backup_files": Role.POOL_OPERATOR,
-    "http/unanswered": Role.READ_ONLY,
-    "http/get_audit_log": Role.READ_ONLY,
-    "http/get_host_logs_download": Role.POOL_OPERATOR,
-    "http/get_host_rrd": Role.READ_ONLY,
-    "http/get_pool_xml_db_sync": Role.POOL_ADMIN,
-    "http/get_rrd_updates": Role.READ_ONLY,
-    "http/get_system-status": Role.POOL_OPERATOR,
-    "http/get_vm_rrd": Role.READ_ONLY,
+HTTP_PERMISSIONS: Final = {
+    CONSOLE_METHOD: HttpPermission(Role.VM_OPERATOR, Audit.OWN_EVENT),
+    HOST_CONSOLE_METHOD: HttpPermission(Role.POOL_ADMIN, Audit.OWN_EVENT),
+    "http/get_export": HttpPermission(Role.VM_ADMIN, Audit.GUEST_DATA),
+    "http/get_export_raw_vdi": HttpPermission(Role.VM_ADMIN, Audit.GUEST_DATA),
+    "http/put_import": HttpPermission(Role.VM_ADMIN, Audit.NOTHING),
+    IMPORT_DISK: HttpPermission(Role.VM_ADMIN, Audit.NOTHING),
+    "http/put_import_cloud_init": HttpPermission(Role.VM_ADMIN, Audit.NOTHING),
+    "http/put_update": HttpPermission(Role.POOL_ADMIN, Audit.NOTHING),
+    "http/backup_files": HttpPermission(Role.POOL_OPERATOR, Audit.GUEST_DATA),
+    "http/unanswered": HttpPermission(Role.READ_ONLY, Audit.NOTHING),
+    "http/get_audit_log": HttpPermission(Role.READ_ONLY, Audit.AUDIT_LOG),
+    "http/get_host_logs_download": HttpPermission(Role.POOL_OPERATOR, Audit.HOST_LOGS),
+    "http/get_host_rrd": HttpPermission(Role.READ_ONLY, Audit.NOTHING),
+    "http/get_pool_xml_db_sync": HttpPermission(Role.POOL_ADMIN, Audit.SECRET),
+    "http/get_rrd_updates": HttpPermission(Role.READ_ONLY, Audit.NOTHING),
+    "http/get_system-status": HttpPermission(Role.POOL_OPERATOR, Audit.HOST_LOGS),
+    "http/get_vm_rrd": HttpPermission(Role.READ_ONLY, Audit.NOTHING),
 }
+HTTP_ROLES: Final = {name: each.role for name, each in HTTP_PERMISSIONS.items()}
 
 _DESCRIPTIONS: Final = {
     Role.REPLICATOR: "vmpool extension, for another pool's account: can replicate its VMs to this pool, "

@@ -16,6 +16,7 @@ from pool_master.core.schema.datamodel import (
     STRING,
     VOID,
     ApiMethod,
+    Audit,
     ClassModel,
     Kind,
     WireType,
@@ -293,7 +294,13 @@ SESSION_MODEL: Final = ClassModel(
             errors=("SESSION_AUTHENTICATION_FAILED", "HOST_IS_SLAVE"),
         ),
         _shell_method(NoParameters, "logout", doc="Log out of a session."),
-        _shell_method(LookBack, "look_back", ref_to("session"), errors=("INVALID_VALUE",)),
+        _shell_method(
+            LookBack,
+            "look_back",
+            ref_to("session"),
+            audit=Audit.AUDIT_LOG,
+            errors=("INVALID_VALUE",),
+        ),
         _shell_method(
             ChangePassword,
             "change_password",
@@ -302,7 +309,10 @@ SESSION_MODEL: Final = ClassModel(
         *calls_in(totp, of="session"),
         _shell_method(GetAllSubjectIdentifiers, "get_all_subject_identifiers", set_of(STRING)),
         _shell_method(
-            LogoutSubjectIdentifier, "logout_subject_identifier", role=Role.POOL_OPERATOR
+            LogoutSubjectIdentifier,
+            "logout_subject_identifier",
+            audit=Audit.ACTION,
+            role=Role.POOL_OPERATOR,
         ),
         _shell_method(SessionGetter, "get_record", record_of("session")),
         _shell_method(SessionGetByUuid, "get_by_uuid", ref_to("session")),
@@ -337,12 +347,17 @@ EVENT_MODEL: Final = ClassModel(
         ),
         _shell_method(EventInject, "inject", STRING, errors=("HANDLE_INVALID",)),
         _shell_method(
-            EventGetLog, "get_log", set_of(map_of(STRING, STRING)), errors=("INVALID_VALUE",)
+            EventGetLog,
+            "get_log",
+            set_of(map_of(STRING, STRING)),
+            audit=Audit.AUDIT_LOG,
+            errors=("INVALID_VALUE",),
         ),
         _shell_method(
             EventGetReasons,
             "get_reasons",
             set_of(map_of(STRING, STRING)),
+            audit=Audit.AUDIT_LOG,
             errors=("HANDLE_INVALID",),
         ),
         _shell_method(EventClasses, "register"),

@@ -20,6 +20,7 @@ from pool_master.core.rules.roles import ROLE_REFS, highest, role_of
 from pool_master.core.rules.scopes import assert_roles_allow_scope, validate_scope
 from pool_master.core.schema.datamodel import (
     STRING,
+    Audit,
     ClassModel,
     command,
     derived,
@@ -137,6 +138,7 @@ def set_scope(pool: Pool, self: Subject, value: tuple[str, ...]) -> list[Event]:
 @call(
     secret_call,
     name="set_password",
+    audit=Audit.OWN_EVENT,
     role=Role.POOL_ADMIN,
     errors=("HANDLE_INVALID", "INVALID_VALUE"),
 )
@@ -168,6 +170,7 @@ def decide_set_password(
 @call(
     secret_call,
     name="create_token",
+    audit=Audit.OWN_EVENT,
     returns=STRING,
     role=Role.POOL_ADMIN,
     errors=("INVALID_VALUE", "OPERATION_NOT_ALLOWED", "ROLE_NOT_FOUND", "SUBJECT_ALREADY_EXISTS"),

@@ -13,6 +13,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import lookup_record
 from pool_master.core.schema.datamodel import (
     STRING,
+    Audit,
     command,
     map_of,
     secret_call,
@@ -41,6 +42,7 @@ _ERRORS: Final = ("OPERATION_NOT_ALLOWED", "SESSION_AUTHENTICATION_FAILED")
     secret_call,
     of="session",
     name="begin_totp_enrolment",
+    audit=Audit.SECRET,
     role=Role.READ_ONLY,
     returns=map_of(STRING, STRING),
     errors=_ERRORS,
@@ -61,6 +63,7 @@ class BeginTotpEnrolment:
     secret_call,
     of="session",
     name="confirm_totp_enrolment",
+    audit=Audit.OWN_EVENT,
     role=Role.READ_ONLY,
     returns=set_of(STRING),
     errors=("HANDLE_INVALID", "INVALID_VALUE", "OPERATION_NOT_ALLOWED"),
@@ -76,7 +79,14 @@ class ConfirmTotpEnrolment:
     code: str = field(repr=False)
 
 
-@call(secret_call, of="session", name="disable_totp", role=Role.READ_ONLY, errors=_ERRORS)
+@call(
+    secret_call,
+    of="session",
+    name="disable_totp",
+    audit=Audit.OWN_EVENT,
+    role=Role.READ_ONLY,
+    errors=_ERRORS,
+)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DisableTotp:
     """vmpool extension: remove the caller's second factor, unless the pool requires it.

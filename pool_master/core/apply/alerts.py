@@ -595,10 +595,11 @@ def _failed_logins_alert(pool: Pool, event: ev.SignInRefused) -> MaybeAlert:
     """
     now, hour = datetime_from_us(pool.time_us), timedelta(hours=1)
     ages = (abs(now - x.timestamp) for x in pool.alerts.values() if x.name == FAILED_LOGINS)
-    if event.count < FAILED_LOGINS_THRESHOLD or not pool.pools or any(age < hour for age in ages):
+    failures = max(event.count, event.total)
+    if failures < FAILED_LOGINS_THRESHOLD or not pool.pools or any(age < hour for age in ages):
         return None
     text = (
-        f"{event.count} logins from one address failed within an hour. This may be a "
+        f"{failures} logins from one address failed within an hour. This may be a "
         "password-guessing attack. `vmpool audit --type SignInRefused` shows the address and the "
         "user names."
     )

@@ -28,6 +28,7 @@ from pool_master.core.rules.vm_operations import operation_error
 from pool_master.core.schema.datamodel import (
     EMPTY_MAP,
     STRING,
+    Audit,
     StringMap,
     map_of,
     operation,
@@ -206,6 +207,7 @@ class MigrationResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
 @call(
     secret_call,
     name="migrate_receive",
+    audit=Audit.SECRET,
     returns=map_of(STRING, STRING),
     role=Role.VM_POWER_ADMIN,
     errors=("HANDLE_INVALID",),

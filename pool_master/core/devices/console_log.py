@@ -9,7 +9,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.lookup import vm_of
-from pool_master.core.schema.datamodel import STRING, secret_call
+from pool_master.core.schema.datamodel import STRING, Audit, secret_call
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
@@ -29,6 +29,7 @@ _TIME_S_MAX: Final = 2**33
 @call(
     secret_call,
     name="get_console_log",
+    audit=Audit.OWN_EVENT,
     of="VM",
     role=Role.VM_OPERATOR,
     returns=STRING,

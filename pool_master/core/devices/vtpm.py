@@ -17,7 +17,7 @@ from pool_master.core.rules.lookup import lookup_record
 from pool_master.core.rules.responsiveness import reachable_hosts
 from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.vtpms import hosts_with_vtpms
-from pool_master.core.schema.datamodel import STRING, command, secret_call
+from pool_master.core.schema.datamodel import STRING, Audit, command, secret_call
 from pool_master.core.state import arguments as args
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -162,7 +162,14 @@ _CONTENTS_ERRORS: Final = (
 )
 
 
-@call(secret_call, name="get_contents", returns=STRING, role=Role.VM_ADMIN, errors=_CONTENTS_ERRORS)
+@call(
+    secret_call,
+    name="get_contents",
+    audit=Audit.SECRET,
+    returns=STRING,
+    role=Role.VM_ADMIN,
+    errors=_CONTENTS_ERRORS,
+)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VtpmGetContents:
     """Return the VTPM's state, base64-encoded. It is empty until the VM has run.
@@ -176,6 +183,7 @@ class VtpmGetContents:
 @call(
     secret_call,
     name="set_contents",
+    audit=Audit.ACTION,
     role=Role.VM_ADMIN,
     errors=(
         *_CONTENTS_ERRORS,

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from typing import Final
 
 from pool_master.core.rules.calls import call
-from pool_master.core.schema.datamodel import shell_call
+from pool_master.core.schema.datamodel import Audit, shell_call
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import HostRef
 
 _ERRORS: Final = ("CANNOT_CONTACT_HOST", "HANDLE_INVALID", "OPERATION_NOT_ALLOWED")
 
 
-@call(shell_call, name="restart_agent", role=Role.POOL_OPERATOR, errors=_ERRORS)
+@call(shell_call, name="restart_agent", audit=Audit.ACTION, role=Role.POOL_OPERATOR, errors=_ERRORS)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostRestartAgent:
     """Restart the agent on the host. Its VMs keep running."""
@@ -22,7 +22,13 @@ class HostRestartAgent:
     host: HostRef
 
 
-@call(shell_call, name="syslog_reconfigure", role=Role.POOL_OPERATOR, errors=_ERRORS)
+@call(
+    shell_call,
+    name="syslog_reconfigure",
+    audit=Audit.ACTION,
+    role=Role.POOL_OPERATOR,
+    errors=_ERRORS,
+)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostSyslogReconfigure:
     """Reconfigure rsyslog on the host to forward its log to `syslog_destination`.
@@ -36,6 +42,7 @@ class HostSyslogReconfigure:
 @call(
     shell_call,
     name="power_on",
+    audit=Audit.ACTION,
     role=Role.POOL_OPERATOR,
     errors=("HANDLE_INVALID", "HOST_IS_LIVE", "OPERATION_NOT_ALLOWED"),
 )

@@ -11,6 +11,7 @@ Attributes that the events share:
         counts is therefore the total.
 """
 
+from pool_master.core.log.subject_events import SignedIn, SignInRefused
 from pool_master.core.schema.event import Event
 from shared.xenapi.refs import NULL, NULL_VM, VmRef
 
@@ -79,6 +80,8 @@ class SignedOut(Event, frozen=True, kw_only=True):
     count: int = 1
 
 
+# The events whose repeats are counted (shell/sessions/audit_counts.py).
+CountedEvent = SignedIn | SignInRefused | SignedOut | AuditLogRead | AccessDenied
 AccessEvent = (
     DataRead | SecretRead | HostLogsRead | AuditLogRead | ActionRequested | AccessDenied | SignedOut
 )

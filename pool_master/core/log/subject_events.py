@@ -96,18 +96,26 @@ class DirectoryRemoved(Event, frozen=True, kw_only=True):
 
 
 class SignedIn(Event, frozen=True, kw_only=True):
-    """The actor logged in `count` times since the last such event for this user and address."""
+    """The actor logged in `count` times since the last such event for this user and address.
+
+    `via` is the address of the pool's machine that forwarded the request, if any. The actor's
+    address is then the one that this machine has reported.
+    """
 
     count: int = 1
+    via: str = ""
 
 
 class SignInRefused(Event, frozen=True, kw_only=True):
     """A login under the actor's name failed, or under unknown names if that name is empty.
 
-    `count` is the same as in `SignedIn`.
+    `count` and `via` are the same as in `SignedIn`. `total` also includes the failures that earlier events of
+    the same hour have counted, and is 0 if there are no such events.
     """
 
     count: int = 1
+    total: int = 0
+    via: str = ""
 
 
 SignInEvent = SignedIn | SignInRefused | SubjectRecoveryCodeUsed

@@ -48,6 +48,18 @@ def ids_in(value: Any) -> Iterator[str]:
             yield from ids_in(each)
 
 
+def find_object(pool: Pool, uuid: str) -> tuple[str, Any] | None:
+    """Return (class, record) of the object whose UUID or reference has `uuid`, or None."""
+    ref = REF_PREFIX + uuid
+    if stamp := pool.stamps.get(ref):
+        return stamp.object_class, pool.tables[stamp.object_class][ref]
+    # A fork, in which calls are decided, has no stamps.
+    for name, table in pool.tables.items():
+        if (record := table.get(ref) or table.get(pool.uuids.get((name, uuid), ""))) is not None:
+            return name, record
+    return None
+
+
 def pool_wide_role(grants: tuple[Grant, ...]) -> Role | None:
     """Return the highest role among the grants without a scope, or None if there is none."""
     return highest(grant.role for grant in grants if not grant.scope)
@@ -198,17 +210,7 @@ class Rights:
 
     def object_of(self, uuid: str) -> tuple[str, Any] | None:
         """Return (class, record) of the object whose UUID or reference has `uuid`, or None."""
-        pool = self.pool
-        ref = REF_PREFIX + uuid
-        if stamp := pool.stamps.get(ref):
-            return stamp.object_class, pool.tables[stamp.object_class][ref]
-        # A fork, in which calls are decided, has no stamps.
-        for name, table in pool.tables.items():
-            if (
-                record := table.get(ref) or table.get(pool.uuids.get((name, uuid), ""))
-            ) is not None:
-                return name, record
-        return None
+        return find_object(self.pool, uuid)
 
     def hides(self, text: str) -> bool:
         """Return whether `text` is the reference or UUID of an object that is hidden from the user."""

@@ -362,6 +362,21 @@ class MethodKind(StrEnum):
     SHELL = "shell"  # the shell uses data outside the log: sessions, hosts, masters
 
 
+class Audit(StrEnum):
+    """What an API method or a route discloses or does, apart from the events of its decision.
+
+    This determines the event that is recorded for it (core/log/access_events.py).
+    """
+
+    NOTHING = "nothing"
+    OWN_EVENT = "own event"  # the handler writes a more specific event before it responds
+    GUEST_DATA = "guest data"  # DataRead
+    SECRET = "secret"  # noqa: S105 - SecretRead
+    HOST_LOGS = "host logs"  # HostLogsRead
+    AUDIT_LOG = "audit log"  # AuditLogRead
+    ACTION = "action"  # ActionRequested: a change outside the pool's state
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApiMethod:
     """The declaration of one API method, which XenAPI calls a message.
@@ -383,6 +398,8 @@ class ApiMethod:
             except in the Async form.
         has_async: the method has an Async form. Most do. The exceptions include the methods of
             `session` and `event`, `task.create`, field accessors, and methods that handle secrets.
+        audit: what is recorded for a call. Only a method of kind SHELL can disclose anything but
+            the pool's state.
     """
 
     name: str
@@ -403,6 +420,7 @@ class ApiMethod:
     queries_hosts: bool = False
     has_async: bool = True
     is_hidden: bool = False
+    audit: Audit = Audit.NOTHING
 
     @property
     def least_role(self) -> Role:
@@ -461,12 +479,15 @@ def shell_call(request: type, *, name: str, role: Role, **attributes: Any) -> Ap
     return _declare_method(MethodKind.SHELL, request, name=name, role=role, **attributes)
 
 
-def secret_call(request: type, *, name: str, role: Role, **attributes: Any) -> ApiMethod:
+def secret_call(
+    request: type, *, name: str, role: Role, audit: Audit, **attributes: Any
+) -> ApiMethod:
     """Declare a shell method whose parameters or result are secret.
 
-    It has no Async form, because tasks are stored in the event log.
+    It has no Async form, because tasks are stored in the event log. `audit` has no default, so
+    that no disclosure goes unrecorded by omission.
     """
-    return shell_call(request, name=name, role=role, has_async=False, **attributes)
+    return shell_call(request, name=name, role=role, audit=audit, has_async=False, **attributes)
 
 
 def _declare_method(kind: MethodKind, request: type, **attributes: Any) -> ApiMethod:

@@ -12,7 +12,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.disks import hosts_with_access, is_checkpoint_memory
 from pool_master.core.rules.lookup import vdi_of
 from pool_master.core.rules.pifs import pifs_of
-from pool_master.core.schema.datamodel import record_of, secret_call, set_of
+from pool_master.core.schema.datamodel import Audit, record_of, secret_call, set_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vdi
@@ -27,6 +27,7 @@ from shared.xenapi.refs import HostRef, VdiRef
 @call(
     secret_call,
     name="get_nbd_info",
+    audit=Audit.GUEST_DATA,
     returns=set_of(record_of("vdi_nbd_server_info")),
     role=Role.VM_ADMIN,
     errors=(

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from pool_master.core.rules.calls import call
-from pool_master.core.schema.datamodel import STRING, map_of, secret_call
+from pool_master.core.schema.datamodel import STRING, Audit, map_of, secret_call
 from shared.xenapi.enums import Role
 
 
@@ -11,6 +11,7 @@ from shared.xenapi.enums import Role
     secret_call,
     of="pool",
     name="set_backup_secrets",
+    audit=Audit.OWN_EVENT,
     role=Role.POOL_OPERATOR,
     errors=("INVALID_VALUE", "OPERATION_NOT_ALLOWED"),
 )
@@ -32,6 +33,7 @@ class SetBackupSecrets:
     secret_call,
     of="pool",
     name="get_backup_secrets",
+    audit=Audit.SECRET,
     role=Role.POOL_ADMIN,
     returns=map_of(STRING, STRING),
     errors=("OPERATION_NOT_ALLOWED",),

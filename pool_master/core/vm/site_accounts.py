@@ -6,7 +6,7 @@ The event log contains only the names of the sites, never the credentials.
 from dataclasses import dataclass
 
 from pool_master.core.rules.calls import call
-from pool_master.core.schema.datamodel import STRING, map_of, secret_call, shell_call
+from pool_master.core.schema.datamodel import STRING, Audit, map_of, secret_call, shell_call
 from shared.xenapi.enums import Role
 
 
@@ -14,6 +14,7 @@ from shared.xenapi.enums import Role
     secret_call,
     of="pool",
     name="set_site_account",
+    audit=Audit.OWN_EVENT,
     role=Role.POOL_ADMIN,
     errors=("INVALID_VALUE", "OPERATION_NOT_ALLOWED"),
 )
@@ -35,6 +36,7 @@ class SetSiteAccount:
     secret_call,
     of="pool",
     name="get_site_account",
+    audit=Audit.SECRET,
     role=Role.POOL_ADMIN,
     returns=map_of(STRING, STRING),
     errors=("OPERATION_NOT_ALLOWED",),

@@ -5,11 +5,13 @@ The task of such a call is in the event log, so a new leader resumes the call.
 
 import asyncio
 import contextlib
+from functools import partial
 from typing import Final
 
 from pool_master.core.api.classes import method_table
 from pool_master.core.rules.internal_errors import describe_exception
 from pool_master.core.state.task import Task
+from pool_master.shell.api.access_audit import AccessAudit
 from pool_master.shell.api.caller import LeaderServices, ShellCallHandler, caller_of_task
 from pool_master.shell.api.leader import LEADER_POLL_INTERVAL_S, LeaderTracker
 from pool_master.shell.api.merge_cancellation import cancel_merges_for
@@ -36,7 +38,10 @@ RETRY_DELAY_MAX_S: Final = 20.0
 class AsyncCalls:
     """Runs and retries, in the background, the `Async.` calls that have not started yet."""
 
-    def __init__(self, leader: LeaderTracker, shell_calls: ShellCallHandler) -> None:
+    def __init__(
+        self, leader: LeaderTracker, shell_calls: ShellCallHandler, audit: AccessAudit
+    ) -> None:
+        self._audit = audit
         self._leader = leader
         self._shell_calls = shell_calls
         self._running: set[asyncio.Task[None]] = set()
@@ -102,7 +107,8 @@ class AsyncCalls:
         request = parse_request(task.method, caller.api_method, caller.values)
         decide = caller.decide
         if decide is None:  # The method is implemented in the shell.
-            result = self._shell_calls.execute(caller, services)
+            handler = partial(self._shell_calls.execute, caller, services)
+            result = self._audit.execute(caller, services.writer, handler)
             decide = outcome_decision(await outcome_of(task.method, result))
         started_at = asyncio.get_running_loop().time()
         backoff = Backoff(initial_s=RETRY_DELAY_MIN_S, max_s=RETRY_DELAY_MAX_S)
@@ -113,7 +119,7 @@ class AsyncCalls:
                 return
             try:
                 proposal = caller.proposal(task_decision(caller, request, decide, services.now))
-                await services.writer.submit(proposal)
+                recorded = await services.writer.submit(proposal)
             except HostStillBooting:
                 # Leadership is uncertain. Soon this master is either deposed or able to write
                 # again.
@@ -125,6 +131,7 @@ class AsyncCalls:
                 await cancel_merges_for(error, services.writer)
                 await wait_before_retry(error, services.changes, backoff, started_at)
             else:
+                self._audit.record_failed_task(caller, services.writer, recorded)
                 return
 
 

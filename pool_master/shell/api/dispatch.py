@@ -10,8 +10,10 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
+from pool_master.core.api.access_audit import target_of_call
 from pool_master.core.api.classes import method_names, method_table
 from pool_master.core.api.scoped_access import assert_granted
 from pool_master.core.log import events as ev
@@ -21,6 +23,7 @@ from pool_master.core.rules.roles import assert_role
 from pool_master.core.schema.datamodel import ApiMethod, ClassModel, MethodKind
 from pool_master.core.schema.marshal import to_wire
 from pool_master.core.state.pool import Pool
+from pool_master.shell.api.access_audit import AccessAudit
 from pool_master.shell.api.async_calls import (
     RETRY_DELAY_MAX_S,
     RETRY_DELAY_MIN_S,
@@ -101,6 +104,7 @@ class Api:
         metrics: Metrics | None = None,
     ) -> None:
         self.sessions = sessions
+        self.audit = AccessAudit(sessions.audit_counts)
         self.leader = LeaderTracker()
         self.master_addresses: Callable[[], Sequence[str]] = tuple
         sessions.master_addresses = lambda: self.master_addresses()  # noqa: PLW0108 - set later
@@ -113,7 +117,7 @@ class Api:
         self._sources = sources
         self.metrics = metrics or Metrics()
         self._aliases = {name.replace(".", "_", 1): name for name in method_table()}
-        self._async_calls = AsyncCalls(self.leader, shell_calls)
+        self._async_calls = AsyncCalls(self.leader, shell_calls, self.audit)
         self._repeated_calls = RepeatedCalls(Pool())
 
     def start_leading(self, services: LeaderServices) -> None:
@@ -136,17 +140,25 @@ class Api:
         if self.leader.services is not None:
             self.sessions.record_subjects(self.leader.services.writer.pool)
         self._async_calls.cancel_all()
+        self.sessions.audit_counts.end_term()
         self.leader.end()
 
     async def authorize_metrics(self, credentials: HttpCredentials, peer: Peer) -> None:
         """Raise a XenApiError unless the request may read /metrics.
 
-        This also works on a standby master, which does not accept sessions as credentials.
+        This also works on a standby master, which does not accept sessions as credentials, and
+        cannot record a rejection in the event log.
         """
-        if self.leader.services is None:
+        services = self.leader.services
+        if services is None:
             # The sessions of a former leader may have been revoked at the current one.
             credentials = replace(credentials, session="")
-        await self.sessions.authorize_metrics(credentials, peer, self.leader.followed_pool())
+        await self.sessions.authorize_metrics(
+            credentials,
+            peer,
+            self.leader.followed_pool(),
+            writer=services.writer if services else None,
+        )
 
     def health(self) -> Health:
         """Return the leadership status, the masters' addresses, and whether OIDC is set up."""
@@ -209,7 +221,7 @@ class Api:
         return self._aliases.get(name, name)
 
     async def _execute(self, call: Call, peer: Peer) -> Any:
-        """Resolve and authorize a call, execute it within its quota, and redact the result.
+        """Resolve and execute a call, and record its denial, if any.
 
         `system.listMethods` and `session.login_with_password` need no session and have no call
         quota. All calls except the first of these wait for a leader, and fail if another master
@@ -231,12 +243,31 @@ class Api:
         wait_s = long_poll_timeout_s(call)
         poll_deadline = None if wait_s is None else asyncio.get_running_loop().time() + wait_s
         services = await self.leader.services_for_session(session, poll_deadline)
-        caller = self._authorize_call(call, name, definition, is_async=is_async)
+        known_session = self.sessions.get(session)
+        try:
+            caller = self._authorize_call(call, name, definition, is_async=is_async)
+            return await self._execute_as(caller, services, poll_deadline)
+        except XenApiError as error:
+            if known_session is not None:
+                target = target_of_call(definition[1], call.parameters[1:])
+                writer = (self.leader.services or services).writer
+                self.audit.record_failure(
+                    known_session, writer, error.description, method=name, target=target
+                )
+            raise
+
+    async def _execute_as(
+        self, caller: Caller, services: LeaderServices, poll_deadline: float | None
+    ) -> Any:
+        """Check the access to a call's objects, execute it within its quota, and redact the result.
+
+        `poll_deadline` is the same as in `_dispatch`.
+        """
         if subjects := caller.session.subjects:
             caller = replace(caller, subjects=subject_digests(services.writer.pool, subjects))
         caller.assert_access(services.writer.pool)
-        slots = self.call_slots if wait_s is None else self._wait_slots
-        is_exempt = name in _QUOTA_EXEMPT_METHODS
+        slots = self.call_slots if poll_deadline is None else self._wait_slots
+        is_exempt = caller.method in _QUOTA_EXEMPT_METHODS
         with nullcontext() if is_exempt else slots.slot(caller.session.quota_owner):
             result = self._dispatch(caller, services, poll_deadline)
             if not caller.session.grants:
@@ -275,7 +306,8 @@ class Api:
         """
         while True:
             try:
-                return await self._shell_calls.execute(caller, services)
+                handler = partial(self._shell_calls.execute, caller, services)
+                return await self.audit.execute(caller, services.writer, handler)
             except HostStillBooting:
                 if poll_deadline is None:
                     raise
@@ -401,6 +433,7 @@ class Api:
                 or context.task
             )
         self._repeated_calls.forget(caller.command_id)
+        self.audit.record_failed_task(caller, services.writer, recorded)
         task = services.writer.pool.tasks.get(context.task)
         if task is not None:
             self._async_calls.resume(task, services)

@@ -36,6 +36,7 @@ from pool_master.core.hosts.machine_actions import HostPowerOn, MachineActionReq
 from pool_master.core.hosts.membership import GetServerCertificate
 from pool_master.core.hosts.quorum import ComputeQuorumLoss, quorum_loss
 from pool_master.core.hosts.unresponsive import GetUnresponsiveHosts
+from pool_master.core.log.access_events import SignedOut
 from pool_master.core.reconciler.host_death import DeclareDead
 from pool_master.core.recovery.clock import ConfirmTime, decide_time_confirmation
 from pool_master.core.rules.lookup import vm_of
@@ -320,7 +321,17 @@ class ShellCalls:
             case SessionGetter(self=ref):
                 return self._get_session_field(ref, caller.api_method.name)
             case _:
-                return self._sessions.logout(caller.session.ref)
+                return await self._logout(caller, services)
+
+    async def _logout(self, caller: Caller, services: LeaderServices) -> None:
+        """End the caller's session, and record the logout if its login was recorded."""
+        session, counts = caller.session, self._sessions.audit_counts
+        self._sessions.logout(session.ref)
+        has_login = session.address and not session.past_position
+        if has_login and counts.record(
+            services.writer, SignedOut(), caller.actor, cause=caller.method
+        ):
+            await counts.wait_until_written()
 
     def _get_session_field(self, ref: SessionRef, getter: str) -> Any:
         """Execute a getter of the class `session`, such as `get_record` or `get_uuid`.

@@ -21,6 +21,7 @@ from pool_master.core.api.scoped_access import authorize_http_request
 from pool_master.core.api.session import Session
 from pool_master.core.devices.console import ConsoleTarget, decide_console_opened, find_console
 from pool_master.core.rules.roles import assert_role
+from pool_master.core.state.pool import Pool
 from pool_master.shell.api.caller import LeaderServices, actor_of, rights_of
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.console.host_stream import HostConsole
@@ -32,7 +33,7 @@ from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
 from shared.protocol.quotas import CONSOLES, HOST_CONSOLES, SlotPool
-from shared.xenapi.errors import XenApiError
+from shared.xenapi.errors import HandleInvalid, UuidInvalid, XenApiError
 
 CLOSE_TIMEOUT_S: Final = 2.0
 
@@ -56,7 +57,7 @@ class ConsoleAccess:
     ) -> AsyncIterator[ConsoleSession]:
         """Authorize a request, open its console, and yield it. It is closed after the block.
 
-        The access is recorded in the event log.
+        The access or its denial is recorded in the event log.
 
         Raises:
             XenApiError: access is denied, a quota is exhausted, this master is not the leader, or
@@ -65,14 +66,16 @@ class ConsoleAccess:
         services = await self._api.leader.require_services()
         writer = services.writer
         async with self._api.sessions.request_session(
-            request, "console", peer=peer, writer=writer
+            request, CONSOLE_METHOD, peer=peer, writer=writer
         ) as session:
-            assert_role(session.role, HTTP_ROLES[CONSOLE_METHOD], CONSOLE_METHOD)
-            if rights := rights_of(session, writer.pool):
-                authorize_http_request(rights, CONSOLE_METHOD, (request.ref, request.uuid))
-            target = find_console(services.writer.pool, ref=request.ref, uuid=request.uuid)
-            if target.vm.is_control_domain:
-                assert_role(session.role, HTTP_ROLES[HOST_CONSOLE_METHOD], HOST_CONSOLE_METHOD)
+            try:
+                target = _authorize(writer.pool, session, request)
+            except XenApiError as error:
+                named = request.ref or request.uuid
+                self._api.audit.record_failure(
+                    session, writer, error.description, method=CONSOLE_METHOD, target=named
+                )
+                raise
             owner = session.quota_owner
             ended = self._api.sessions.logout_event(session.ref)
             with self._slots.slot(owner), self._host_slots[target.host].slot(owner):
@@ -96,6 +99,22 @@ class ConsoleAccess:
             yield console
         finally:
             await _close_console(console)
+
+
+def _authorize(pool: Pool, session: Session, request: ConsoleRequest) -> ConsoleTarget:
+    """Return the requested console; raise a XenApiError if it is missing or access is denied."""
+    assert_role(session.role, HTTP_ROLES[CONSOLE_METHOD], CONSOLE_METHOD)
+    if rights := rights_of(session, pool):
+        # The errors must be those of `find_console` for a missing object (I32).
+        if request.ref and rights.hides(request.ref):
+            raise HandleInvalid("console", request.ref)
+        if not request.ref and rights.hides(request.uuid):
+            raise UuidInvalid("console", request.uuid)
+        authorize_http_request(rights, CONSOLE_METHOD, (request.ref or request.uuid,))
+    target = find_console(pool, ref=request.ref, uuid=request.uuid)
+    if target.vm.is_control_domain:
+        assert_role(session.role, HTTP_ROLES[HOST_CONSOLE_METHOD], HOST_CONSOLE_METHOD)
+    return target
 
 
 @asynccontextmanager

@@ -12,6 +12,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from pool_master.shell.http.credentials import credentials_of
+from pool_master.shell.http.peers import FORWARDED_FOR
 from pool_master.shell.http.responses import make_response
 from shared.protocol.diagnostics import COLLECT_TIMEOUT_S
 from shared.xenapi.paths import SYSTEM_STATUS_PATH, handler_path
@@ -35,6 +36,7 @@ async def proxy_request(
     A session is always forwarded. An Authorization header is forwarded only over HTTPS, to a server
     that is verified with `tls_context`. Credentials that `credentials_of` ignores in a cross-origin
     request are not forwarded, because the other server does not receive the Origin header.
+    The client's address accompanies a password, for the audit log. A session has its own address.
 
     Returns:
         None if there are no credentials to forward, the server does not respond, the response
@@ -45,6 +47,8 @@ async def proxy_request(
         url = url.include_query_params(session_id=credentials.session)
     elif credentials.password and tls_context is not None and url.scheme == "https":
         headers = {AUTHORIZATION: request.headers[AUTHORIZATION]}
+        if request.client is not None:
+            headers[FORWARDED_FOR] = request.client.host
     else:
         return None
     try:

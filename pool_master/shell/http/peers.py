@@ -1,5 +1,6 @@
 """Identifies the client at the other end of a connection."""
 
+import ipaddress
 from dataclasses import dataclass
 from typing import ClassVar, Final, TypeAlias
 from urllib.parse import urlsplit
@@ -11,6 +12,8 @@ from shared.process.listener import client_network
 
 # The key in the ASGI scope for a peer that is not identified by its address.
 PEER: Final = "vmpool.peer"
+# The header in which a machine of the pool names the client of a request that it forwards.
+FORWARDED_FOR: Final = "vmpool-forwarded-for"
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,12 +32,15 @@ class Remote:
             user's knowledge.
         requested_port: the port in the Host header, or None if that has no port.
         is_same_machine: the source address is a loopback address, or equals the destination.
+        forwarded_for: the IP address in the header FORWARDED_FOR, or "". Any client can send it, so
+            it must not affect authorization or rate limits.
     """
 
     address: str
     is_cross_site: bool = False
     requested_port: int | None = None
     is_same_machine: bool = False
+    forwarded_for: str = ""
 
     @property
     def rate_limit_key(self) -> str:
@@ -69,7 +75,17 @@ def peer_of(scope: Scope) -> Peer:
         is_cross_site=is_cross_site,
         requested_port=_port_of(headers),
         is_same_machine=is_loopback or bool(server and server[0] == address),
+        forwarded_for=_forwarded_for(headers),
     )
+
+
+def _forwarded_for(headers: Headers) -> str:
+    """Return the IP address in the header FORWARDED_FOR; "" if it is missing or malformed."""
+    text = headers.get(FORWARDED_FOR, "").partition("%")[0]  # An IPv6 zone can be any text.
+    try:
+        return str(ipaddress.ip_address(text)) if text else ""
+    except ValueError:
+        return ""
 
 
 def _port_of(headers: Headers) -> int | None:

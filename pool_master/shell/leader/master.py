@@ -506,8 +506,12 @@ class Master:
         )
 
     async def _wait_for_stop_request(self) -> None:
-        """Wait until this master is requested to stop or to step down."""
+        """Wait until this master is requested to stop or to step down.
+
+        The pending counts of logins and denials are then written, while the writer still runs.
+        """
         await _run_until_first_ends(self._is_stopping.wait(), self._is_stepping_down.wait())
+        await self._parts.api.sessions.audit_counts.flush()
 
     def _leader_services(
         self, writer: Writer, changes: ChangeNotifier, link: HostLink, notifier: Notifier

@@ -2,13 +2,15 @@
 
 The log is retained forever, and every master holds the resulting state in memory. Operations have a
 separate token bucket, so a user who has exhausted the limit with other changes can still stop a VM.
-Root on a master's Unix socket has no limit.
+Root on a master's Unix socket has no limit. Counted events have their own limits (audit_counts.py),
+and are exempt, so that a user cannot hide denials by exhausting the rate limit.
 """
 
 from collections.abc import Sequence
 from typing import Final
 
 from pool_master.core.apply.operation_task import AcceptanceEvent
+from pool_master.core.log.access_events import CountedEvent
 from pool_master.core.log.events import Actor, ActorKind, Event
 from shared.process.cache import store_newest
 from shared.protocol.quotas import owner_of
@@ -35,6 +37,8 @@ class WriteRateLimiter:
             OperationNotAllowed: the user has exceeded the rate limit. Nothing is charged.
         """
         if actor.kind is not ActorKind.USER or not actor.address or not events:
+            return
+        if isinstance(events[0], CountedEvent):
             return
         key = owner_of(actor.name), any(isinstance(event, AcceptanceEvent) for event in events)
         left, updated_at = self._buckets.get(key, (BURST_BYTES, now))

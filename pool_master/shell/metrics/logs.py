@@ -53,6 +53,7 @@ async def _serve_host_logs(
     selected = selected_host(requester.services.writer.pool, request)
     if not selected:
         raise HostOffline(NULL_HOST)
+    requester.targets = (selected[0].ref,)
     response = await hosts.query(
         selected[0], CollectLogs(is_status=is_status), LogsCollected, COLLECT_TIMEOUT_S
     )

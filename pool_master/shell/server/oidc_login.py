@@ -19,6 +19,7 @@ from pool_master.shell.http.peers import peer_of
 from pool_master.shell.http.responses import error_response, text_response
 from pool_master.shell.server.web_ui import UI_PATH
 from pool_master.shell.sessions.oidc import LoginAttempt, OidcProvider, ProviderUnavailable
+from pool_master.shell.sessions.sessions import LOGIN_METHOD
 from shared.xenapi.errors import HostIsSlave, XenApiError
 
 SIGN_IN_PATH: Final = "/sign-in"
@@ -85,6 +86,7 @@ class _LoginHandlers:
                 "This login has expired or was not started here. Log in again.\n", status=400
             )
         if not code:
+            self._record_rejection(request)
             reason = request.query_params.get("error", "no code")[:200]
             return text_response(
                 f"The identity provider rejected the login: {reason}\n", status=403
@@ -93,6 +95,7 @@ class _LoginHandlers:
         try:
             token = await self.provider.exchange_code(code, attempt, _callback_url(request))
             if await self.provider.verify_token(token, nonce=attempt.nonce) is None:
+                self._record_rejection(request)
                 return text_response(
                     "The identity provider did not return a valid token.\n", status=403
                 )
@@ -105,6 +108,12 @@ class _LoginHandlers:
         except ProviderUnavailable as error:
             return text_response(f"The identity provider is unavailable: {error}\n", status=502)
         return session_handoff_page(session)
+
+    def _record_rejection(self, request: Request) -> None:
+        """Record a failed login, if this master is the leader."""
+        if services := self.api.leader.services:
+            peer = peer_of(request.scope)
+            self.api.sessions.record_failed_login("", peer, services.writer, cause=LOGIN_METHOD)
 
 
 def _callback_url(request: Request) -> str:

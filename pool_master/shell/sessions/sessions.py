@@ -26,6 +26,7 @@ from pool_master.core.api.session import LoginMethod, Session
 from pool_master.core.api.subject import decide_set_password
 from pool_master.core.api.totp import ENROLMENT_CALLS, is_totp_required
 from pool_master.core.log import subject_events as sev
+from pool_master.core.log.access_events import AccessDenied
 from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.events import Actor, ActorKind, Event
 from pool_master.core.rules.revocation import changed_subjects, subject_digests
@@ -40,9 +41,9 @@ from pool_master.shell.http.peers import LocalRoot, Peer, Remote
 from pool_master.shell.log.writer import Commit, Proposal, Writer
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from pool_master.shell.sessions.accounts import Accounts, Identity, LoginSecrets, User
+from pool_master.shell.sessions.audit_counts import AuditCounts
 from pool_master.shell.sessions.credentials import hash_password
 from pool_master.shell.sessions.directory import LdapDirectory
-from pool_master.shell.sessions.login_audit import METHOD, LoginAudit
 from pool_master.shell.sessions.oidc import OidcProvider
 from shared.process.listener import client_network
 from shared.process.periodic_jobs import periodic
@@ -59,6 +60,8 @@ from shared.xenapi.errors import (
 from shared.xenapi.refs import NULL_SUBJECT, REF_PREFIX, SessionRef, SubjectRef
 from shared.xenapi.totp import ENROLMENT_REQUIRED, LoginRefusal, decode_login_refusal
 
+LOGIN_METHOD: Final = "session.login_with_password"
+METRICS_METHOD: Final = "http/metrics"
 EXPIRY_CHECK_INTERVAL_S: Final = 15.0
 IDLE_TIMEOUT: Final = timedelta(hours=24)
 
@@ -100,7 +103,7 @@ class Sessions:
         sources: Sources = REAL_SOURCES,
     ) -> None:
         self.accounts = Accounts(users, sources, directory, provider, secrets=secrets)
-        self._login_audit = LoginAudit(sources.new_id)
+        self.audit_counts = AuditCounts(sources.new_id)
         self.password_changes = SlotPool(PASSWORD_CHANGES)
         self.sources = sources
         self._now = sources.now
@@ -134,9 +137,9 @@ class Sessions:
         if isinstance(peer, LocalRoot):
             identity, address = Identity(name=name or "root", role=Role.POOL_ADMIN), ""
         else:
-            address = peer.address
+            address, _ = self._origin_of(peer, writer.pool)
             if self._is_master_machine(peer):
-                self.accounts.trust_address(name, address, writer.pool)
+                self.accounts.trust_address(name, peer.address, writer.pool)
             identity = await self._authenticate(name, password, peer, writer)
             _assert_unchanged(identity, writer.pool)
         session = Session(
@@ -176,8 +179,32 @@ class Sessions:
         if is_loopback(address):
             # Do not trust all of 127.0.0.0/8, because each trusted address has its own rate limit.
             return address in {"127.0.0.1", "::1"}
-        masters = (urlsplit(f"//{netloc_of(x, None)}").hostname for x in self.master_addresses())
-        return peer.is_same_machine or address in masters
+        return peer.is_same_machine or self._is_master_address(address)
+
+    def _is_master_address(self, address: str) -> bool:
+        return address in (
+            urlsplit(f"//{netloc_of(x, None)}").hostname for x in self.master_addresses()
+        )
+
+    def _origin_of(self, peer: Remote, pool: Pool) -> tuple[str, str]:
+        """Return the client's address for the audit log, and that of a forwarding machine or "".
+
+        Only a master's or a host's address may forward for a client.
+        """
+        address = peer.address.removeprefix("::ffff:")
+        is_forwarded = peer.forwarded_for and (
+            self._is_master_address(address)
+            or any(host.address == address for host in pool.hosts.values())
+        )
+        return (peer.forwarded_for, peer.address) if is_forwarded else (peer.address, "")
+
+    def record_failed_login(self, name: str, peer: Peer, writer: Writer, *, cause: str) -> None:
+        """Record that a client's password, token or ticket was rejected by the method `cause`."""
+        # An unknown name may be a password that was typed in the wrong place.
+        known_name = name if name and self.accounts.exists(name, writer.pool) else ""
+        address, via = self._origin_of(peer, writer.pool) if isinstance(peer, Remote) else ("", "")
+        claimed_user = Actor(ActorKind.USER, known_name, address=address)
+        self.audit_counts.record(writer, sev.SignInRefused(via=via), claimed_user, cause=cause)
 
     def _quota_owner(self, identity: Identity, peer: Peer) -> str:
         """Return the key under which a new session's quotas are counted: POOL, or the user.
@@ -242,20 +269,17 @@ class Sessions:
             )
         except SessionAuthenticationFailed as error:
             # A missing code is the first half of a normal login.
-            if decode_login_refusal(error.parameters) is LoginRefusal.CODE_REQUIRED:
-                raise
-            # An unknown name may be a password that was typed in the wrong place.
-            known_name = name if self.accounts.exists(name, writer.pool) else ""
-            claimed_user = Actor(ActorKind.USER, known_name, address=peer.address)
-            self._login_audit.record(writer, sev.SignInRefused, claimed_user)
+            if decode_login_refusal(error.parameters) is not LoginRefusal.CODE_REQUIRED:
+                self.record_failed_login(name, peer, writer, cause=LOGIN_METHOD)
             raise
-        actor = Actor(ActorKind.USER, identity.name, role=identity.role, address=peer.address)
-        self._login_audit.record(writer, sev.SignedIn, actor)
+        address, via = self._origin_of(peer, writer.pool)
+        actor = Actor(ActorKind.USER, identity.name, role=identity.role, address=address)
+        self.audit_counts.record_login(writer, sev.SignedIn(via=via), actor, cause=LOGIN_METHOD)
         if identity.recovery_codes_left is not None:
             used = sev.SubjectRecoveryCodeUsed(
                 subject=identity.subject, remaining=identity.recovery_codes_left
             )
-            await writer.submit(Proposal(lambda _: [used], actor, self._new_id(), METHOD))
+            await writer.submit(Proposal(lambda _: [used], actor, self._new_id(), LOGIN_METHOD))
         if identity.has_outdated_hash:
             return await self._rehash_password(
                 identity, password.removesuffix(identity.code), actor, writer
@@ -279,7 +303,7 @@ class Sessions:
 
         with suppress(XenApiError):
             if (
-                await writer.submit(Proposal(decide, actor, self._new_id(), METHOD))
+                await writer.submit(Proposal(decide, actor, self._new_id(), LOGIN_METHOD))
                 and identity.account
             ):
                 return replace(identity, account=with_changes(identity.account, credential=hashed))
@@ -287,30 +311,45 @@ class Sessions:
 
     @asynccontextmanager
     async def request_session(
-        self, credentials: HttpCredentials, originator: str, *, peer: Peer, writer: Writer
+        self, credentials: HttpCredentials, method: str, *, peer: Peer, writer: Writer
     ) -> AsyncIterator[Session]:
         """Yield the session for an HTTP request.
 
         This is the session that the credentials name. For a password, a token or local root, it is
-        a temporary session that ends with the block.
+        a temporary session that ends with the block. `method` is the name of the route.
 
         Raises:
             SessionInvalid, SessionAuthenticationFailed: the credentials are missing or invalid.
-            PermissionDenied: the user must enrol a second factor first.
+            PermissionDenied: the user must enrol a second factor first. This is recorded.
         """
         has_login = credentials.user or credentials.password
         if credentials.session or not (has_login or isinstance(peer, LocalRoot)):
-            yield self.use(credentials.session)
+            yield self._use_for_request(credentials.session, method, writer)
             return
         user, password = credentials.user, credentials.password
-        ref = await self.login(user, password, originator, peer=peer, writer=writer)
+        ref = await self.login(user, password, method, peer=peer, writer=writer)
         try:
-            yield self.use(ref)
+            yield self._use_for_request(ref, method, writer)
         finally:
             self.logout(ref)
 
-    async def authorize_metrics(self, credentials: HttpCredentials, peer: Peer, pool: Pool) -> None:
-        """Check that a request may read /metrics.
+    def _use_for_request(self, ref: str, method: str, writer: Writer | None) -> Session:
+        """Call `use` for an HTTP request, and record a denial unless `writer` is None."""
+        try:
+            return self.use(ref)
+        except PermissionDenied:
+            self._record_denial(_actor_of(self._entries[SessionRef(ref)].session), method, writer)
+            raise
+
+    def _record_denial(self, actor: Actor, method: str, writer: Writer | None) -> None:
+        if writer is not None:
+            denial = AccessDenied(method=method, error=PermissionDenied.code)
+            self.audit_counts.record(writer, denial, actor, cause=method)
+
+    async def authorize_metrics(
+        self, credentials: HttpCredentials, peer: Peer, pool: Pool, *, writer: Writer | None = None
+    ) -> None:
+        """Check that a request may read /metrics, and record a rejection if there is a `writer`.
 
         Local root and loopback clients need no credentials, unless the request is cross-site.
         Others need pool-wide read access.
@@ -325,13 +364,23 @@ class Sessions:
             return
         if credentials.password:
             user, password = credentials.user, credentials.password
-            identity: Identity | Session = await self.accounts.authenticate(
-                user, password, peer.rate_limit_key, pool
-            )
+            try:
+                found = await self.accounts.authenticate(user, password, peer.rate_limit_key, pool)
+            except SessionAuthenticationFailed:
+                if writer is not None:
+                    self.record_failed_login(user, peer, writer, cause=METRICS_METHOD)
+                raise
+            actor = Actor(ActorKind.USER, found.name, role=found.role, address=peer.address)
+            role, grants = found.role, found.grants
         else:
-            identity = self.use(credentials.session)
-        assert_role(identity.role, Role.READ_ONLY, "http/metrics")
-        assert_granted(identity.grants, Role.READ_ONLY, "http/metrics")
+            session = self._use_for_request(credentials.session, METRICS_METHOD, writer)
+            actor, role, grants = _actor_of(session), session.role, session.grants
+        try:
+            assert_role(role, Role.READ_ONLY, METRICS_METHOD)
+            assert_granted(grants, Role.READ_ONLY, METRICS_METHOD)
+        except PermissionDenied:
+            self._record_denial(actor, METRICS_METHOD, writer)
+            raise
 
     def on_commit(self, commit: Commit) -> None:
         """End or update the sessions that the committed events affect.
@@ -533,6 +582,11 @@ class Sessions:
         """Return a session, or None, without checking its expiry or marking it as used."""
         entry = self._entries.get(SessionRef(ref))
         return entry.session if entry else None
+
+
+def _actor_of(session: Session) -> Actor:
+    name = session.auth_user_name
+    return Actor(ActorKind.USER, name, session.uuid, session.role.value, session.address)
 
 
 def _assert_unchanged(identity: Identity, pool: Pool) -> None:

@@ -34,7 +34,7 @@ from pool_master.shell.api.caller import LeaderServices, actor_of, rights_of
 from pool_master.shell.api.dispatch import TASK_RECHECK_INTERVAL_S, Api
 from pool_master.shell.api.merge_cancellation import cancel_merges_for
 from pool_master.shell.api.outcomes import has_succeeded, task_failed_event
-from pool_master.shell.api.requester import authorize_request
+from pool_master.shell.api.requester import Requester, authorize_request
 from pool_master.shell.hosts.host_disk import HostDisk, TransferBroken
 from pool_master.shell.http.calls import Call, Failure
 from pool_master.shell.http.peers import Peer, peer_of
@@ -105,9 +105,7 @@ class TransferAccess:
         """
         async with authorize_request(self.api, request, method) as client:
             self.slots.acquire(owner := client.session.quota_owner)
-            caller = TransferCaller(
-                self, client.services, client.session, peer_of(request.scope), method
-            )
+            caller = TransferCaller(self, client, peer_of(request.scope))
             user = f"{client.session.auth_user_name} at {client.session.address or 'this machine'}"
             self.api.transfers[id(caller)] = f"{request.method} {request.url.path} by {user}"
             try:
@@ -123,11 +121,24 @@ class TransferCaller:
     """The authorized client of one HTTP request, with the actions taken on its behalf."""
 
     access: TransferAccess
-    services: LeaderServices
-    session: Session
+    requester: Requester
     peer: Peer
-    method: str
     grant: TransferGrant = field(default_factory=TransferGrant)
+
+    @property
+    def services(self) -> LeaderServices:
+        """The leader's services."""
+        return self.requester.services
+
+    @property
+    def session(self) -> Session:
+        """The client's session."""
+        return self.requester.session
+
+    @property
+    def method(self) -> str:
+        """The name under which the request is authorized, such as "http/put_import"."""
+        return self.requester.method
 
     @property
     def pool(self) -> Pool:

@@ -87,6 +87,7 @@ async def _serve_download(
     query = request.query_params
     backup, restore_point, path = (query.get(name, "") for name in ("backup", "made", "path"))
     is_download = query.get("takes") == "true"
+    caller.requester.targets = (backup,)
     task = await caller.call("Async.VM_backup.read_files", backup, restore_point, path, is_download)
     upload = await _wait_for_upload(pending, caller, task)
     try:

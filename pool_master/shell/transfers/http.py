@@ -169,6 +169,7 @@ class DownloadEndpoint:
 
     async def _send(self, request: Request, response: "Download") -> None:
         async with self.access.authorize(request, self.method) as caller:
+            response.before_start = caller.requester.record_disclosure
             await self.handler(caller, request, response)
         if response.after_redirect is None:
             await response.end()
@@ -413,6 +414,7 @@ async def _export(
 
     A request with `format=tar` is passed to `send_tar`.
     """
+    caller.requester.targets = (ref_from_query(caller.pool, request, "VDI", "vdi"),)
     if request.query_params.get("format") == TAR:
         await send_tar(caller, request, response)
         return
@@ -445,6 +447,7 @@ class Download:
     Attributes:
         is_stalled: the download was aborted because the client read too slowly.
         has_started: the response header has been sent.
+        before_start: called before the response header is sent. Its error prevents the response.
         after_redirect: called after a redirect, even if the client has closed the connection.
     """
 
@@ -456,6 +459,7 @@ class Download:
         self.is_stalled = False
         self._sent, self._started_at = 0, 0.0
         self.has_started = False
+        self.before_start: Callable[[], Awaitable[None]] | None = None
         self.after_redirect: Callable[[], Awaitable[None]] | None = None
 
     async def begin(self, size: int | None = None, *, name: str = "") -> None:
@@ -472,15 +476,20 @@ class Download:
             disposition = f"attachment; filename*=UTF-8''{quote(name, safe='')}"
             headers.append((b"content-disposition", disposition.encode()))
         headers += [(key.lower().encode(), value.encode()) for key, value in CORS_HEADERS.items()]
-        self.has_started = True
-        await self._send({"type": "http.response.start", "status": 200, "headers": headers})
+        await self._start(200, headers)
 
     async def redirect(self, url: str, after_redirect: Callable[[], Awaitable[None]]) -> None:
         """Redirect the client to `url`, and register `after_redirect` to be called later."""
         headers = [(b"location", url.encode()), (b"content-length", b"%d" % len(REDIRECT_BODY))]
-        self.has_started, self.after_redirect = True, after_redirect
-        await self._send({"type": "http.response.start", "status": 302, "headers": headers})
+        await self._start(302, headers)
+        self.after_redirect = after_redirect
         await self._send({"type": "http.response.body", "body": REDIRECT_BODY.encode()})
+
+    async def _start(self, status: int, headers: list[tuple[bytes, bytes]]) -> None:
+        if self.before_start is not None:
+            await self.before_start()
+        self.has_started = True
+        await self._send({"type": "http.response.start", "status": status, "headers": headers})
 
     async def send(self, piece: bytes) -> None:
         """Withhold `piece`, and send the previous chunk. Blocks while the client is not reading.

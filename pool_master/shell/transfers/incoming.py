@@ -54,6 +54,7 @@ from pool_master.shell.http.bodies import (
     read_body,
 )
 from pool_master.shell.http.outbound import address_policy
+from pool_master.shell.http.peers import peer_of
 from pool_master.shell.http.responses import error_response, make_response, text_response
 from pool_master.shell.log.writer import Proposal
 from shared.process.periodic_jobs import periodic
@@ -123,12 +124,17 @@ class IncomingVms:
                     lambda beginning: self._is_authorized(beginning, services.writer.pool),
                 )
             migration_request = _validate_request(decode(body, MigrationRequest))
+            if migration_request.sent is not None and not self._has_credentials(
+                migration_request, services.writer.pool
+            ):
+                self._record_invalid_ticket(request)
             response = await self._handle(migration_request, services)
         except TimeoutError:
             return text_response(
                 "the request body did not arrive in time\n", status=408, close_connection=True
             )
         except UnauthenticatedLargeBody:
+            self._record_invalid_ticket(request)
             return text_response(
                 "the request has no valid ticket\n", status=403, close_connection=True
             )
@@ -137,6 +143,12 @@ class IncomingVms:
         except XenApiError as error:
             return error_response(error)
         return make_response(encode(response), "application/octet-stream")
+
+    def _record_invalid_ticket(self, request: Request) -> None:
+        """Record a request without a valid ticket as a failed login."""
+        if services := self._api.leader.services:
+            peer = peer_of(request.scope)
+            self._api.sessions.record_failed_login("", peer, services.writer, cause=METHOD)
 
     def _is_authorized(self, body_prefix: bytes, pool: Pool) -> bool:
         """Return whether a body's first bytes name a valid ticket or a known migration."""
@@ -150,6 +162,10 @@ class IncomingVms:
             )
         except (ValueError, LookupError, TypeError, msgpack.UnpackException):
             return False
+        return self._has_credentials(request, pool)
+
+    def _has_credentials(self, request: MigrationRequest, pool: Pool) -> bool:
+        """Return whether a request has a valid ticket, or continues a known migration."""
         task = TaskRef(derive_ref(request.identity, "task"))
         return self._tickets.find(request.ticket) is not None or task in pool.tasks
 

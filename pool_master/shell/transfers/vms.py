@@ -124,6 +124,7 @@ async def _export(path: str, caller: TransferCaller, request: Request, response:
     """
     async with caller.task(task_of_request(request)) as task:
         vms = _vms_to_export(path, caller, request)
+        caller.requester.targets = tuple(vm.ref for vm in vms)
         vtpms = {
             vtpm: (vm.ref, await caller.call("VTPM.get_contents", vtpm))
             for vm in vms

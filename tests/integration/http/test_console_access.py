@@ -10,6 +10,7 @@ from typing import Any, cast
 import pytest
 
 from pool_master.core.log import events as ev
+from pool_master.shell.api.access_audit import AccessAudit
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.console import access as console_access
 from pool_master.shell.console import host_stream as host_console
@@ -91,6 +92,10 @@ class Stage:
     @property
     def leader(self) -> Any:
         return self
+
+    @property
+    def audit(self) -> AccessAudit:
+        return AccessAudit(self.sessions.audit_counts)
 
     @property
     def writer(self) -> Any:

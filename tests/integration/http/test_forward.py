@@ -10,6 +10,7 @@ from starlette.routing import Route
 
 from pool_master.shell.http.addresses import is_leader_at
 from pool_master.shell.http.forward import proxy_request
+from pool_master.shell.http.peers import Peer, Remote, peer_of
 from pool_master.shell.process.tls import server_context
 from pool_master.shell.server.server import TcpListener, serve_http
 from shared.process.certificates import CertificateFiles
@@ -20,7 +21,8 @@ from vmpool.machine.config.certificates import Authority, new_key, public_key_of
 
 def request(query: str, **headers: str) -> Request:
     lines = [(name.encode(), value.encode()) for name, value in headers.items()]
-    return Request({"type": "http", "headers": lines, "query_string": query.encode()})
+    scope = {"type": "http", "headers": lines, "query_string": query.encode()}
+    return Request({**scope, "client": ("203.0.113.5", 1)})
 
 
 async def test_clients_with_a_session_get_the_leaders_response() -> None:
@@ -51,7 +53,10 @@ async def test_a_master_leads_if_it_says_so_itself() -> None:
 async def test_a_password_is_sent_only_to_a_verified_member_of_the_pool(tmp_path: Path) -> None:
     """Xen Orchestra names one for what helps with a host, at each host's address."""
 
+    peers: list[Peer] = []
+
     async def echo(asked: Request) -> Response:
+        peers.append(peer_of(asked.scope))
         return PlainTextResponse(asked.headers.get("authorization", ""))
 
     ours, key = Authority.create("lab"), new_key()
@@ -66,6 +71,8 @@ async def test_a_password_is_sent_only_to_a_verified_member_of_the_pool(tmp_path
         answer = await proxy_request(url, asked, api_client_context(text=ours.certificate))
         assert answer is not None
         assert bytes(answer.body) == b"Basic cm9vdDpzZWNyZXQ="
+        assert isinstance(peers[0], Remote)
+        assert (peers[0].address, peers[0].forwarded_for) == (LOOPBACK, "203.0.113.5")
         forged = request("", **asked.headers, host="standby", origin="https://attacker.example")
         assert await proxy_request(url, forged, api_client_context(text=ours.certificate)) is None
         stranger = api_client_context(text=Authority.create("lab").certificate)

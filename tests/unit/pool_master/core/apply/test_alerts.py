@@ -317,6 +317,11 @@ def test_only_repeated_failed_logins_raise_an_hourly_alert() -> None:
     assert told == [alerting.FAILED_LOGINS] * 2
 
 
+def test_the_tenth_failed_login_raises_the_alert_although_its_event_counts_nine() -> None:
+    example = given(*a_pool(1), ev.SignInRefused(), ev.SignInRefused(count=9, total=10))
+    assert [alert.name for alert in example.pool.alerts.values()] == [alerting.FAILED_LOGINS]
+
+
 def test_a_client_sets_the_priority_of_an_alert() -> None:
     example = given(*a_pool(1), *running())
     for priority in ("0", "10"):

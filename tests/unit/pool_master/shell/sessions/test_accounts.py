@@ -8,10 +8,9 @@ from typing import Any, Final, cast
 import pytest
 
 from pool_master.core.log import subject_events as sev
-from pool_master.core.log.events import Actor, ActorKind, Event
+from pool_master.core.log.events import Event
 from pool_master.core.state.subject import SubjectConfig
 from pool_master.shell.http.peers import Remote, peer_of
-from pool_master.shell.log.writer import Proposal, Writer
 from pool_master.shell.process.sources import REAL_SOURCES
 from pool_master.shell.sessions import accounts as accounts_module
 from pool_master.shell.sessions.accounts import Accounts, User
@@ -22,7 +21,6 @@ from pool_master.shell.sessions.credentials import (
     new_token,
     verify_password,
 )
-from pool_master.shell.sessions.login_audit import ACTORS_MAX, AGGREGATION_PERIOD_S, LoginAudit
 from pool_master.shell.sessions.rate_limits import (
     ADDRESS_LIMIT,
     ENTRIES_MAX,
@@ -34,7 +32,6 @@ from shared.xenapi.enums import Role
 from shared.xenapi.errors import SessionAuthenticationFailed
 from shared.xenapi.refs import SubjectRef, derive
 from tests.support.spec import Example, given
-from vmpool.simulator.world.virtual_time import run_virtual
 
 HERE, THERE = "192.0.2.7", "198.51.100.9"
 # The hash of "correct horse", with obsolete parameters.
@@ -253,45 +250,6 @@ def test_the_rate_limiter_uses_bounded_memory() -> None:
         limits.record_failure("", f"address {number}", 0.0)
         limits.record_success("anna", f"address {number}")
     assert len(limits._drained_at) == len(limits._trusted) == ENTRIES_MAX
-
-
-# --- the log
-
-
-class Pen:
-    """A writer that keeps what it is to write."""
-
-    def __init__(self) -> None:
-        self.written: list[tuple[str, Event]] = []
-
-    def enqueue(self, proposal: Proposal) -> None:
-        events = proposal.decide(cast("Any", None))
-        self.written += [(proposal.actor.address, event) for event in events]
-
-
-def test_a_thousand_guesses_are_two_events() -> None:
-    pen, log = Pen(), LoginAudit(lambda: "id")
-    who = Actor(ActorKind.USER, "anna", address=HERE)
-
-    async def story() -> None:
-        for _ in range(1_000):
-            log.record(cast("Writer", pen), sev.SignInRefused, who)
-        await asyncio.sleep(AGGREGATION_PERIOD_S + 1)
-
-    run_virtual(story())
-    assert pen.written == [(HERE, sev.SignInRefused()), (HERE, sev.SignInRefused(count=999))]
-
-
-def test_guesses_from_everywhere_are_counted_together() -> None:
-    pen, log = Pen(), LoginAudit(lambda: "id")
-
-    async def story() -> None:
-        for number in range(10 * ACTORS_MAX):
-            who = Actor(ActorKind.USER, "", address=f"address {number}")
-            log.record(cast("Writer", pen), sev.SignInRefused, who)
-
-    run_virtual(story())
-    assert len(pen.written) == ACTORS_MAX + 1
 
 
 async def test_each_group_gives_its_role_for_its_own_vms() -> None:

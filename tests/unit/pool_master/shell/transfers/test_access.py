@@ -22,13 +22,8 @@ async def test_a_transfer_decision_sees_the_changes_of_earlier_proposals() -> No
     services = SimpleNamespace(writer=SimpleNamespace(pool=before, submit=submit), now=EPOCH)
     session = SimpleNamespace(auth_user_name="root", uuid="s", role=Role.POOL_ADMIN, address="")
     access = SimpleNamespace(sources=REAL_SOURCES)
-    caller = TransferCaller(
-        cast("Any", access),
-        cast("Any", services),
-        cast("Any", session),
-        cast("Any", None),
-        "http/test",
-    )
+    requester = SimpleNamespace(services=services, session=session, method="http/test")
+    caller = TransferCaller(cast("Any", access), cast("Any", requester), cast("Any", None))
 
     def decide(pool: Pool, _context: object) -> list[Any]:
         seen.append(pool)

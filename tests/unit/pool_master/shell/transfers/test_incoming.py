@@ -14,10 +14,13 @@ from pool_master.core.cross_pool.migrate_send import (
     Stage,
 )
 from pool_master.core.log import events as ev
+from pool_master.shell.api.dispatch import Api
 from pool_master.shell.api.tickets import Tickets
 from pool_master.shell.http.bodies import SMALL_BODY_BYTES
+from pool_master.shell.log.writer import Proposal
 from pool_master.shell.server.app import make_app
 from pool_master.shell.server.server import TcpListener, serve_http
+from pool_master.shell.sessions.sessions import Sessions
 from pool_master.shell.transfers.incoming import PATH, IncomingVms
 from shared.protocol.certificate import HostCa
 from shared.protocol.codec import encode
@@ -47,10 +50,10 @@ async def test_a_large_request_must_start_with_its_credentials(
     tickets, wanted = Tickets(), MigrateReceive(host=HOST, network=NetworkRef(NULL))
     issued = tickets.issue(pool, wanted, SESSION, ())[TICKET]
 
-    async def require_services() -> Any:
-        return SimpleNamespace(writer=SimpleNamespace(pool=pool))
-
-    api = cast("Any", SimpleNamespace(leader=SimpleNamespace(require_services=require_services)))
+    written: list[Proposal] = []
+    writer = SimpleNamespace(pool=pool, enqueue=written.append)
+    api = Api(Sessions({}), cast("Any", None))
+    api.leader.services = cast("Any", SimpleNamespace(writer=writer, is_current=lambda: True))
     incoming = IncomingVms(api, tickets, cast("Any", None), HostCa)
     others = incoming.routes()
     app = make_app(FakeApi(), LIMITS, registry=CollectorRegistry(), extra_routes=others)
@@ -62,3 +65,5 @@ async def test_a_large_request_must_start_with_its_credentials(
     ):
         answer = await client.post(f"http://{LOOPBACK}:{server.port}{PATH}", content=body)
     assert answer.status_code == status
+    recorded = [(each.actor.address, each.decide(pool)) for each in written]
+    assert recorded == ([(LOOPBACK, [ev.SignInRefused()])] if status == 403 else [])
