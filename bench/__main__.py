@@ -18,6 +18,7 @@ from bench import (
     commands,
     disks,
     first_run,
+    forecast,
     in_memory,
     large_pool,
     migrations,
@@ -37,7 +38,7 @@ def main() -> None:
     # Use short names, because the path of QEMU's socket is limited to 107 characters.
     with tempfile.TemporaryDirectory(prefix="v") as directory:
         data = Path(directory)
-        for name in ("log", "simulated", "large", "disks", "copied", "commands", *"abfm"):
+        for name in ("log", "simulated", "large", "disks", "copied", "commands", *"abfmp"):
             (data / name).mkdir()
         console.print("append…")
         results.append(append.measure_append(data / "log"))
@@ -57,6 +58,8 @@ def main() -> None:
         results += migrations.measure_migrations(data / "m")
         console.print("HA restarts…")
         results += restarts.measure_restarts(data / "r", leader_cuts=1)
+        console.print("failover forecast…")
+        results += forecast.measure_forecast(data / "p")
         console.print("memory usage of hosts…")
         results += agents.measure_agent_memory(data / "a")
         console.print("make run…")

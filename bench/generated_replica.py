@@ -194,7 +194,7 @@ def generate_replica(directory: Path, events: int, seconds: float) -> dict[str, 
         The total numbers of events and records, and the CPU time per new event in microseconds.
     """
     if not (directory / "log.sqlite").exists():
-        asyncio.run(_create_replica(directory))
+        asyncio.run(create_replica(directory))
     database = sqlite3.connect(directory / "log.sqlite", isolation_level=None)
     for setting in ("journal_mode=OFF", "synchronous=OFF", "cache_size=-3000000"):
         database.execute(f"PRAGMA {setting}")
@@ -235,6 +235,7 @@ def generate_replica(directory: Path, events: int, seconds: float) -> dict[str, 
     }
 
 
-async def _create_replica(directory: Path) -> None:
+async def create_replica(directory: Path) -> None:
+    """Create an empty log.sqlite in `directory`."""
     replica = await LogReplica.open(directory / "log.sqlite")
     await replica.close()

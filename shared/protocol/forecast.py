@@ -35,6 +35,8 @@ class Wait(Struct, frozen=True):
 class VmForecast(Struct, frozen=True, kw_only=True):
     """The outcome of one case for a VM whose guest stops.
 
+    If both failures of a sequence stop the guest, this is the worse of the two outages.
+
     Attributes:
         vm: The VM's reference.
         priority: The restart priority: "restart" (protected), "best-effort", or "" (unprotected).
@@ -45,7 +47,8 @@ class VmForecast(Struct, frozen=True, kw_only=True):
         is_boot_assumed: Whether the event log has no boot time for the VM.
         waits: The parts of the downtime, in order.
         reason: The reason why the VM stays down, in whole sentences. It names no other VM.
-        data_loss_s: The age of the replica to which the VM fails over, or None if it uses none.
+        data_loss_s: The age of the replica to which the VM fails over, at the time of the
+            forecast. None if it uses no replica.
         rto_s: The VM's recovery time objective, or 0 if it has none.
     """
 
@@ -92,6 +95,7 @@ class CaseForecast(Struct, frozen=True, kw_only=True):
         vms: The VMs whose guests stop. All other VMs keep running.
         defects: The invariants that vmpool violated in the simulation. If there are any, `vms` is
             empty, and the case predicts nothing.
+        scenario: The text of the scenario file that the case has run.
     """
 
     name: str
@@ -102,6 +106,7 @@ class CaseForecast(Struct, frozen=True, kw_only=True):
     fencing_s: float | None = None
     vms: tuple[VmForecast, ...] = ()
     defects: tuple[str, ...] = ()
+    scenario: str = ""
 
 
 class Forecast(Struct, frozen=True, kw_only=True):
@@ -131,7 +136,7 @@ class Forecast(Struct, frozen=True, kw_only=True):
 
         The text of a defect may name any VM, so it is replaced.
         """
-        hidden = ("The details require access to all VMs.",)
+        hidden = ("Repeat the case with --from-log to see the violated invariant.",)
         cases = tuple(
             replace(
                 case,

@@ -11,10 +11,10 @@ from pool_master.core.reconciler import inventory as reconcile
 from shared.protocol.messages import DomainChange
 from shared.xenapi.enums import PowerState
 from vmpool.cli.app import main
-from vmpool.cli.sim import progress
 from vmpool.cli.sim.command import parse_fault_kinds
 from vmpool.client.errors import UsageError
 from vmpool.client.exit_codes import EXIT_REFUSED, EXIT_USAGE
+from vmpool.client.output import progress_bar as progress
 from vmpool.simulator.checks.disks import DiskChecks
 from vmpool.simulator.faults.draw import draw_faults
 from vmpool.simulator.faults.schedule import AgentCrash, PowerCut

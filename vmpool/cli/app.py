@@ -101,6 +101,7 @@ SUBCOMMANDS: Final = {
         "export": "vm.vm_export:export_vm",
     },
     "network": {"bridge": "pool.bridge:bridge", "set": "commands.settings:set_network"},
+    "ha": {"forecast": "commands.forecast:forecast"},
     "host": {
         "adopt": "commands.adoption:adopt",
         "revoke": "pool.membership:revoke",

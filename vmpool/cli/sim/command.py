@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from vmpool.cli.sim.progress import progress_bar
 from vmpool.cli.sim.results import ResultReporter
 from vmpool.cli.sim.scenario import play_scenarios
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.exit_codes import EXIT_REFUSED
 from vmpool.client.options import JsonFlag, given_options
+from vmpool.client.output.progress_bar import progress_bar
 from vmpool.client.output.render import Terminal
 
 if TYPE_CHECKING:
@@ -110,7 +110,14 @@ HaFlag = Annotated[
 
 
 # The options that can be combined with --scenario. The scenario defines everything else.
-SCENARIO_OPTIONS: Final = ("--scenario", "--timeline", "--picture", "--jobs", "--json")
+SCENARIO_OPTIONS: Final = (
+    "--scenario",
+    "--from-log",
+    "--timeline",
+    "--picture",
+    "--jobs",
+    "--json",
+)
 JobsOption = Annotated[
     int,
     typer.Option(metavar="N", min=0, help="Number of parallel simulations. 0 means one per CPU."),
@@ -151,7 +158,7 @@ def sim(
     reject_conflicting_options(context)
     assert_writable(timeline)
     if scenario:
-        play_scenarios(scenario, terminal, jobs=jobs, timeline=timeline)
+        play_scenarios(scenario, terminal, jobs=jobs, timeline=timeline, log=from_log)
         return
     config = SimulationConfig(
         hosts=hosts,

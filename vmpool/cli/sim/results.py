@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final
 from rich.console import Group
 from rich.text import Text
 
-from vmpool.cli.sim.progress import progress_bar
 from vmpool.client.errors import OperationError
+from vmpool.client.output.progress_bar import progress_bar
 from vmpool.client.output.render import Terminal, details_table, table
 
 if TYPE_CHECKING:

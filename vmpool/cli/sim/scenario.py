@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 import typer
 from rich.text import Text
 
-from vmpool.cli.sim.progress import progress_bar
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.exit_codes import EXIT_REFUSED
+from vmpool.client.output.progress_bar import progress_bar
 from vmpool.client.output.render import Terminal
 
 if TYPE_CHECKING:
@@ -22,30 +22,32 @@ if TYPE_CHECKING:
 ALL_SCENARIOS = "all"
 
 
-def play_scenarios(selection: str, terminal: Terminal, *, jobs: int, timeline: Path | None) -> None:
+def play_scenarios(
+    selection: str, terminal: Terminal, *, jobs: int, timeline: Path | None, log: Path | None
+) -> None:
     """Run the scenario with this name or path, or "all", and exit with code 1 if any fails.
 
     The results are printed. `jobs` is the number of processes, or 0 for one per CPU. `timeline` is
-    an SVG file to write for the first failed scenario, or for the first scenario if all pass.
+    an SVG file to write for the first failed scenario, or for the first scenario if all pass. `log`
+    is the file of a real pool on which the scenario runs.
 
     Raises:
         UsageError: A scenario cannot be loaded.
-        OperationError: The timeline cannot be written.
+        OperationError: The real pool cannot be simulated, or the timeline cannot be written.
     """
-    from vmpool.simulator.scenarios.reader import ScenarioError, load_scenario, scenario_names
+    from vmpool.simulator.runs.incident import IncidentError
 
-    try:
-        names = scenario_names() if selection == ALL_SCENARIOS else [selection]
-        scenarios = [load_scenario(name) for name in names]
-    except ScenarioError as error:
-        raise UsageError(str(error)) from error
     results: list[ScenarioResult] = []
-    with progress_bar(len(scenarios), terminal) as bar:
-        for result in _play_in_parallel(scenarios, jobs):
-            results.append(result)
-            bar.advance()
-            if not terminal.is_json:
-                bar.print(render_result(result))
+    try:
+        scenarios = _load_scenarios(selection, log)
+        with progress_bar(len(scenarios), terminal) as bar:
+            for result in _play_in_parallel(scenarios, jobs):
+                results.append(result)
+                bar.advance()
+                if not terminal.is_json:
+                    bar.print(render_result(result))
+    except IncidentError as error:
+        raise OperationError(str(error)) from error
     if timeline is not None:
         _draw(timeline, results)
     failed = [one for one in results if not one.is_passed]
@@ -62,6 +64,18 @@ def play_scenarios(selection: str, terminal: Terminal, *, jobs: int, timeline: P
         )
     if failed:
         raise typer.Exit(EXIT_REFUSED)
+
+
+def _load_scenarios(selection: str, log: Path | None) -> "list[Scenario]":
+    from vmpool.simulator.runs.incident import load_incident
+    from vmpool.simulator.scenarios.reader import ScenarioError, load_scenario, scenario_names
+
+    real_pool = None if log is None else load_incident(log)
+    try:
+        names = scenario_names() if selection == ALL_SCENARIOS else [selection]
+        return [load_scenario(name, real_pool) for name in names]
+    except ScenarioError as error:
+        raise UsageError(str(error)) from error
 
 
 def _play_in_parallel(scenarios: "list[Scenario]", jobs: int) -> "Iterator[ScenarioResult]":

@@ -41,13 +41,14 @@ def generate_pool(config: SimulationConfig) -> Incident:
     Every fifth VM is halted, and the others run. The hosts get enough memory for all VMs.
     """
     pool = Pool()
-    events = _recorded_events(config)
+    events = generate_events(config)
     while batch := list(islice(events, EVENTS_PER_RECORD)):
         apply_record(pool, batch)
     return Incident(pool)
 
 
-def _recorded_events(config: SimulationConfig) -> Iterator[ev.RecordedEvent]:
+def generate_events(config: SimulationConfig) -> Iterator[ev.RecordedEvent]:
+    """Yield the event log of the pool that `generate_pool` returns."""
     events = (*_host_events(config), *_vm_events(config))
     for sequence, event in enumerate(events, 1):
         yield ev.RecordedEvent(

@@ -5,12 +5,23 @@ no effect, such as pausing a dead process, is an error in the scenario.
 """
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from shared.xenapi.errors import DomainBuilderError, SrBackendFailure, VmMigrateFailed
 from vmpool.simulator.faults.draw import GUEST_ACTIONS, HYPERVISOR_POINTS
-from vmpool.simulator.faults.schedule import PowerCut, no_undo, start_fault
+from vmpool.simulator.faults.fault import Fault
+from vmpool.simulator.faults.schedule import (
+    CutOff,
+    DiskFull,
+    FlakyLink,
+    MachinePowerCut,
+    PowerCut,
+    SlowDisk,
+    no_undo,
+    start_fault,
+)
 from vmpool.simulator.faults.verbs import (
     ANY_SERVER,
     FAULTS,
@@ -32,6 +43,7 @@ class NoEffect(Exception):
 
 
 ALL_FAULTS: Final = Action("all")
+POWER_CUT: Final = "power-cut"
 # Names for masters by role.
 ROLES: Final = (LEADER, STANDBY)
 
@@ -65,11 +77,10 @@ class ActionRunner:
         if action in self.active:
             raise NoEffect(f"{action} is already active")
         arguments = tuple(map(self._resolve_role, VERBS[action.verb].kinds, action.arguments))
-        make = VERBS[action.verb].fault
-        if make is None:
+        if VERBS[action.verb].fault is None:
             undo = SCENARIO_ACTIONS[action.verb](self, arguments)
         else:
-            fault = make(*arguments)
+            fault = self._create_fault(action.verb, arguments)
             if isinstance(fault, PowerCut):
                 self._resume_agent(fault.host)
             undo = start_fault(self.cluster, fault)
@@ -77,6 +88,23 @@ class ActionRunner:
             raise NoEffect(f"{action} has no effect, because its target is not running")
         if undo is not _permanent:
             self.active[action] = undo
+
+    def _create_fault(self, name: str, arguments: tuple[str, ...]) -> Fault:
+        """Return a verb's fault. The verbs number the hosts, but a real pool's hosts have names."""
+        verb = VERBS[name]
+        assert verb.fault is not None
+        if name == POWER_CUT and self.cluster.machines:
+            return MachinePowerCut(at=0.0, machine=arguments[0])
+        numbered = {host.name: f"host{host.number}" for host in self.cluster.hosts}
+        fault = verb.fault(
+            *(
+                numbered.get(argument, argument) if kind in {"host", "who"} else argument
+                for kind, argument in zip(verb.kinds, arguments, strict=False)
+            )
+        )
+        if isinstance(fault, CutOff | FlakyLink | SlowDisk | DiskFull):
+            return replace(fault, who=arguments[0])
+        return fault
 
     def _resolve_role(self, kind: str, argument: str) -> str:
         """Return a verb's argument, with a role such as "leader" replaced by its holder's name.
@@ -209,7 +237,8 @@ def _connect(runner: ActionRunner, arguments: tuple[str, ...]) -> Undo:
 
 
 def _fence_device(runner: ActionRunner, host: str) -> MemoryFenceDevice:
-    device = runner.cluster.fence_devices.get(runner.cluster.hosts[number_of(host) - 1].uuid)
+    uuid = next(x.uuid for x in runner.cluster.hosts if x.name == host)
+    device = runner.cluster.fence_devices.get(uuid)
     if device is None:
         raise NoEffect(f"{host} has no fence device: set fence_devices = true in the pool")
     return device

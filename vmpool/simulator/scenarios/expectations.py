@@ -17,6 +17,7 @@ from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import HostRef, TaskRef
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.checks.log_checks import PRESERVED
+from vmpool.simulator.scenarios.scenario import split_key
 from vmpool.simulator.world.cluster import Cluster
 
 STATES: Final = {DomainState.RUNNING: "Running", DomainState.PAUSED: "Paused"}
@@ -71,7 +72,7 @@ class Expectations:
         return [text for key, value in wanted.items() for text in self._difference(key, value)]
 
     def _difference(self, key: str, wanted: Any) -> Iterator[str]:
-        name, _, attribute = key.partition(".")
+        name, attribute = split_key(key, self._names.refs)
         if attribute:
             seen = self._attribute(name, attribute)
             if seen != wanted:
@@ -187,7 +188,9 @@ def state_matches(expected: str, actual: str) -> bool:
         # Any host matches, provided that the event log and the hypervisors agree.
         return parts[0] == state and "truth" not in actual
     if where[0] == "off":
-        return parts[0] == state and "truth" not in actual and parts[-1] != where[1]
+        return parts[0] == state and "truth" not in actual and parts[2:] != where[1:]
+    if where[0] == "on":
+        return parts == [state, *where]
     return parts[: len(where) + 1] == [state, *where] and "truth" not in actual
 
 

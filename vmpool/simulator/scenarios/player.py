@@ -1,7 +1,8 @@
 """Runs a scenario: creates its pool, performs its steps, and checks its expectations.
 
 The same file produces the same event log, bit for bit. The invariants are checked as for seeds,
-except those of replication, and the pool must recover after the last step.
+except those of replication, and the pool must recover after the last step. A scenario may also run
+on a real pool, whose outages are then part of the result.
 """
 
 import asyncio
@@ -22,6 +23,7 @@ from vmpool.simulator.checks.log_checks import REPORTED_TRACE_LINES
 from vmpool.simulator.checks.responses import check_responses
 from vmpool.simulator.clients.client import NEW_VM, Refused, Session, Watcher
 from vmpool.simulator.faults.fault import Fault
+from vmpool.simulator.runs.incident_world import create_cluster, start_pool
 from vmpool.simulator.runs.simulation import (
     recovery_timeout_s,
     suppress_logging,
@@ -31,6 +33,8 @@ from vmpool.simulator.runs.simulation import (
 from vmpool.simulator.scenarios.actions import ALL_FAULTS, ActionRunner, NoEffect
 from vmpool.simulator.scenarios.calls import make_call
 from vmpool.simulator.scenarios.expectations import Expectations, ReferenceNames
+from vmpool.simulator.scenarios.failover import FailoverObserver, Outages
+from vmpool.simulator.scenarios.real_names import RealNames
 from vmpool.simulator.scenarios.scenario import Scenario, Step, VmSpec
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES, INSTALLED_TIMES
 from vmpool.simulator.world.cluster import MIB, Cluster
@@ -45,7 +49,10 @@ SETUP_TIMEOUT_S: Final = 60.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScenarioResult:
-    """The result of a scenario. `differences` lists its violations and unmet expectations."""
+    """The result of a scenario. `differences` lists its violations and unmet expectations.
+
+    `outages` is set if all steps have run on a real pool, and describes the time until then.
+    """
 
     name: str
     title: str
@@ -57,6 +64,7 @@ class ScenarioResult:
     real_s: float
     timeline: Timeline
     faults: tuple[Fault, ...] = ()
+    outages: Outages | None = None
 
     @property
     def violations(self) -> tuple[str, ...]:
@@ -84,24 +92,36 @@ class StepFailed(Exception):
     """A step has failed, so the remaining steps are skipped."""
 
 
-def play(scenario: Scenario) -> ScenarioResult:
-    """Run a scenario on a new simulated pool, and return its result."""
+def play(scenario: Scenario, *, recovers: bool = True) -> ScenarioResult:
+    """Run a scenario on a new simulated pool, and return its result.
+
+    Args:
+        recovers: Whether to end all faults after the last step, and to check the recovery.
+
+    Raises:
+        IncidentError: the scenario's real pool cannot be simulated.
+    """
     began = time.perf_counter()
+
+    async def run(loop: SimulationLoop) -> ScenarioResult:
+        return await _ScenarioRun(loop, scenario, recovers=recovers).run(began)
+
     with suppress_logging():
-        return run_world(lambda loop: _ScenarioRun(loop, scenario).run(began))
+        return run_world(run)
 
 
 class _ScenarioRun:
     """One run of a scenario. Step times are relative to `zero`, when the pool became ready."""
 
-    def __init__(self, loop: SimulationLoop, scenario: Scenario) -> None:
+    def __init__(self, loop: SimulationLoop, scenario: Scenario, *, recovers: bool) -> None:
         self.loop = loop
+        self.recovers = recovers
+        self.outages: Outages | None = None
         self.scenario = scenario
         self.created_at = self.zero = loop.time()
         self.cluster = _create_cluster(loop, scenario)
-        for host in self.cluster.hosts:
-            host.watchdog.is_enabled = scenario.pool.watchdogs
         self.checks = Checks(self.cluster)
+        self.failover = FailoverObserver(self.cluster, self.checks)
         self.disk_checks = DiskChecks(self.cluster, self.checks)
         self.names = ReferenceNames()
         self.expectations = Expectations(self.cluster, self.checks, self.names)
@@ -119,7 +139,8 @@ class _ScenarioRun:
         return vm.uuid if vm is not None else ""
 
     async def run(self, began: float) -> ScenarioResult:
-        self.cluster.start_all()
+        if self.scenario.real_pool is None:
+            self.cluster.start_all()
         await self._run_until_violation()
         check_responses(self.checks)
         timeline = self.checks.observer.timeline
@@ -134,6 +155,7 @@ class _ScenarioRun:
             simulated_s=self.loop.time() - self.created_at,
             real_s=time.perf_counter() - began,
             timeline=timeline.without_clock(),
+            outages=self.outages,
         )
 
     async def _run_until_violation(self) -> None:
@@ -153,22 +175,35 @@ class _ScenarioRun:
                 task.cancel()
 
     async def _run_phases(self) -> None:
-        async with asyncio.timeout(SETUP_TIMEOUT_S):
-            await self._create_pool()
+        real_pool = self.scenario.real_pool
+        if real_pool is None:
+            async with asyncio.timeout(SETUP_TIMEOUT_S):
+                await self._create_pool()
+        else:
+            self.names.refs.update(RealNames.of(real_pool).refs)
+            await start_pool(self.cluster, self.checks, real_pool)
         self.zero = self.loop.time()
         self.expectations.begin()
         self.checks.observer.timeline.mark(POOL, "faults begin")
         async with self._watch_events():
             for step in self.scenario.steps:
                 await self._run_step(step)
-            await self._end_faults()
-        await self.watcher.check()
+            if real_pool is not None:
+                self.outages = self.failover.outages(real_pool.pool)
+            if self.recovers:
+                await self._end_faults()
+        if self.recovers:
+            await self.watcher.check()
         self.checks.check_masters()
         if self.checks.violations:
             raise Violation
 
     @contextlib.asynccontextmanager
     async def _watch_events(self) -> AsyncIterator[None]:
+        if self.scenario.real_pool is not None:
+            # The watcher would give up while the pool has no leader, which may last for minutes.
+            yield
+            return
         watching = asyncio.ensure_future(self.watcher.watch())
         try:
             yield
@@ -236,6 +271,8 @@ class _ScenarioRun:
             self.loop.call_later(step.lasts, self.runner.end_if_active, step.action)
         if step.call is not None:
             await self._call(step)
+        if step.settle is not None:
+            await self.failover.wait_until_settled(step.settle)
         if step.until is not None:
             await self._expect_until(step, self.zero + step.until)
         elif step.expectations:
@@ -346,6 +383,8 @@ class _ScenarioRun:
 
 def _create_cluster(loop: SimulationLoop, scenario: Scenario) -> Cluster:
     spec = scenario.pool
+    if scenario.real_pool is not None:
+        return create_cluster(loop, spec.seed, scenario.real_pool)
     times = INSTALLED_TIMES if spec.installed_times or spec.timeout else COMPRESSED_TIMES
     cluster = Cluster(loop, spec.seed, hosts=spec.hosts, masters=spec.masters, lease_times=times)
     cluster.timings = SimulatedTimings(
@@ -361,4 +400,5 @@ def _create_cluster(loop: SimulationLoop, scenario: Scenario) -> Cluster:
         master.disk.unarchived_records = spec.records_kept
     for host in cluster.hosts:
         host.machine = SimulatedMachine(memory_total=spec.memory_mib * MIB)
+        host.watchdog.is_enabled = spec.watchdogs
     return cluster

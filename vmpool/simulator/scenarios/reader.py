@@ -15,12 +15,14 @@ from pool_master.core.api.classes import CLASS_BY_NAME, method_table
 from pool_master.core.log.events import EVENT_TYPES
 from pool_master.core.schema.datamodel import ApiMethod, Qualifier
 from vmpool.simulator.faults.verbs import Action
-from vmpool.simulator.scenarios.actions import ALL_FAULTS, ROLES, VERBS
-from vmpool.simulator.scenarios.scenario import Call, PoolSpec, Scenario, Step, VmSpec
+from vmpool.simulator.runs.incident import Incident
+from vmpool.simulator.scenarios.actions import ALL_FAULTS, POWER_CUT, ROLES, VERBS
+from vmpool.simulator.scenarios.real_names import RealNames
+from vmpool.simulator.scenarios.scenario import Call, PoolSpec, Scenario, Step, VmSpec, split_key
 
 SCENARIO_DIRECTORY: Final = Path(__file__).parent
 TIMES: Final[tuple[str, ...]] = ("at", "by", "until")
-ACTION_KEYS: Final[tuple[str, ...]] = ("do", "end", "call")
+ACTION_KEYS: Final[tuple[str, ...]] = ("do", "end", "call", "settle")
 # The step keys that are valid only together with `do`, and only together with `call`.
 WITH_DO: Final = ("lasts",)
 WITH_CALL: Final = ("with", "fails", "gives", "as", "client", "later")
@@ -52,8 +54,10 @@ def scenario_names() -> list[str]:
     return sorted(path.stem for path in SCENARIO_DIRECTORY.glob("*.toml"))
 
 
-def load_scenario(name_or_path: str) -> Scenario:
+def load_scenario(name_or_path: str, real_pool: Incident | None = None) -> Scenario:
     """Load a built-in scenario by its name, or a scenario from a path that ends in `.toml`.
+
+    With `real_pool`, the scenario runs on that pool, and uses the names of its machines and VMs.
 
     Raises:
         ScenarioError: the scenario does not exist, cannot be read, or is invalid.
@@ -70,17 +74,17 @@ def load_scenario(name_or_path: str) -> Scenario:
         text = path.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
         raise ScenarioError(f"{path} cannot be read: {error}") from error
-    return read_scenario(text, path.name)
+    return read_scenario(text, path.name, real_pool=real_pool)
 
 
-def read_scenario(text: str, file: str) -> Scenario:
+def read_scenario(text: str, file: str, *, real_pool: Incident | None = None) -> Scenario:
     """Parse the TOML text of a scenario. `file` provides its name, and is used in errors.
 
     Raises:
         ScenarioError: the scenario is invalid.
     """
     try:
-        return _Reader(Path(file).stem, tomllib.loads(text)).read()
+        return _Reader(Path(file).stem, tomllib.loads(text), real_pool).read()
     except tomllib.TOMLDecodeError as error:
         raise ScenarioError(f"{file}: invalid TOML: {error}") from error
     except _Invalid as invalid:
@@ -98,8 +102,10 @@ class _Invalid(Exception):
 
 
 class _Reader:
-    def __init__(self, name: str, table: dict[str, Any]) -> None:
+    def __init__(self, name: str, table: dict[str, Any], real_pool: Incident | None) -> None:
         self._name = name
+        self._real_pool = real_pool
+        self._real_names = RealNames() if real_pool is None else RealNames.of(real_pool)
         self._table = table
         self._names: dict[str, list[str]] = {}
 
@@ -113,13 +119,7 @@ class _Reader:
         steps = _get_typed(table, "steps", list, [])
         if not steps:
             raise _Invalid("steps", "missing", ["a list of tables"])
-        hosts = [f"host{n}" for n in range(1, pool.hosts + 1)]
-        masters = [f"master{n}" for n in range(1, pool.masters + 1)]
-        self._names = {"host": hosts, "master": masters, "who": hosts + masters}
-        vms = tuple(
-            self._parse_vm(name, vm) for name, vm in _get_typed(table, "vms", dict, {}).items()
-        )
-        self._names["vm"] = [vm.name for vm in vms]
+        vms = self._define_pool(pool) if self._real_pool is None else self._use_real_pool()
         self._names["result"] = [x["as"] for x in steps if isinstance(x, dict) and "as" in x]
         return Scenario(
             name=self._name,
@@ -128,7 +128,38 @@ class _Reader:
             vms=vms,
             steps=tuple(self._parse_step(number, step) for number, step in enumerate(steps, 1)),
             end=self._parse_expectations(_get_typed(table, "end", dict, {}), "end"),
+            real_pool=self._real_pool,
         )
+
+    def _define_pool(self, pool: PoolSpec) -> tuple[VmSpec, ...]:
+        """Record the names of the pool that the scenario creates, and return its VMs."""
+        hosts = [f"host{n}" for n in range(1, pool.hosts + 1)]
+        masters = [f"master{n}" for n in range(1, pool.masters + 1)]
+        self._names = {"host": hosts, "master": masters, "who": hosts + masters}
+        tables = _get_typed(self._table, "vms", dict, {})
+        vms = tuple(self._parse_vm(name, vm) for name, vm in tables.items())
+        self._names["vm"] = [vm.name for vm in vms]
+        return vms
+
+    def _use_real_pool(self) -> tuple[VmSpec, ...]:
+        """Record the names of the real pool, and return no VMs to create."""
+        defined = [f"pool.{key}" for key in self._table.get("pool", {}) if key != "seed"]
+        if "vms" in self._table or defined:
+            problem = "cannot be combined with --from-log, which defines the pool and its VMs"
+            raise _Invalid(defined[0] if defined else "vms", problem)
+        real = self._real_names
+        self._names = {
+            "host": list(real.hosts),
+            "machine": list(real.machines),
+            "master": list(real.masters),
+            "who": [*real.hosts, *real.masters],
+            "vm": list(real.vms),
+        }
+        return ()
+
+    def _check_unambiguous(self, name: Any, location: str) -> None:
+        if isinstance(name, str) and (uuids := self._real_names.ambiguous.get(name)):
+            raise _Invalid(location, f"the name {name} is ambiguous, so use a UUID", uuids)
 
     def _parse_vm(self, name: str, table: Any) -> VmSpec:
         location = f"vms.{name}"
@@ -164,6 +195,9 @@ class _Reader:
             action=self._parse_action(table["do"], f"{location}, do") if "do" in table else None,
             ends=self._parse_end(table["end"], f"{location}, end") if "end" in table else None,
             lasts=lasts,
+            settle=_parse_duration(table["settle"], f"{location}, settle")
+            if "settle" in table
+            else None,
             call=self._parse_call(table, location) if "call" in table else None,
             expectations=self._parse_expectations(expectations, location),
             text=", ".join(f"{key} = {value!r}" for key, value in table.items()),
@@ -176,15 +210,22 @@ class _Reader:
     def _parse_action(self, text: Any, location: str) -> Action:
         if not isinstance(text, str) or not text.split():
             raise _Invalid(location, f"{text!r} is not an action", VERBS)
-        name, *arguments = text.split()
+        name, *arguments = _split_words(text, location)
         verb = VERBS.get(name)
         if verb is None:
             raise _Invalid(location, f"unknown action {name}", VERBS)
         if not verb.required_count <= len(arguments) <= len(verb.kinds):
-            raise _Invalid(
-                location, f"wrong number of arguments for {name}", [" ".join((name, *verb.usage))]
+            is_split = any(
+                " " in x and x in text for x in (*self._names["who"], *self._names["vm"])
             )
-        for kind, argument in zip(verb.kinds, arguments, strict=False):
+            hint = " (put a name with spaces in single quotes)" if is_split else ""
+            usage = " ".join((name, *verb.usage))
+            raise _Invalid(location, f"wrong number of arguments for {name}{hint}", [usage])
+        is_machine = name == POWER_CUT and self._real_pool is not None
+        arguments = [self._real_names.machine_names.get(x, x) for x in arguments]
+        for kind, argument in zip(
+            ("machine",) if is_machine else verb.kinds, arguments, strict=False
+        ):
             self._check_argument(kind, argument, location)
         return Action(name, tuple(arguments))
 
@@ -197,15 +238,23 @@ class _Reader:
         if kind in {"master", "who"}:
             allowed = [*allowed, *ROLES]
         if argument not in allowed:
+            if kind == "vm":
+                self._check_unambiguous(argument, location)
             problem = (
                 f"unknown {'host or master' if kind == 'who' else kind} {argument}"
                 if kind in self._names
                 else f"invalid argument {argument}"
             )
-            raise _Invalid(location, problem, allowed or ["none"])
+            raise _Invalid(location, problem, self._without_uuids(allowed) or ["none"])
+
+    def _without_uuids(self, names: list[str]) -> list[str]:
+        """Return the names for an error message, which omits the UUIDs of a real pool's objects."""
+        return [name for name in names if name not in self._real_names.uuids]
 
     def _parse_call(self, table: dict[str, Any], location: str) -> Call:
-        arguments = shlex.split(_get_typed(table, "call", str, ""))
+        arguments = _split_words(_get_typed(table, "call", str, ""), f"{location}, call")
+        for argument in arguments[1:]:
+            self._check_unambiguous(argument, f"{location}, call")
         if not arguments:
             raise _Invalid(f"{location}, call", "empty")
         names = [x.name for x in _find_method(arguments[0], f"{location}, call").parameters]
@@ -231,7 +280,9 @@ class _Reader:
 
     def _parse_expectations(self, table: dict[str, Any], location: str) -> dict[str, Any]:
         for key, wanted in table.items():
-            name, _, attribute = key.partition(".")
+            self._check_unambiguous(key, location)
+            name, attribute = split_key(key, self._real_names.refs)
+            self._check_unambiguous(name, location)
             kind = self._kind_of(name, location)
             if attribute:
                 _check_attribute(kind, attribute, f"{location}, {key}")
@@ -248,7 +299,7 @@ class _Reader:
                 return kind
         if name not in {"pool", "log"}:
             known = [*self._names["vm"], *self._names["who"], *self._names["result"], "pool", "log"]
-            raise _Invalid(location, f"unknown object {name}", known)
+            raise _Invalid(location, f"unknown object {name}", self._without_uuids(known))
         return name
 
     def _check_state(self, kind: str, parts: list[str], location: str) -> None:
@@ -259,9 +310,8 @@ class _Reader:
         if not parts or parts[0] not in STATES[kind]:
             raise _Invalid(location, f"unknown state {' '.join(parts)}", STATES[kind])
         where = parts[1:]
-        is_host_clause = (
-            len(where) == 2 and where[0] in {"on", "off"} and where[1] in self._names["host"]
-        )
+        hosts = self._without_uuids(self._names["host"])
+        is_host_clause = where[:1] in (["on"], ["off"]) and " ".join(where[1:]) in hosts
         if where and not (kind == "vm" and is_host_clause):
             raise _Invalid(location, f"invalid location {' '.join(where)}", ["on HOST", "off HOST"])
 
@@ -332,6 +382,14 @@ def _parse_duration(value: Any, location: str) -> float:
         if number is not None and number >= 0:
             return number * UNITS[value[-1]]
     raise _Invalid(location, f"{value!r} is not a duration", ['"5s"', '"0.5s"', '"2m"', '"1h"'])
+
+
+def _split_words(text: str, location: str) -> list[str]:
+    """Split a text at its spaces, except within quotes."""
+    try:
+        return shlex.split(text)
+    except ValueError as error:
+        raise _Invalid(location, f"{text!r} has an unmatched quote or backslash") from error
 
 
 def _parse_number(argument: str) -> float | None:

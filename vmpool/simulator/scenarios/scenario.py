@@ -1,9 +1,11 @@
 """The data model of a scenario: a pool, its steps and the expected states."""
 
+from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Any
 
 from vmpool.simulator.faults.verbs import Action
+from vmpool.simulator.runs.incident import Incident
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,7 +85,8 @@ class Step:
     """One step of a scenario: an optional action or call, and the expected states after it.
 
     `at`, `by` and `until` are seconds since the pool became ready. `lasts` is the duration of
-    `action`, and `ends` is an earlier action to end. `text` describes the step in errors.
+    `action`, and `ends` is an earlier action to end. `settle` is the longest wait for a failover to
+    finish. `text` describes the step in errors.
     """
 
     number: int
@@ -94,13 +97,20 @@ class Step:
     lasts: float | None = None
     ends: Action | None = None
     call: Call | None = None
+    settle: float | None = None
     expectations: dict[str, Any] = field(default_factory=dict)
     text: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scenario:
-    """A parsed scenario. `end` holds the expected states after all faults have ended."""
+    """A parsed scenario.
+
+    Attributes:
+        end: The expected states after all faults have ended.
+        real_pool: The pool on which the scenario runs. `vms` is then empty, and only the seed of
+            `pool` is used.
+    """
 
     name: str
     title: str
@@ -108,3 +118,13 @@ class Scenario:
     vms: tuple[VmSpec, ...] = ()
     steps: tuple[Step, ...] = ()
     end: dict[str, Any] = field(default_factory=dict)
+    real_pool: Incident | None = None
+
+
+def split_key(key: str, names: Container[str]) -> tuple[str, str]:
+    """Split the key of an expectation into an object's name and an attribute, which may be "".
+
+    The objects' `names` may contain dots.
+    """
+    name, dot, attribute = key.rpartition(".")
+    return (key, "") if key in names or not dot else (name, attribute)

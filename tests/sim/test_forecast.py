@@ -1,0 +1,306 @@
+"""A failover forecast predicts the outages of a real pool, and never hides that it has failed."""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+from collections.abc import Sequence
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+from pool_master.core.log import events as ev
+from pool_master.core.log.ha_events import HaEnabled
+from shared.protocol.forecast import CaseForecast, CaseKind, Forecast, ForecastRequest, VmForecast
+from tests.support.forecast_pools import GIB, VmPlan, incident_of, memory_fields, pool_events
+from vmpool.cli.app import main
+from vmpool.cli.commands import forecast as command
+from vmpool.client import forecast as client
+from vmpool.client.exit_codes import EXIT_REFUSED, EXIT_USAGE
+from vmpool.simulator.checks.invariants import Checks
+from vmpool.simulator.forecast import run as forecast_run
+from vmpool.simulator.forecast.cases import POWER_OUTAGE_S, Case, find_case, scenario_text
+from vmpool.simulator.forecast.outcomes import NO_QUORUM, STILL_FROZEN, YIELDS, forecast_case
+from vmpool.simulator.forecast.run import NoFailover, make_forecast
+from vmpool.simulator.runs.incident import Incident, IncidentError, save_incident
+from vmpool.simulator.runs.topology import ASSUMED_BOOT_TIME_S
+from vmpool.simulator.scenarios.player import play
+from vmpool.simulator.scenarios.reader import ScenarioError, read_scenario
+
+TIMEOUT_S: Final = 10
+HOSTS: Final = ("a", "rack 2", "10.0.0.3")
+UNPROTECTED: Final = {"ha_restart_priority": "", "ha_always_run": False}
+VMS: Final[tuple[VmPlan, ...]] = (
+    ("db", "a", {"start_delay": 20, "other_config": {"rto-s": "300"}}),
+    ("web.example", "a", {"order": 1, "other_config": {"rto-s": "60"}}),
+    ("scratch", "a", UNPROTECTED),
+    ("big", "rack 2", memory_fields(3 * GIB)),
+    ("batch", "rack 2", {"ha_restart_priority": "best-effort", **memory_fields(GIB // 8)}),
+    ("my app", "10.0.0.3", memory_fields(2 * GIB)),
+)
+
+
+def events_of(hosts: Sequence[str] = HOSTS, vms: Sequence[VmPlan] = VMS) -> list[ev.Event]:
+    return list(pool_events(hosts, vms, timeout_s=TIMEOUT_S))
+
+
+@cache
+def pool() -> Incident:
+    return incident_of(events_of())
+
+
+@cache
+def outcome(name: str) -> CaseForecast:
+    found = forecast_case(pool(), find_case(pool(), name))
+    assert not found.defects
+    return found
+
+
+def vms_in(name: str) -> dict[str, VmForecast]:
+    return {vm.name: vm for vm in outcome(name).vms}
+
+
+@pytest.fixture
+def savepoint(tmp_path: Path) -> Path:
+    save_incident(pool(), tmp_path / "pool.savepoint")
+    return tmp_path / "pool.savepoint"
+
+
+@pytest.fixture
+def in_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the command forecast `pool()` without a subprocess, which would take seconds to start."""
+    monkeypatch.setattr(command, "run_forecast", lambda request, _: make_forecast(pool(), request))
+
+
+def run(*words: object) -> int:
+    with pytest.raises(SystemExit) as exit_:
+        main(list(map(str, words)))
+    return int(exit_.value.code or 0)
+
+
+def test_downtime_is_the_sum_of_fencing_the_start_order_and_the_boot() -> None:
+    case, vms = outcome("a"), vms_in("a")
+    assert case.detection_s is not None
+    assert case.fencing_s is not None
+    assert 0 < case.detection_s < TIMEOUT_S < case.fencing_s
+    assert list(vms) == ["db", "web.example", "scratch"]
+    db, web = vms["db"], vms["web.example"]
+    assert db.restart_s == pytest.approx(case.fencing_s + 1, abs=1)
+    assert web.downtime_s == pytest.approx(case.fencing_s + 22 + ASSUMED_BOOT_TIME_S, abs=2)
+    assert sum(wait.seconds for wait in web.waits) == pytest.approx(web.downtime_s, abs=0.5)
+    assert {x.cause: x.seconds for x in web.waits}["start order"] == pytest.approx(21, abs=2)
+    assert (db.misses_objective, web.misses_objective) == (False, True)
+    assert vms["scratch"].stays_down
+
+
+def test_vms_that_stay_down_have_a_reason() -> None:
+    vms = vms_in("rack 2")
+    assert vms["big"].stays_down
+    assert "too little free memory" in vms["big"].reason
+    assert vms["batch"].reason == YIELDS
+
+
+def test_a_lost_quorum_also_stops_the_guests_of_the_surviving_host() -> None:
+    vms = vms_in("a+rack 2")
+    assert (vms["db"].reason, vms["my app"].reason) == (NO_QUORUM, STILL_FROZEN)
+    assert not outcome("a+rack 2").is_tolerated
+
+
+def test_a_switch_outage_freezes_protected_guests_without_a_reboot() -> None:
+    vms = vms_in("switch-outage")
+    assert [wait.cause for wait in vms["db"].waits] == ["self-fencing"]
+    assert "scratch" not in vms
+
+
+def test_a_power_failure_stops_every_vm_and_restarts_the_protected_ones() -> None:
+    vms = vms_in("power-failure")
+    assert len(vms) == len(VMS)
+    for vm in (vm for vm in vms.values() if vm.is_protected):
+        assert vm.restart_s is not None
+        assert vm.restart_s > vm.waits[0].seconds == POWER_OUTAGE_S
+
+
+def test_the_second_failure_of_a_sequence_hits_the_restarted_vms() -> None:
+    real = incident_of(events_of(("a", "b", "c", "d", "e"), [("db", "d", {})]))
+    (first,) = forecast_case(real, find_case(real, "d")).vms
+    (second,) = forecast_case(real, find_case(real, f"d,{first.restarted_on}")).vms
+    assert second.restarted_on not in {"", "d", first.restarted_on}
+
+
+def test_the_time_limit_omits_only_pairs_and_counts_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        forecast_run, "forecast_case", lambda _, x: CaseForecast(name=x.name, kind=x.kind)
+    )
+    monkeypatch.setattr(forecast_run.gc, "collect", lambda: 0)  # type: ignore[attr-defined]
+    limited = make_forecast(pool(), ForecastRequest(log="", time_limit_s=0))
+    assert [case.name for case in limited.cases] == [*HOSTS, "switch-outage", "power-failure"]
+    whole = make_forecast(pool(), ForecastRequest(log=""))
+    assert len({case.name for case in whole.cases}) == len(limited.cases) + limited.cases_left_out
+    assert (limited.cases_left_out, whole.cases_left_out) == (9, 0)
+    assert [find_case(pool(), x.name).kind for x in whole.cases] == [x.kind for x in whole.cases]
+
+
+def test_a_case_opens_no_connection_and_starts_no_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(subprocess.Popen, "__init__")
+    monkeypatch.setattr(socket.socket, "connect", lambda *_: pytest.fail("a connection"))
+    assert forecast_case(pool(), find_case(pool(), "a")) == outcome("a")
+
+
+@pytest.mark.parametrize(
+    ("events", "request_fields", "error", "text"),
+    [
+        (events_of(["a"], VMS[:1]), {}, NoFailover, "only one host"),
+        (events_of(vms=[("x", "a", UNPROTECTED)]), {}, NoFailover, "no running VM is protected"),
+        ([x for x in events_of() if not isinstance(x, HaEnabled)], {}, NoFailover, "is off"),
+        (
+            [*events_of(), ev.HostLost(host=pool().hosts[1].ref, evidence="test")],
+            {},
+            IncidentError,
+            "declared dead: 'rack 2'",
+        ),
+        (events_of(), {"kill": ("rack",)}, IncidentError, "no machine 'rack'.*'rack 2'"),
+        (events_of(), {"case": "a+a"}, IncidentError, "there is no case"),
+        (events_of(("a", "b", "a+b"), VMS[:1]), {"case": "a+b"}, IncidentError, "ambiguous"),
+    ],
+)
+def test_bad_input_is_refused_with_its_reason(
+    events: list[ev.Event], request_fields: dict[str, Any], error: type[Exception], text: str
+) -> None:
+    with pytest.raises(error, match=text) as raised:
+        make_forecast(incident_of(events), ForecastRequest(log="", **request_fields))
+    assert raised.type is error
+
+
+@pytest.mark.parametrize("name", ["it's", 'say "x"', "back\\slash", "zürich\x7f", "host2"])
+def test_any_name_of_a_machine_survives_the_scenario_file(name: str) -> None:
+    real = incident_of(events_of(("a", name, "c"), VMS[:1]))
+    text = scenario_text(real, Case(CaseKind.MACHINE, (name,)))
+    action = read_scenario(text, "x.toml", real_pool=real).steps[0].action
+    assert action is not None
+    assert action.arguments == (name,)
+
+
+def test_a_scenario_uses_the_names_of_the_real_pool() -> None:
+    text = """
+    title = "Names with spaces and dots"
+    steps = [
+        { "my app" = "Running on 10.0.0.3", big = "Running on rack 2", "web.example.order" = 1 },
+        { do = "cut-off 'rack 2'", lasts = "1s" },
+        { do = "kill 10.0.0.3", lasts = "1s" },
+        { call = "VM.pause 'my app'" },
+        { "my app" = "Paused", "10.0.0.3" = "live", big = "Running off rack 2" },
+    ]
+    """
+    (difference,) = play(read_scenario(text, "x.toml", real_pool=pool())).differences
+    assert difference.endswith("): big is Running on rack 2, not Running off rack 2")
+
+
+@pytest.mark.parametrize(
+    ("line", "text"),
+    [
+        ('steps = [{ do = "power-cut host1" }]', "unknown machine host1; allowed: a, rack 2, 10"),
+        ('steps = [{ do = "power-cut rack 2" }]', "single quotes"),
+        ('steps = [{ do = "power-cut \'rack 2" }]', "unmatched quote"),
+        ('steps = [{ twin = "Running" }]', "twin is ambiguous, so use a UUID"),
+        ('steps = [{ call = "VM.pause twin" }]', "twin is ambiguous"),
+        ('steps = [{ do = "guest twin crash" }]', "twin is ambiguous"),
+        ('steps = [{ a = "live" }]\npool.hosts = 2', "pool.hosts: cannot be combined"),
+    ],
+)
+def test_a_scenario_with_a_bad_name_is_refused(line: str, text: str) -> None:
+    real = incident_of(events_of(vms=[("twin", "a", {}), ("twin", "a", {})]))
+    with pytest.raises(ScenarioError, match=text):
+        read_scenario(f'title = "x"\n{line}', "x.toml", real_pool=real)
+
+
+def test_the_command_saves_a_case_that_the_simulator_runs(
+    savepoint: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = savepoint.with_name("case.toml")
+    words = ("--from-log", savepoint)
+    assert run("ha", "forecast", *words, "--kill", "rack 2", "--json", "--save", file) == 0
+    (case,) = json.loads(capsys.readouterr().out)["cases"]
+    assert {vm["name"]: vm["stays_down"] for vm in case["vms"]} == {"big": True, "batch": True}
+    file.write_text(file.read_text().replace("\n]", '\n{ big = "Halted", "rack 2" = "lost" },\n]'))
+    assert run("sim", "--scenario", file, *words) == 0
+
+
+def test_the_overview_names_the_vms_at_risk(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cases = (outcome("a"), outcome("rack 2"), outcome("a+rack 2"))
+    result = Forecast(sequence=1, time_us=0, cases=cases, cases_left_out=7)
+    monkeypatch.setattr(command, "run_forecast", lambda *_: result)
+    assert run("ha", "forecast", "--from-log", "x") == 0
+    printed = capsys.readouterr().out
+    assert "miss their objective: web.example, big." in printed
+    assert "7 cases with two machines did not run" in printed
+
+
+def test_a_scoped_user_sees_only_the_vms_in_the_scope(
+    in_process: None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    del in_process
+    monkeypatch.setattr(command, "_live_pool", lambda _: (Path(), {pool().vm("web.example").ref}))
+    assert run("ha", "forecast", "--kill", "a", "--json") == 0
+    printed = capsys.readouterr().out
+    assert "web.example" in printed
+    assert not [x for x in ('"db"', " db", "scratch", pool().vm("db").ref) if x in printed]
+
+
+def test_a_violated_invariant_is_reported_as_a_bug_with_a_command(
+    in_process: None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    del in_process
+    monkeypatch.setattr(Checks, "_on_domain_started", lambda self, *_: self.fail("1", "planted"))
+    assert run("ha", "forecast", "--from-log", "x", "--kill", "a") == EXIT_REFUSED
+    printed = capsys.readouterr()
+    assert "planted" in printed.out
+    assert "bug in vmpool" in printed.err
+    assert "vmpool ha forecast --case a --from-log x" in printed.err
+
+
+@pytest.mark.parametrize(
+    "words",
+    [("--kill", "a", "--case", "a"), ("--save", "x.toml"), ("--kill", "a", "--save", "x.txt")],
+)
+def test_conflicting_options_are_refused(words: tuple[str, ...]) -> None:
+    assert run("ha", "forecast", "--from-log", "x", *words) == EXIT_USAGE
+
+
+def test_a_truncated_file_fails_the_forecast(savepoint: Path) -> None:
+    savepoint.write_bytes(savepoint.read_bytes()[:-10])
+    with pytest.raises(client.ForecastFailed, match="truncated or damaged"):
+        client.run_forecast(ForecastRequest(log=str(savepoint)))
+
+
+def test_a_killed_process_fails_the_forecast(
+    savepoint: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start = client._start
+    seen: list[tuple[str, int]] = []
+
+    def start_and_kill(*arguments: Any) -> subprocess.Popen[bytes]:
+        process = start(*arguments)
+        score = Path(f"/proc/{process.pid}/oom_score_adj").read_text()
+        seen.append((score, os.getpriority(os.PRIO_PROCESS, process.pid)))
+        process.send_signal(signal.SIGKILL)
+        return process
+
+    monkeypatch.setattr(client, "_start", start_and_kill)
+    with pytest.raises(client.ForecastFailed, match="was killed"):
+        client.run_forecast(ForecastRequest(log=str(savepoint)))
+    ((score, niceness),) = seen
+    assert score == "1000\n"
+    assert niceness >= 10
+
+
+def test_a_process_that_exceeds_its_time_fails_the_forecast(
+    savepoint: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client, "OVERTIME_S_MAX", 0)
+    with pytest.raises(client.ForecastFailed, match="one machine at a time"):
+        client.run_forecast(ForecastRequest(log=str(savepoint), time_limit_s=0))

@@ -1,0 +1,117 @@
+"""Makes a failover forecast: simulates failures of a real pool's machines, one case at a time.
+
+Each case starts from the same state, in a simulation whose ports are all in memory. The forecast
+therefore cannot change the pool, or reach a fence agent, an alert channel or another pool.
+"""
+
+import gc
+import resource
+import time
+from collections.abc import Callable
+from itertools import chain
+from typing import Final
+
+from pool_master.core.ha.planner import is_protected
+from shared.protocol.forecast import CaseForecast, CaseKind, Forecast, ForecastRequest
+from vmpool.simulator.forecast.cases import (
+    POWER_OUTAGE_S,
+    Case,
+    count_pair_cases,
+    find_case,
+    kill_case,
+    mandatory_cases,
+    pair_cases,
+    switch_outage_s,
+)
+from vmpool.simulator.forecast.outcomes import forecast_case
+from vmpool.simulator.runs.incident import Incident, IncidentError
+from vmpool.simulator.runs.simulation import reduce_garbage_collection
+
+PAIR: Final = 2
+KIB: Final = 1 << 10
+
+
+class NoFailover(IncidentError):
+    """The pool has no failover that could be forecast. The message gives the reason."""
+
+
+def make_forecast(
+    incident: Incident,
+    request: ForecastRequest,
+    *,
+    on_progress: Callable[[int, int], None] = lambda _done, _total: None,
+) -> Forecast:
+    """Run the requested case, or else all cases that fit into the time limit.
+
+    Args:
+        on_progress: Is called with the number of finished cases and the number of all cases.
+
+    Raises:
+        NoFailover: the pool has one host, no high availability, or no protected VM.
+        IncidentError: a host is unreachable, a name is unknown, or the simulated pool does not match
+            the real one.
+    """
+    deadline = time.monotonic() + request.time_limit_s
+    _check_pool(incident)
+    selected = _selected_case(incident, request)
+    mandatory = mandatory_cases(incident) if selected is None else [selected]
+    total = len(mandatory) + (count_pair_cases(incident) if selected is None else 0)
+    cases: list[CaseForecast] = []
+    on_progress(0, total)
+    for case in chain(mandatory, pair_cases(incident) if selected is None else ()):
+        if len(cases) >= len(mandatory) and time.monotonic() >= deadline:
+            break
+        with reduce_garbage_collection():
+            cases.append(forecast_case(incident, case))
+        gc.collect()  # A finished simulation consists of reference cycles.
+        on_progress(len(cases), total)
+    left_out = total - len(cases)
+    tolerates_pairs = incident.pool.record.ha_host_failures_to_tolerate >= PAIR
+    return Forecast(
+        sequence=incident.pool.sequence,
+        time_us=incident.pool.time_us,
+        cases=tuple(cases),
+        cases_left_out=left_out,
+        tolerated_left_out=left_out if tolerates_pairs else 0,
+        assumptions=(*incident.assumptions, *_assumptions_of(incident, cases)),
+        cpu_s=round(time.process_time(), 1),
+        memory_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KIB,
+    )
+
+
+def _selected_case(incident: Incident, request: ForecastRequest) -> Case | None:
+    if request.kill:
+        return kill_case(incident, request.kill)
+    return find_case(incident, request.case) if request.case else None
+
+
+def _check_pool(incident: Incident) -> None:
+    """Raise `NoFailover` or `IncidentError` unless the pool is protected and complete."""
+    pool, prefix = incident.pool, "there is no failover to forecast"
+    if len(incident.hosts) < PAIR:
+        raise NoFailover(f"{prefix}: the pool has only one host; add one with `vmpool pool join`")
+    if not pool.record.ha_enabled:
+        raise NoFailover(f"{prefix}: high availability is off; run `vmpool pool enable-ha`")
+    if not any(map(is_protected, pool.vms.values())):
+        raise NoFailover(f"{prefix}: no running VM is protected; run `vmpool vm protect VM`")
+    if incident.unreachable_hosts:
+        names = ", ".join(map(repr, incident.unreachable_hosts))
+        raise IncidentError(
+            f"cannot make a forecast while hosts are unreachable or declared dead: {names}; bring "
+            "them back or remove them with `vmpool host remove`, or use `vmpool ha plan`"
+        )
+
+
+def _assumptions_of(incident: Incident, cases: list[CaseForecast]) -> list[str]:
+    kinds, found = {case.kind for case in cases}, []
+    if CaseKind.SWITCH in kinds:
+        found.append(
+            f"The switch outage lasts {switch_outage_s(incident)} s, and does not affect storage."
+        )
+    if CaseKind.POWER in kinds:
+        found.append(f"After the power failure, all machines run again after {POWER_OUTAGE_S} s.")
+    if any(vm.data_loss_s is not None for case in cases for vm in case.vms):
+        found.append(
+            "Data loss is the current age of a replica. It grows until the next replication."
+        )
+    return found
