@@ -80,7 +80,7 @@ def cut_power(machines: Sequence[BootedMachine], number: int) -> list[Comparison
 
     The cuts with an odd `number` hit the leader's machine.
     """
-    leader = wait_for_leader(machines)
+    leader = machines[machines.index(wait_for_leader(machines))]
     standbys = [each for each in machines if each is not leader]
     victim = leader if number % 2 else standbys[number // 2 % len(standbys)]
     others = [each for each in machines if each is not victim]

@@ -108,7 +108,7 @@ def scenario_text(incident: Incident, case: Case) -> str:
             steps = [step for cut in cuts for step in (cut, SETTLE)]
         case CaseKind.SWITCH:
             steps = ['{ do = "switch-outage" }', _end_after(switch_outage_s(incident)), SETTLE]
-        case CaseKind.POWER:
+        case _:
             steps = [*cuts, _end_after(POWER_OUTAGE_S), SETTLE]
     steps[0] = f'{{ at = "{FAULT_AT_S}s",{steps[0][1:]}'
     lines = (
