@@ -14,7 +14,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from shared.process.sandbox import start_sandboxed
 
@@ -124,7 +124,11 @@ def _gpgv_status(package: Path, signature: tuple[str, int, int], keys: list[Path
         pipe.write(content)
     argv = ["gpgv", "--status-fd=1", *(f"--keyring={key}" for key in keys)]
     argv += ["--enable-special-filenames", "--", f"-&{read_fd}", "-"]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
+    pipes: dict[str, Any] = {
+        "stdin": subprocess.PIPE,
+        "stdout": subprocess.PIPE,
+        "stderr": subprocess.DEVNULL,
+    }
     try:
         process = start_sandboxed(
             argv, keys, cpu_s_max=_GPGV_CPU_S_MAX, pass_fds=(read_fd,), **pipes
