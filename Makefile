@@ -33,7 +33,7 @@ mutants: setup
 # Two cores simulate 3,500 to 7,500 pools per hour.
 SEEDS ?= 50000
 nightly:
-	@deploy/setup.sh --for-tests
+	@deploy/setup.sh --for-nightly
 	@SEEDS=$(SEEDS) deploy/run-nightly.sh
 
 # Fails if an installed dependency has a known vulnerability. `make test` only warns about them.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Creates .venv with vmpool in it, and installs the required system packages. Most make targets
-# call this script. `make test` passes --for-tests. `make run` and `make package` pass --to-run,
-# which omits the development tools.
+# call this script. `make test` passes --for-tests, and `make nightly` passes --for-nightly.
+# `make run` and `make package` pass --to-run, which omits the development tools.
 #
 # Every Python package is installed from the lock files in requirements/, with its hash checked.
 #
@@ -73,6 +73,11 @@ readonly TEST_PACKAGES=(
     "systemd-container command -v systemd-nspawn"
     "xz-utils command -v xz"
     "util-linux-extra command -v pivot_root"
+)
+# Only `make nightly` uses these packages, which are large.
+readonly NIGHTLY_PACKAGES=(
+    "golang-go command -v go"
+    "golang-golang-x-mod-dev test -d /usr/share/gocode/src/golang.org/x/mod/sumdb"
 )
 readonly OPTION=${1:-}
 # The names of the lock files to install, separated by commas.
@@ -252,10 +257,11 @@ apt_install() {
 }
 
 install_for_tests() {
-    [[ $OPTION == --for-tests ]] || return 0
-    local known
+    [[ $OPTION == --for-tests || $OPTION == --for-nightly ]] || return 0
+    local known needs=("${TEST_PACKAGES[@]}")
+    [[ $OPTION != --for-nightly ]] || needs+=("${NIGHTLY_PACKAGES[@]}")
     # shellcheck disable=SC2046 # split the list into packages
-    known=$(filter_known_to_apt $(filter_missing "${TEST_PACKAGES[@]}"))
+    known=$(filter_known_to_apt $(filter_missing "${needs[@]}"))
     if [[ -n $known ]] && can_be_root; then
         apt_install "$known"
     fi

@@ -203,10 +203,10 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
     event_log, wait_for_log = await _open_event_log(config, bus, topics)
     metrics, tls_files, host_queries = Metrics(), _api_certificate(config), HostQueries(bus, topics)
     replica, limits = await _open_replica(config), HttpLimits(body_bytes_max=config.body_bytes_max)
-    savepoints = savepoint_runner(_replica_path(config), retained=config.log_records_kept)
     try:
-        sessions = _sessions(config, bus, topics)
-        calls = ShellCalls(sessions, audit := AuditLog(replica), host_queries, _join_tokens(config))
+        sessions, signer = _sessions(config, bus, topics), _checkpoint_loop(config, replica, bus)
+        audit = AuditLog(replica, signer.tree)
+        calls = ShellCalls(sessions, audit, host_queries, _join_tokens(config))
         api = Api(sessions, calls, metrics=metrics)
         hosts = bus.hosts = PoolHosts(partial(_known_host_uuids, api.leader))
         incoming = _create_incoming_vms(config, tls_files, api, calls, host_queries)
@@ -235,7 +235,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 fencing=_fencing(config, bus, topics),
                 alerts=_alert_settings(config, bus, topics),
                 secrets=_secrets(bus, topics),
-                savepoints=savepoints,
+                savepoints=_savepoint_runner(config),
                 on_leading=partial(_on_leading, config, url),
                 # After a hang of this length, another master has taken over.
                 leader_tasks=(partial(exit_on_hang, config.authority_s),),
@@ -244,7 +244,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 leader_jobs=(*calls.jobs, incoming.abandon_stalled),
                 wait_for_complete_log=wait_for_log,
             )
-            tasks = _background_tasks(config, bus, parts)
+            tasks = _background_tasks(config, signer, parts)
             await _run_with_background_tasks(Master(parts), api, *tasks)
     finally:
         await replica.close()
@@ -256,6 +256,10 @@ def _join_tokens(config: MasterConfig) -> JoinTokens:
 
 def _replica_path(config: MasterConfig) -> Path:
     return Path(config.data_dir) / "log.sqlite"
+
+
+def _savepoint_runner(config: MasterConfig) -> Callable[[], Awaitable[None]]:
+    return savepoint_runner(_replica_path(config), retained=config.log_records_kept)
 
 
 def _known_host_uuids(leader: LeaderTracker) -> list[str]:
@@ -285,14 +289,13 @@ async def _run_with_background_tasks(
 
 
 def _background_tasks(
-    config: MasterConfig, bus: NatsBus, parts: MasterParts
+    config: MasterConfig, checkpoints: CheckpointLoop, parts: MasterParts
 ) -> tuple[Callable[[PeriodicJobs], AbstractAsyncContextManager[None]], ...]:
     """Return the factories of the background tasks that every master runs.
 
     The tasks sign checkpoints, verify the event log against the checkpoints and the log replica,
     and write the state of the periodic jobs to a file.
     """
-    checkpoints = _checkpoint_loop(config, parts.replica, bus)
     log_check = LogCheck(
         parts.event_log,
         parts.replica,

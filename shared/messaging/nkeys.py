@@ -52,7 +52,7 @@ class Nkey:
     @property
     def public(self) -> str:
         """The encoded public key, which starts with U."""
-        return _encode_key(bytes([USER]), self.private.public_key().public_bytes_raw())
+        return public_key_from_bytes(self.private.public_key().public_bytes_raw())
 
     def sign(self, data: bytes) -> bytes:
         """Return the signature of `data` in base64."""
@@ -62,10 +62,24 @@ class Nkey:
 def is_public_key(text: str) -> bool:
     """Return whether the text is the public key of a NATS user."""
     try:
-        _decode_key(text, bytes([USER]))
+        public_key_bytes(text)
     except NotAnNkey:
         return False
     return True
+
+
+def public_key_bytes(public: str) -> bytes:
+    """Return the 32 bytes of the Ed25519 key in a public nkey.
+
+    Raises:
+        NotAnNkey: `public` is not the public key of a NATS user.
+    """
+    return _decode_key(public, bytes([USER]))
+
+
+def public_key_from_bytes(key: bytes) -> str:
+    """Return the public nkey for the 32 bytes of an Ed25519 key."""
+    return _encode_key(bytes([USER]), key)
 
 
 def is_signed(data: bytes, signature: bytes, public: str) -> bool:
@@ -74,7 +88,7 @@ def is_signed(data: bytes, signature: bytes, public: str) -> bool:
     Raises:
         NotAnNkey: `public` is not the public key of a NATS user.
     """
-    key = Ed25519PublicKey.from_public_bytes(_decode_key(public, bytes([USER])))
+    key = Ed25519PublicKey.from_public_bytes(public_key_bytes(public))
     try:
         key.verify(binascii.a2b_base64(signature), data)
     except (InvalidSignature, binascii.Error):

@@ -112,6 +112,7 @@ RETAINED_COUNT_RANGE: Final = Range(0, 100_000, enforcement=Enforcement.LAST)
 RETENTION_DAYS_RANGE: Final = Range(0, 36_500, "days")
 PROGRESS_RANGE: Final = Range(0, 1, enforcement=Enforcement.CLAMP)
 EVENT_TIMEOUT_RANGE: Final = Range(0, 365 * 24 * 3600, "seconds", enforcement=Enforcement.CLAMP)
+EVENT_SEQUENCE_RANGE: Final = Range(1, 2**53)
 # A UNIX time or a duration in an HTTP query. A negative time counts back from now.
 QUERY_SECONDS_RANGE: Final = Range(-(10**12), 10**12, "seconds")
 INCARNATION_RANGE: Final = Range(0, 2**53)

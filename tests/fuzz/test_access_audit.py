@@ -49,6 +49,7 @@ METHOD_EVENTS: Final[dict[str, tuple[type, str]]] = {
     "host.migrate_receive": (aev.SecretRead, "host"),
     "session.begin_totp_enrolment": (aev.SecretRead, ""),
     "event.get_log": (aev.AuditLogRead, ""),
+    "event.get_proof": (aev.AuditLogRead, ""),
     "event.get_reasons": (aev.AuditLogRead, ""),
     "session.look_back": (aev.AuditLogRead, ""),
     "VTPM.set_contents": (aev.ActionRequested, "VTPM"),
@@ -244,6 +245,7 @@ def test_every_method_records_exactly_its_declared_events_for_every_role(
     disclosures = {name for name, (kind, _) in METHOD_EVENTS.items() if "Read" in kind.__name__}
     # These need a password, a time or a reference as their string parameter.
     unreachable = {"session.begin_totp_enrolment", "session.look_back", "event.get_reasons"}
+    unreachable.add("event.get_proof")  # A simulated master has no Merkle tree.
     assert disclosures - succeeded == unreachable
 
 

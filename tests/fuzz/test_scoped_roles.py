@@ -210,6 +210,12 @@ def test_no_list_event_or_log_contains_foreign_objects(attack: Attack) -> None:
     assert all(attack.teams.web in str(answers[x]) for x in ("host", "events", "tables", "log"))
 
 
+def test_a_scoped_user_gets_no_inclusion_proof(attack: Attack) -> None:
+    """A proof contains the stored event, which cannot be redacted."""
+    (*_, own) = attack.anna.call("event.get_log", {"ref": attack.teams.web})
+    assert "RBAC_PERMISSION_DENIED" in str(attack.anna.try_call("event.get_proof", own["sequence"]))
+
+
 async def at_once(work: Callable[..., Any], *values: Any, **named: Any) -> Any:
     """Do without a thread, for which virtual time would not wait."""
     return work(*values, **named)

@@ -28,6 +28,7 @@ class LogLocation:
 
     Attributes:
         name: The name of that master.
+        config_file: The configuration file of that master.
         replica_path: The master's SQLite log replica.
         replicas: The replication factor of the JetStream streams.
         checkpoint_file: The master's file of signed checkpoints outside the machine, if it has one.
@@ -35,6 +36,7 @@ class LogLocation:
 
     pool: str
     name: str
+    config_file: Path
     nats_urls: tuple[str, ...]
     credentials: "Credentials"
     replica_path: Path
@@ -81,6 +83,7 @@ def _location_from_config(config: Path) -> LogLocation:
     return LogLocation(
         pool=master_config.pool,
         name=master_config.name,
+        config_file=config,
         nats_urls=master_config.nats_urls,
         credentials=nats_credentials(master_config),
         replica_path=Path(master_config.data_dir) / "log.sqlite",

@@ -34,7 +34,7 @@ from pool_master.core.schema.datamodel import (
 from pool_master.core.state.subject import Grant
 from shared.protocol.codec import EPOCH
 from shared.protocol.quotas import POOL
-from shared.protocol.ranges import EVENT_TIMEOUT_RANGE
+from shared.protocol.ranges import EVENT_SEQUENCE_RANGE, EVENT_TIMEOUT_RANGE
 from shared.xenapi.enums import EventOperation, Role
 from shared.xenapi.refs import (
     NULL,
@@ -245,6 +245,18 @@ class EventGetLog:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class EventGetProof:
+    """vmpool extension: return a signed proof that the event with this sequence number is in the log.
+
+    The result is a c2sp.org/tlog-proof file, which contains the event as it is stored. It does not
+    prove that no event was left out. An event that contains a secret has no proof
+    (VALUE_NOT_SUPPORTED). The caller needs a role for the whole pool.
+    """
+
+    sequence: Annotated[int, EVENT_SEQUENCE_RANGE]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EventGetReasons:
     """vmpool extension: explain the state of a VM, VM_backup, host, SR, VDI, network or pool.
 
@@ -352,6 +364,13 @@ EVENT_MODEL: Final = ClassModel(
             set_of(map_of(STRING, STRING)),
             audit=Audit.AUDIT_LOG,
             errors=("INVALID_VALUE",),
+        ),
+        _shell_method(
+            EventGetProof,
+            "get_proof",
+            STRING,
+            audit=Audit.AUDIT_LOG,
+            errors=("INVALID_VALUE", "VALUE_NOT_SUPPORTED", "OPERATION_NOT_ALLOWED"),
         ),
         _shell_method(
             EventGetReasons,

@@ -97,6 +97,11 @@ def event_from_bytes(data: bytes | Raw, *, sequence: int, term: int) -> Recorded
     )
 
 
+def stored_payload(data: bytes | Raw) -> Any:
+    """Return the payload of a valid stored event as plain values, exactly as it was written."""
+    return msgspec.msgpack.decode(_unpack(data).payload)
+
+
 @functools.cache
 def _decoder_of(name: str) -> Callable[[Raw], Event]:
     if name not in EVENT_TYPES:

@@ -29,6 +29,7 @@ from pool_master.core.api.session import (
     EventClasses,
     EventFrom,
     EventGetLog,
+    EventGetProof,
     EventGetReasons,
     EventGetTables,
     EventInject,
@@ -87,7 +88,7 @@ class EventCalls:
         self._audit = audit
         self._visibility = VisibilityCache(audit)
 
-    async def execute(self, caller: Caller, request: Any, services: LeaderServices) -> Any:
+    async def execute(self, caller: Caller, request: Any, services: LeaderServices) -> Any:  # noqa: PLR0911 - one per method
         """Execute a method of the class `event`, and return its result, redacted for the caller.
 
         `event.from` and `event.next` block until there are changes or their timeout expires.
@@ -103,6 +104,8 @@ class EventCalls:
                 return self._update_registration(caller, request, services)
             case EventGetLog() | EventGetReasons():
                 return await self._query_log(caller.session, request, services)
+            case EventGetProof():
+                return await self._audit.prove(request.sequence, services.writer)
             case _:
                 is_next = caller.api_method.name == "next"
                 pool = services.writer.pool

@@ -14,16 +14,23 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from pool_master.core.api.reason import EventSelector, Reason, causal_chain
-from pool_master.core.log.codec import events_of, refs_of, without_secrets
+from pool_master.core.log.codec import event_from_bytes, events_of, refs_of, without_secrets
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.log.hash_chain import unseal
+from pool_master.core.log.merkle import split_leaf
 from pool_master.shell.log.changes import ANY, ChangeNotifier
 from pool_master.shell.log.past import PoolHistory
-from pool_master.shell.log.replica import AuditQuery, LogReplica
+from pool_master.shell.log.replica import AuditQuery, LogReplica, LogReplicaError
 from pool_master.shell.log.sentences import BOOKKEEPING_EVENTS, describe
+from pool_master.shell.log.tree import LogTree
 from pool_master.shell.log.writer import Writer
 from shared.protocol.codec import datetime_from_us, datetime_to_us
-from shared.xenapi.errors import HostStillBooting, InvalidValue
+from shared.xenapi.errors import (
+    HostStillBooting,
+    InvalidValue,
+    OperationNotAllowed,
+    ValueNotSupported,
+)
 
 LIMIT_MAX: Final = 1_000
 # The limit on the event details in one response. Further events are returned without details; a
@@ -74,8 +81,9 @@ class AuditScope(NamedTuple):
 class AuditLog:
     """Queries the audit log, for `event.get_log` and for explanations of an object's state."""
 
-    def __init__(self, replica: LogReplica) -> None:
+    def __init__(self, replica: LogReplica, tree: LogTree | None = None) -> None:
         self._replica = replica
+        self._tree = tree  # A simulated master has none.
         self.past = PoolHistory(replica)
 
     async def find(
@@ -141,6 +149,29 @@ class AuditLog:
             else:
                 page = replace(page, after_sequence=_sequence(read[-1]))
         return found[-query.limit :] if query.before_sequence else found[: query.limit]
+
+    async def prove(self, sequence: int, writer: Writer) -> str:
+        """Return the inclusion proof of an event, as the text of a c2sp.org/tlog-proof file.
+
+        Raises:
+            InvalidValue: the log has no such event.
+            ValueNotSupported: the event contains a secret, which its proof would disclose.
+            OperationNotAllowed: the Merkle tree is still being built, or the replica is damaged.
+        """
+        if not 0 < sequence < writer.tail.next_sequence:
+            raise InvalidValue("sequence", f"{sequence} (the event log has no such event)")
+        if self._tree is None:
+            raise OperationNotAllowed("this master has no Merkle tree")
+        await self.wait_for_replica(writer.tail.position)
+        try:
+            proof = await self._tree.prove(sequence)
+        except LogReplicaError as error:
+            raise OperationNotAllowed(f"event {sequence} cannot be proved now: {error}") from error
+        event = event_from_bytes(split_leaf(proof.leaf)[1], sequence=sequence, term=0).event
+        if without_secrets(event) != event:
+            reason = "the event contains a secret, which its proof would disclose"
+            raise ValueNotSupported("sequence", str(sequence), reason)
+        return proof.text
 
     async def explain(self, reasons: Sequence[Reason], sequence: int) -> list[dict[str, str]]:
         """Return the events up to `sequence` that led to each reason, newest first per reason.

@@ -32,6 +32,7 @@ from pool_master.shell.log.checkpoints import (
 )
 from pool_master.shell.log.replica import LogReplica, LogReplicaError
 from pool_master.shell.log.time_stamps import request_time_stamp
+from pool_master.shell.log.tree import TREE_FILE_NAME, LogTree
 from shared.messaging.bus import Bus, BusUnavailable, serve_until_cancelled
 from shared.messaging.nats_bus import NatsBus
 from shared.messaging.nkeys import Nkey
@@ -45,7 +46,7 @@ log = structlog.get_logger(__name__)
 REQUEST_TIMEOUT_S: Final = 5.0
 # The first checkpoint is signed early, for pools that run only briefly.
 FIRST_DELAY_S: Final = 10.0
-# A response must fit into one NATS message (1 MB by default).
+# A response must fit into one NATS message (8 MB in a pool).
 RESPONSE_LINES_MAX: Final = 2_000
 KEY_FILE_NAME: Final = "checkpoint.seed"
 
@@ -68,7 +69,11 @@ class CheckpointDestinations:
 
 
 class CheckpointLoop:
-    """Signs and distributes this master's checkpoints, and stores those of the other masters."""
+    """Signs and distributes this master's checkpoints, and stores those of the other masters.
+
+    Attributes:
+        tree: the Merkle tree whose signed note each checkpoint contains.
+    """
 
     def __init__(
         self,
@@ -81,6 +86,7 @@ class CheckpointLoop:
         destinations: CheckpointDestinations,
         wall_clock: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
+        self.tree = LogTree(replica, key, destinations.directory / TREE_FILE_NAME)
         self._name = name
         self._key = key
         self._replica = replica
@@ -100,20 +106,22 @@ class CheckpointLoop:
     ) -> AbstractAsyncContextManager[None]:
         """Return a context manager that signs a checkpoint every `period_s` while it is active.
 
-        Meanwhile it also stores the other masters' checkpoints, and answers requests for the stored
-        ones.
+        Meanwhile it also stores the other masters' checkpoints, answers requests for the stored
+        ones, and updates the Merkle tree.
         """
         first_delay_s, expected_errors = min(FIRST_DELAY_S, period_s), (LogReplicaError, OSError)
         as_job = periodic(
             "checkpoints", every_s=period_s, first_s=first_delay_s, expected=expected_errors
         )
-        return in_background(self._serve, jobs.runner(as_job(partial(self.create_checkpoint))))
+        signing = jobs.runner(as_job(partial(self.create_checkpoint)))
+        return in_background(self._serve, signing, jobs.runner(self.tree.update))
 
     async def create_checkpoint(self) -> None:
         """Sign, store and distribute a checkpoint of the replica's last record, if that is new.
 
         Does nothing if the replica is empty, or ends with a foreign message. The checkpoint gets a
-        time stamp if an authority is configured and responds.
+        time stamp if an authority is configured and responds, and a note if the Merkle tree is
+        complete.
 
         Raises:
             LogReplicaError, OSError: the replica cannot be read, or this master's checkpoint file
@@ -132,10 +140,30 @@ class CheckpointLoop:
             hash=last.hash.hex(),
             key="",
         )
-        line = msgspec.json.encode(await self._add_time_stamp(sign_checkpoint(unsigned, self._key)))
+        checkpoint = sign_checkpoint(await self._add_note(unsigned), self._key)
+        line = msgspec.json.encode(await self._add_time_stamp(checkpoint))
         await asyncio.to_thread(self._file.add, line)
-        self._last_record = last.position
+        self._last_record = checkpoint.record
         await self._distribute(line)
+
+    async def _add_note(self, unsigned: Checkpoint) -> Checkpoint:
+        """Return the checkpoint with the tree's note, or unchanged if the tree is unavailable.
+
+        The replica may have grown meanwhile, so the checkpoint moves to the tree's last record.
+        """
+        try:
+            signed = await self.tree.sign()
+        except LogReplicaError as error:
+            log.info("checkpoints.note_omitted", why=str(error))
+            return unsigned
+        return replace(
+            unsigned,
+            time=self._wall_clock(),
+            record=signed.tail.record_position,
+            event=signed.head.size,
+            hash=signed.tail.hash.hex(),
+            note=signed.note,
+        )
 
     async def _add_time_stamp(self, checkpoint: Checkpoint) -> Checkpoint:
         """Return the checkpoint with a time stamp, or unchanged if none is configured or available."""
@@ -208,10 +236,15 @@ def signing_key(nkey_seed_file: str, directory: Path) -> Nkey:
     This is its NATS nkey if `nkey_seed_file` is set. Otherwise it is a separate key in `directory`,
     which is generated on first use.
     """
-    file = Path(nkey_seed_file) if nkey_seed_file else directory / KEY_FILE_NAME
+    file = signing_key_file(nkey_seed_file, directory)
     if not nkey_seed_file and not file.exists():
         write_atomically(file, Nkey.generate().seed.encode(), mode=0o600)
     return Nkey.from_seed(file.read_text().strip())
+
+
+def signing_key_file(nkey_seed_file: str, directory: Path) -> Path:
+    """Return the file with the seed of `signing_key`."""
+    return Path(nkey_seed_file) if nkey_seed_file else directory / KEY_FILE_NAME
 
 
 async def collect_checkpoints(bus: NatsBus, topics: Topics, *, wait_s: float) -> ParsedCheckpoints:

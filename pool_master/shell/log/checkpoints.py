@@ -13,12 +13,12 @@ up to its record. A log that differs anywhere before that record contradicts the
 """
 
 import os
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 from threading import Lock
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Struct
@@ -45,24 +45,29 @@ class Checkpoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
         event: the sequence number of that record's last event.
         hash: the record's hash, in hexadecimal.
         key: the master's public nkey.
+        is_export: whether `vmpool log export` signed this as the end of an export.
         signature: the signature of all fields above.
         time_stamp: an authority's proof of when the signature existed (time_stamps.py), or "".
+        note: the signed size and root of the Merkle tree up to `event` (proofs.py), or "". It is
+            not in `signed_bytes`, because older masters would then reject the checkpoint.
     """
 
     pool: str
     master: str
-    time: datetime
+    time: Annotated[datetime, msgspec.Meta(tz=True)]
     record: int
     event: int
     hash: str
     key: str
+    is_export: bool = False
     signature: str = ""
     time_stamp: str = ""
+    note: str = ""
 
     @property
     def signed_bytes(self) -> bytes:
         """The bytes that the signature covers."""
-        return msgspec.json.encode(replace(self, signature="", time_stamp=""))
+        return msgspec.json.encode(replace(self, signature="", time_stamp="", note=""))
 
     @property
     def has_valid_signature(self) -> bool:
@@ -95,11 +100,17 @@ class ParsedCheckpoints:
         both = dict.fromkeys((*self.checkpoints, *other.checkpoints))
         return ParsedCheckpoints(tuple(both), self.ignored + other.ignored)
 
+    def signed_by(self, keys: Container[str]) -> "ParsedCheckpoints":
+        """Return only the checkpoints of these public nkeys, and count the others as ignored."""
+        trusted = tuple(each for each in self.checkpoints if each.key in keys)
+        return ParsedCheckpoints(trusted, self.ignored + len(self.checkpoints) - len(trusted))
 
-def parse_checkpoints(lines: Iterable[bytes], pool: str) -> ParsedCheckpoints:
-    """Return the validly signed checkpoints of `pool` in these JSON lines.
 
-    All other lines, except blank ones, are counted as ignored.
+def parse_checkpoints(lines: Iterable[bytes], pool: str | None) -> ParsedCheckpoints:
+    """Return the validly signed checkpoints of `pool` (None: of any pool) in these JSON lines.
+
+    All other lines, except blank ones, are counted as ignored. The signing keys are not checked;
+    see `ParsedCheckpoints.signed_by`.
     """
     found, ignored = [], 0
     for line in lines:
@@ -108,7 +119,7 @@ def parse_checkpoints(lines: Iterable[bytes], pool: str) -> ParsedCheckpoints:
         except (msgspec.DecodeError, ValueError):
             ignored += bool(line.strip())
             continue
-        if checkpoint.pool == pool and checkpoint.has_valid_signature:
+        if pool in {None, checkpoint.pool} and checkpoint.has_valid_signature:
             found.append(checkpoint)
         else:
             ignored += 1
@@ -175,8 +186,9 @@ class HistoryComparison:
         self.last_confirmed: Checkpoint | None = None
         self.contradicted: Checkpoint | None = None
 
-    def compare(self, position: int, record_hash: bytes) -> None:
-        """Compare the record at `position` with the remaining checkpoints up to that position."""
+    def compare(self, position: int, record_hash: bytes) -> list[Checkpoint]:
+        """Compare a record with the checkpoints up to its position; return those that match it."""
+        matching = []
         while (
             self._remaining and self._remaining[-1].record <= position and self.contradicted is None
         ):
@@ -184,8 +196,10 @@ class HistoryComparison:
             if checkpoint.record == position and checkpoint.hash == record_hash.hex():
                 self.confirmed += 1
                 self.last_confirmed = checkpoint
+                matching.append(checkpoint)
             else:
                 self.contradicted = checkpoint
+        return matching
 
     def skip_through(self, position: int) -> None:
         """Discard the checkpoints up to `position`, whose records are not available."""

@@ -1,6 +1,7 @@
 """A simulated pool continues from the exported event log of a real pool."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -45,7 +46,10 @@ def test_a_simulation_continues_from_the_exported_log_of_a_real_pool(
             ],
             what="the log is copied",
         )
-    assert copied == file.read_text().splitlines()[: len(copied)]
+    # Each export has its own signature at the end of its last line.
+    unsigned = re.compile(r',"checkpoint":\{[^{}]*\}(?=\}$)')
+    exported = file.read_text().splitlines()[: len(copied)]
+    assert [unsigned.sub("", x) for x in copied] == [unsigned.sub("", x) for x in exported]
     assert [line["position"] for line in lines] == list(range(1, len(lines) + 1))
     types = [event["type"] for line in lines for event in line["events"]]
     assert types.count("VmStarted") == 2

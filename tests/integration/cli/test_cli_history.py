@@ -9,8 +9,16 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from pool_master.shell.log.checkpoints import (
+    CHECKPOINTS,
+    CheckpointFile,
+    parse_checkpoints,
+    sign_checkpoint,
+)
+from shared.messaging.nkeys import Nkey
 from tests.support.cli import (
     COMMAND_TIMEOUT_S,
     argv,
@@ -101,6 +109,49 @@ def test_the_log_is_verified_and_a_modified_replica_is_detected(
     assert "damage found: copy, record 2" in told_of
     assert "docs/how-to/runbook/copy-damaged.md" in told_of
     refusal(pool, "log", "verify", "--data", str(tmp_path / "nowhere"))
+
+
+def test_proofs_and_an_export_are_verified_without_the_pool(
+    pool: RunningPool, tmp_path: Path
+) -> None:
+    keys, export, proofs = (str(tmp_path / name) for name in ("keys", "export", "proofs"))
+    create_vm(pool, "proved")
+    Path(keys).write_text(vmpool(pool, "log", "keys").stdout)
+    vmpool(pool, "log", "export", export)
+    listed = json_output(pool, "audit", "--vm", "proved", "--proof", proofs)
+
+    def verify(*words: str, code: int = 0) -> str:
+        done = vmpool(pool, "log", "verify", *words, code=code, data=tmp_path / "no pool")
+        return done.stdout + done.stderr
+
+    whole, *each = json.loads(verify(export, proofs, "--key", keys, "--json"))["files"]
+    assert whole["events"] >= max(int(x["sequence"]) for x in listed if x["type"] == "VmCreated")
+    assert [(x["event"]["sequence"], x["event"]["type"]) for x in each] == [
+        (int(x["sequence"]), x["type"]) for x in listed
+    ]
+    refused = json.loads(verify(export, proofs, "--key", Nkey.generate().public, "--json", code=1))
+    assert all("the key is wrong" in x["problem"] for x in refused["files"])
+    assert "specify them with --key" in verify(export, code=1)
+
+
+def test_a_checkpoint_counts_only_with_the_key_of_a_master_or_a_given_key(
+    pool: RunningPool, tmp_path: Path
+) -> None:
+    data = pool.data / "master" / MASTER_DATA
+    file, stranger = data / CHECKPOINTS, Nkey.generate()
+    until(lambda: file.exists() and file.read_bytes(), what="the master signs a checkpoint")
+    real, *_ = parse_checkpoints(file.read_bytes().splitlines(), None).checkpoints
+    forged = msgspec.json.encode(sign_checkpoint(real, stranger))
+    CheckpointFile(file).add(forged)
+    (tmp_path / "forged").write_bytes(forged)
+
+    default = json_output(pool, "log", "verify")
+    given = json_output(pool, "log", "verify", "--key", stranger.public)
+
+    assert (default["checkpoints"] > 0, default["ignored_checkpoints"]) == (True, 1)
+    assert (given["checkpoints"], given["ignored_checkpoints"] > 0) == (1, True)
+    only_forged = ("--checkpoints", str(tmp_path / "forged"))
+    assert "that a trusted key has signed" in refusal(pool, "log", "verify", *only_forged)
 
 
 def test_an_export_of_events_continues_where_the_last_one_stopped(

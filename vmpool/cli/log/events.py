@@ -25,6 +25,7 @@ from vmpool.cli.log.history import (
     object_filter,
     read_pages,
 )
+from vmpool.cli.log.proofs import ProofOption, write_proofs
 from vmpool.client.errors import ApiError, Unreachable
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal, as_json
@@ -140,6 +141,7 @@ def audit(
         ),
     ] = 50,
     everything: AllFlag = False,
+    proof: ProofOption = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Show the audit log: who changed what, when, from where and why."""
@@ -152,16 +154,15 @@ def audit(
                 query[key] = parse_time(text, now).isoformat()
         include_bookkeeping = everything or bool(event_type) or as_json
         found = newest_events(client, query, limit=limit, include_bookkeeping=include_bookkeeping)
-        if terminal.is_json:
-            terminal.print_json(found)
-            return
-        printer = EventPrinter(
-            terminal, NameResolver(client), include_bookkeeping=include_bookkeeping
-        )
-        printer.show(found)
+        terminal.print_json(found)
+        if not terminal.is_json:
+            names = NameResolver(client)
+            EventPrinter(terminal, names, include_bookkeeping=include_bookkeeping).show(found)
+        if proof:
+            write_proofs(client, [int(event["sequence"]) for event in found], proof, terminal)
     if not found:
         terminal.print_text("No matching events.", "dim")
-    elif len(found) == limit:
+    elif len(found) == limit and not as_json:
         terminal.print_note(f"only the newest {limit} events are shown; use --limit to show more")
 
 

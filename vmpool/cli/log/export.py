@@ -3,12 +3,17 @@
 With --resume, a file stores the position of the last delivered record. The file is updated only
 after the delivery, so delivery is at least once: after a failure, events may be repeated, but none
 is skipped.
+
+In the format `records`, the master's key signs the last record, so that `vmpool log verify` can
+detect a truncated export.
 """
 
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -19,6 +24,7 @@ from shared.process.backoff import Backoff
 from shared.process.files import write_atomically
 from vmpool.cli.log.destinations import STDOUT, Destination, open_destination
 from vmpool.cli.log.formats import FORMATTERS, Format
+from vmpool.cli.log.keys import own_key
 from vmpool.cli.log.restore import ConfigOption, DataOption
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.log_location import LogLocation, locate_log, log_connection
@@ -26,8 +32,10 @@ from vmpool.client.options import options_of
 from vmpool.client.output.render import Terminal
 
 if TYPE_CHECKING:
+    from pool_master.shell.log.checkpoints import Checkpoint
     from pool_master.shell.log.replica import LogReplica
     from pool_master.shell.log.stream import EventLog
+    from shared.messaging.nkeys import Nkey
 
 BATCH_RECORDS: Final = 200
 POLL_INTERVAL_S: Final = 1.0
@@ -98,6 +106,8 @@ def export(
     try:
         destination = open_destination(target, export_format, append=resume is not None)
         exporter = LogExporter(location.pool, export_format, destination, resume, follows=follow)
+        if export_format is Format.RECORDS:
+            exporter.sign = _signer(location)
         asyncio.run(_export(exporter, location, from_replica=from_replica))
     except OSError as error:
         raise OperationError(f"cannot write to {target}: {error}") from error
@@ -114,6 +124,7 @@ class LogExporter:
         follows: Whether the export waits for new records and retries failed deliveries.
         count: The number of records that this run has exported.
         position: The last exported record, initially from the `resume` file.
+        sign: Returns the signature for the number and data of the last record; None for no signature.
     """
 
     def __init__(
@@ -127,6 +138,7 @@ class LogExporter:
     ) -> None:
         self.follows = follows
         self.count = 0
+        self.sign: Callable[[int, bytes], Checkpoint] | None = None
         self.position = _read_position(resume)
         self._pool = pool
         self._format = export_format
@@ -135,11 +147,12 @@ class LogExporter:
         # Whether the log is known to still contain the last exported record.
         self._is_same_log = self.position.record == 0
 
-    def export_batch(self, batch: list[tuple[int, bytes]]) -> None:
+    def export_batch(self, batch: list[tuple[int, bytes]], *, is_last: bool = False) -> None:
         """Format and deliver a batch of (record number, data) pairs, and advance the position.
 
         The position is saved to the `resume` file, if there is one, and `count` is increased. With
-        `follows`, a failed delivery is retried until it succeeds.
+        `follows`, a failed delivery is retried until it succeeds. `is_last` means that the log
+        currently has no later record.
 
         The first batch of a resumed export must start with the last record that was exported
         before. That record is only compared with the saved position.
@@ -158,8 +171,13 @@ class LogExporter:
                 )
         if not batch:
             return
+        signed = _last_record_number(batch) if is_last else 0
         self._deliver(
-            [line for record, data in batch for line in self._format_record(record, data)]
+            [
+                line
+                for record, data in batch
+                for line in self._format_record(record, data, is_signed=record == signed)
+            ]
         )
         self.count += len(batch)
         record, data = batch[-1]
@@ -199,19 +217,54 @@ class LogExporter:
             else:
                 return
 
-    def _format_record(self, record: int, data: bytes) -> list[bytes]:
+    def _format_record(self, record: int, data: bytes, *, is_signed: bool) -> list[bytes]:
         from pool_master.core.log.json_lines import export_line
         from pool_master.shell.log.audit import audit_entry
         from pool_master.shell.log.follower import decode_events
 
         if self._format is Format.RECORDS:
-            return [export_line(record, data)]
+            signature = self.sign(record, data) if is_signed and self.sign else None
+            return [export_line(record, data, signature)]
         write = FORMATTERS[self._format]
         return [write(self._pool, audit_entry(recorded)) for recorded in decode_events(data)]
 
     def close(self) -> None:
         """Close the destination."""
         self._destination.close()
+
+
+def _signer(location: LogLocation) -> "Callable[[int, bytes], Checkpoint] | None":
+    """Return the function that signs an export. Warn and return None without the master's key."""
+    try:
+        return partial(sign_export, own_key(location), pool=location.pool, master=location.name)
+    except OperationError as error:
+        Terminal(is_json=False).print_note(f"the export is not signed: {error}", "yellow")
+        return None
+
+
+def sign_export(key: "Nkey", record: int, data: bytes, *, pool: str, master: str) -> "Checkpoint":
+    """Return the checkpoint that marks the record with this number and data as an export's end."""
+    from pool_master.core.log.hash_chain import unseal
+    from pool_master.shell.log.checkpoints import Checkpoint, sign_checkpoint
+
+    unsigned = Checkpoint(
+        pool=pool,
+        master=master,
+        time=datetime.now(UTC),
+        record=record,
+        event=unseal(data).last_sequence,
+        hash=_hash_of(data),
+        key="",
+        is_export=True,
+    )
+    return sign_checkpoint(unsigned, key)
+
+
+def _last_record_number(batch: list[tuple[int, bytes]]) -> int:
+    """Return the number of the batch's last record that is not a foreign message, or 0."""
+    from pool_master.core.log.hash_chain import is_foreign
+
+    return next((number for number, data in reversed(batch) if not is_foreign(data)), 0)
 
 
 def _hash_of(data: bytes) -> str:
@@ -230,8 +283,6 @@ def _read_position(file: Path | None) -> ExportPosition:
 
 
 async def _export(exporter: LogExporter, location: LogLocation, *, from_replica: bool) -> None:
-    import asyncio
-
     from pool_master.core.log.hash_chain import RecordDamaged
     from pool_master.shell.log.old_records import LogWithArchive
     from pool_master.shell.log.replica import LogReplica, LogReplicaError
@@ -253,12 +304,7 @@ async def _export(exporter: LogExporter, location: LogLocation, *, from_replica:
                 topics = Topics(location.pool)
                 log = LogWithArchive(JetStreamLog(bus, topics), bus, topics)
                 batches = _stream_batches(log, after)
-            async for batch in batches:
-                # Use a thread, so that a slow destination does not block the NATS connection.
-                await asyncio.to_thread(exporter.export_batch, batch)
-                if not batch and not exporter.follows:
-                    return
-                await asyncio.sleep(0 if batch else POLL_INTERVAL_S)
+            await export_batches(exporter, batches)
     except LogReplicaError as error:
         raise OperationError(f"cannot read the log replica: {error}") from error
     except (RecordDamaged, LogDamaged) as error:
@@ -273,6 +319,32 @@ async def _export(exporter: LogExporter, location: LogLocation, *, from_replica:
         raise OperationError(
             f"the log is unavailable: {error}; use --from-replica to read the log replica"
         ) from error
+
+
+async def export_batches(
+    exporter: LogExporter, batches: AsyncIterator[list[tuple[int, bytes]]]
+) -> None:
+    """Export batches until an empty one marks the end of the log, or forever with --follow.
+
+    Each batch is delivered after the next one has been read, which shows whether it is the last.
+    If that read fails, the batch is still delivered.
+    """
+    import asyncio
+
+    batch = await anext(batches)
+    while True:
+        following, is_last = [], False
+        try:
+            if batch:
+                following = await anext(batches)
+                is_last = not _last_record_number(following)
+        finally:
+            # Use a thread, so that a slow destination does not block the NATS connection.
+            await asyncio.to_thread(exporter.export_batch, batch, is_last=is_last)
+        if not following and not exporter.follows:
+            return
+        await asyncio.sleep(0 if following else POLL_INTERVAL_S)
+        batch = following or await anext(batches)
 
 
 async def _stream_batches(log: "EventLog", after: int) -> AsyncIterator[list[tuple[int, bytes]]]:

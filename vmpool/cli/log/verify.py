@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -10,6 +10,7 @@ import typer
 
 from shared.process.extras import install_command
 from vmpool.cli.log.export import export
+from vmpool.cli.log.keys import KeyOption, keys, master_keys, parse_keys
 from vmpool.cli.log.restore import ConfigOption, DataOption, restore
 from vmpool.cli.log.savepoint import savepoint
 from vmpool.client.errors import OperationError, wrap_os_error
@@ -20,10 +21,12 @@ from vmpool.client.output.render import Terminal
 
 if TYPE_CHECKING:
     from pool_master.shell.log.checkpoints import ParsedCheckpoints
+    from pool_master.shell.log.proofs import TrustedKey
     from shared.messaging.nats_bus import NatsBus
 
 CHECKPOINT_TIMEOUT_S: Final = 1.0
 STORE_TIMEOUT_S: Final = 10.0
+UNTRUSTED_KEYS_MAX: Final = 10
 STORE_DAMAGED_RUNBOOK: Final = "docs/how-to/runbook/store-damaged.md"
 
 app = typer.Typer(
@@ -35,6 +38,16 @@ app = typer.Typer(
 app.command()(restore)
 app.command()(export)
 app.command()(savepoint)
+app.command()(keys)
+FilesArgument = Annotated[
+    list[Path] | None,
+    typer.Argument(
+        metavar="[FILE]...",
+        show_default=False,
+        help="Export in the format records, inclusion proof, or directory of proofs. Default: the "
+        "event log of the running pool.",
+    ),
+]
 CheckpointsOption = Annotated[
     list[Path] | None,
     typer.Option(
@@ -53,10 +66,59 @@ TsaCertificateOption = Annotated[
 ]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Trust:
+    """The rules for the checkpoints that count.
+
+    Attributes:
+        keys: The trusted keys.
+        are_keys_given: Whether `keys` come from --key. They must then have signed a checkpoint.
+        files: The files from --checkpoints.
+        pool: The name of the pool, or None if it is unknown.
+        authority: The certificate of the required time-stamping authority, if any.
+    """
+
+    keys: list["TrustedKey"]
+    are_keys_given: bool
+    files: list[Path]
+    pool: str | None
+    authority: Path | None
+    terminal: Terminal
+
+    def select(self, from_pool: "ParsedCheckpoints") -> "ParsedCheckpoints":
+        """Return the checkpoints that count, from the running pool and from `files`.
+
+        The keys of the other checkpoints are reported.
+
+        Raises:
+            OperationError: A file cannot be read, or the trusted keys signed none of its
+                checkpoints, or none at all although they were given.
+        """
+        found, trusted = from_pool, {key.public for key in self.keys}
+        for file in self.files:
+            in_file = _read_checkpoints(file, self.pool)
+            if not in_file.signed_by(trusted).checkpoints:
+                raise OperationError(
+                    f"{file} has no checkpoint of this pool that a trusted key has signed: check "
+                    "the file, or specify the key with --key"
+                )
+            found += in_file
+        for key in sorted({each.key for each in found.checkpoints} - trusted)[:UNTRUSTED_KEYS_MAX]:
+            self.terminal.print_note(
+                f"the checkpoints of the key {key} are ignored; to trust it, use --key", "yellow"
+            )
+        signed = found.signed_by(trusted)
+        if self.are_keys_given and not signed.checkpoints:
+            raise OperationError("the keys from --key have signed no checkpoint of this pool")
+        return _filter_time_stamped(signed, self.authority)
+
+
 @app.command()
 def verify(
     context: typer.Context,
+    files: FilesArgument = None,
     *,
+    key: KeyOption = None,
     config: ConfigOption = None,
     data: DataOption = "",
     checkpoints: CheckpointsOption = None,
@@ -64,22 +126,72 @@ def verify(
     stamped_by: Annotated[Path | None, typer.Option(hidden=True)] = None,  # The old spelling.
     as_json: JsonFlag = False,
 ) -> None:
-    """Verify the integrity of the event log. The exit status is 1 if it is damaged.
+    """Verify the event log, an export or inclusion proofs. The exit status is 1 on failure.
 
-    The command recomputes and compares the hash chains of the log and of this master's log replica,
-    and checks the replica's index.
+    Without FILE, the command recomputes and compares the hash chains of the log and of this
+    master's log replica, and checks the replica's index and each nats-server's log store. It also
+    checks the signed checkpoints of all running masters, which reveal a log that was replaced.
 
-    It checks the log store of each nats-server on disk, because NATS may read from any of them.
-
-    It also checks the signed checkpoints of all running masters, which reveal a log that was
-    replaced as a whole.
+    With FILE and --key, the command needs no pool. An export must be complete and signed, and its
+    readable events must match their bytes. A proof shows that its event is in the log, but not that
+    no event was left out.
     """
+    from pool_master.shell.log.proofs import TrustedKey
+
+    terminal, location = Terminal(is_json=as_json), None
+    if not (files and key):
+        location = _locate_log(data or options_of(context).data, config, needs_key=bool(files))
+    masters = master_keys(location) if location and not key else {}
+    trust = _Trust(
+        keys=parse_keys(key or []) or [TrustedKey(public) for public in masters],
+        are_keys_given=bool(key) and not files,
+        files=checkpoints or [],
+        pool=location.pool if location else None,
+        authority=tsa_certificate or stamped_by,
+        terminal=terminal,
+    )
+    is_sound = (
+        _verify_pool(location, trust)
+        if location and not files
+        else _verify_files(files or [], trust)
+    )
+    if not is_sound:
+        raise typer.Exit(EXIT_REFUSED)
+
+
+def _locate_log(data: str, config: Path | None, *, needs_key: bool) -> LogLocation:
+    """Return the log's location. With `needs_key`, it is needed only for the masters' keys."""
+    try:
+        return locate_log(data, config)
+    except OperationError as error:
+        if not needs_key:
+            raise
+        raise OperationError(
+            "the masters' keys are unknown on this machine: specify them with --key; "
+            "`vmpool log keys` prints them on a master"
+        ) from error
+
+
+def _verify_files(files: list[Path], trust: _Trust) -> bool:
+    """Verify exports and proofs, print the results, and return whether all are valid."""
+    from pool_master.shell.log.checkpoints import ParsedCheckpoints
+    from vmpool.cli.log.verify_files import verify_files
+
+    signed = trust.select(ParsedCheckpoints()).checkpoints
+    if trust.authority and not signed:
+        raise OperationError(
+            f"no checkpoint from --checkpoints has a time stamp by {trust.authority}"
+        )
+    return verify_files(files, trust.keys, signed, trust.terminal)
+
+
+def _verify_pool(location: LogLocation, trust: _Trust) -> bool:
+    """Verify the event log of a running pool, print the report, and return whether it is intact."""
     import asyncio
 
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, SpinnerColumn, TextColumn
 
-    terminal = Terminal(is_json=as_json)
-    location = locate_log(data or options_of(context).data, config)
+    terminal = trust.terminal
     is_quiet = terminal.is_json or not terminal.err.is_terminal
     columns = (SpinnerColumn(), TextColumn("checking records"), BarColumn(), MofNCompleteColumn())
     with Progress(*columns, console=terminal.err, transient=True, disable=is_quiet) as progress:
@@ -88,28 +200,24 @@ def verify(
         def step(position: int, total: int) -> None:
             progress.update(task, completed=position, total=max(position, total) or None)
 
-        report, ignored, stores = asyncio.run(
-            _verify(location, checkpoints or [], tsa_certificate or stamped_by, step)
-        )
-    damaged = {name: damage for name, damage in stores.items() if damage}
+        report, ignored, stores = asyncio.run(_verify(location, trust, step))
     if terminal.is_json:
         extra = {"ignored_checkpoints": ignored, "servers": stores}
         terminal.print_json(_report_as_json(report) | extra)
     else:
         if ignored:
             terminal.print_text(
-                f"ignored lines that are not signed checkpoints of this pool: {ignored}", "yellow"
+                f"ignored lines that are not checkpoints signed by a trusted key: {ignored}",
+                "yellow",
             )
         _print_stores(stores, terminal)
         _print_report(report, location, terminal)
-    if damaged or not report.is_intact:
-        raise typer.Exit(EXIT_REFUSED)
+    return report.is_intact and not any(stores.values())
 
 
 async def _verify(
     location: LogLocation,
-    files: list[Path],
-    stamped_by: Path | None,
+    trust: _Trust,
     on_progress: Callable[[int, int], None],
 ) -> tuple[Any, int, dict[str, str | None]]:
     """Verify the log, the local log replica if there is one, and the log stores.
@@ -118,8 +226,7 @@ async def _verify(
     intact, the replica's derived data is checked too.
 
     Args:
-        files: Additional checkpoint files.
-        stamped_by: The certificate of the required time-stamping authority, if any.
+        trust: Selects the checkpoints that count.
         on_progress: Is called with the current record number and the total.
 
     Returns:
@@ -138,7 +245,7 @@ async def _verify(
         async with AsyncExitStack() as stack:
             bus = await stack.enter_async_context(log_connection(location, "vmpool log verify"))
             log = JetStreamLog(bus, Topics(location.pool))
-            signed = _filter_time_stamped(await _load_checkpoints(location, files, bus), stamped_by)
+            signed = trust.select(await _load_checkpoints(location, bus))
             total = await _last_record_number(log, LogDamaged)
             replica = None
             if location.replica_path.is_file():
@@ -206,24 +313,28 @@ def _print_stores(stores: dict[str, str | None], terminal: Terminal) -> None:
             terminal.print_text(f"{name}'s nats-server has all records")
 
 
-async def _load_checkpoints(
-    location: LogLocation, files: list[Path], bus: "NatsBus"
-) -> "ParsedCheckpoints":
-    """Return the signed checkpoints of this machine, of `files` and of all reachable masters.
+async def _load_checkpoints(location: LogLocation, bus: "NatsBus") -> "ParsedCheckpoints":
+    """Return the signed checkpoints of this machine and of all reachable masters.
 
     Raises:
         OperationError: A checkpoint file cannot be read.
     """
     from pool_master.shell.log.checkpoint_loop import collect_checkpoints
-    from pool_master.shell.log.checkpoints import CHECKPOINTS, parse_checkpoints
+    from pool_master.shell.log.checkpoints import CHECKPOINTS
     from shared.messaging.topics import Topics
 
     found = await collect_checkpoints(bus, Topics(location.pool), wait_s=CHECKPOINT_TIMEOUT_S)
     local_files = [location.replica_path.with_name(CHECKPOINTS), location.checkpoint_file]
-    for file in (*(each for each in local_files if each and each.exists()), *files):
-        with wrap_os_error(f"cannot read {file}"):
-            found += parse_checkpoints(file.read_bytes().splitlines(), location.pool)
+    for file in (each for each in local_files if each and each.exists()):
+        found += _read_checkpoints(file, location.pool)
     return found
+
+
+def _read_checkpoints(file: Path, pool: str | None) -> "ParsedCheckpoints":
+    from pool_master.shell.log.checkpoints import parse_checkpoints
+
+    with wrap_os_error(f"cannot read {file}"):
+        return parse_checkpoints(file.read_bytes().splitlines(), pool)
 
 
 def _filter_time_stamped(
