@@ -104,9 +104,9 @@ def _measure_pool(pool: RunningPool, client: PoolClient, vm: str) -> PoolTimings
     def as_task() -> None:
         wait_for_task(client, start_task(client, *start), lambda share, remark="": None)
 
-    before_s = _cpu_s(pool.pids["master"])
+    before_s = process_cpu_s(pool.pids["master"])
     time.sleep(SAMPLE_DURATION_S)
-    idle = (_cpu_s(pool.pids["master"]) - before_s) / SAMPLE_DURATION_S
+    idle = (process_cpu_s(pool.pids["master"]) - before_s) / SAMPLE_DURATION_S
     starts, tasks, until = [], [], time.monotonic() + SAMPLE_DURATION_S
     while time.monotonic() < until:
         starts.append(time_start_ms(partial(client.call, *start)))
@@ -114,7 +114,7 @@ def _measure_pool(pool: RunningPool, client: PoolClient, vm: str) -> PoolTimings
     return PoolTimings(median(starts), percentile(starts, 0.99), median(tasks), 100 * idle)
 
 
-def _cpu_s(pid: int) -> float:
+def process_cpu_s(pid: int) -> float:
     """Return the total CPU time of a process's threads, in seconds."""
     threads = Path(f"/proc/{pid}/task").glob("*/schedstat")
     return sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
