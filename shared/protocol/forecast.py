@@ -113,6 +113,7 @@ class Forecast(Struct, frozen=True, kw_only=True):
     """The result of a forecast.
 
     Attributes:
+        pool: The reference of the simulated pool.
         sequence: The number of the last event of the simulated state.
         time_us: The time of that event, in microseconds since the Unix epoch.
         cases_left_out: The number of cases that did not run because of the time limit.
@@ -125,6 +126,7 @@ class Forecast(Struct, frozen=True, kw_only=True):
     sequence: int
     time_us: int
     cases: tuple[CaseForecast, ...]
+    pool: str = ""
     cases_left_out: int = 0
     tolerated_left_out: int = 0
     assumptions: tuple[str, ...] = ()

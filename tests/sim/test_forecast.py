@@ -19,6 +19,7 @@ from tests.support.forecast_pools import GIB, VmPlan, incident_of, memory_fields
 from vmpool.cli.app import main
 from vmpool.cli.commands import forecast as command
 from vmpool.client import forecast as client
+from vmpool.client.errors import OperationError
 from vmpool.client.exit_codes import EXIT_REFUSED, EXIT_USAGE
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.forecast import run as forecast_run
@@ -244,11 +245,24 @@ def test_a_scoped_user_sees_only_the_vms_in_the_scope(
     in_process: None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     del in_process
-    monkeypatch.setattr(command, "_live_pool", lambda _: (Path(), {pool().vm("web.example").ref}))
+    visible = frozenset({pool().vm("web.example").ref})
+    live = command.LivePool(Path(), pool().pool.record.ref, pool().pool.sequence, visible)
+    monkeypatch.setattr(command, "_live_pool", lambda _: live)
     assert run("ha", "forecast", "--kill", "a", "--json") == 0
     printed = capsys.readouterr().out
     assert "web.example" in printed
     assert not [x for x in ('"db"', " db", "scratch", pool().vm("db").ref) if x in printed]
+
+
+@pytest.mark.parametrize(
+    ("ref", "sequence", "text"), [("other", 5, "another pool"), ("this", 9, "4 events behind")]
+)
+def test_a_foreign_or_outdated_log_replica_fails_the_forecast(
+    ref: str, sequence: int, text: str
+) -> None:
+    result = Forecast(pool="this", sequence=5, time_us=0, cases=())
+    with pytest.raises(OperationError, match=text):
+        command._for_user(result, command.LivePool(Path(), ref, sequence, frozenset()))
 
 
 def test_a_violated_invariant_is_reported_as_a_bug_with_a_command(

@@ -3,7 +3,7 @@
 import os
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 import typer
@@ -19,6 +19,7 @@ from vmpool.client.output.progress_bar import ProgressBar, progress_bar
 from vmpool.client.output.render import Terminal
 
 TIME_LIMIT_S_MAX: Final = 86_400
+REPLICA_ADVICE: Final = "run the command as root on one of the pool's masters, or use --from-log"
 KillOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -58,6 +59,18 @@ TimeLimit = Annotated[
 ]
 
 
+class LivePool(NamedTuple):
+    """The local log replica, and the leader's view of the pool before the forecast.
+
+    `vms` has the references of the VMs that the user may see.
+    """
+
+    replica: Path
+    ref: str
+    sequence: int
+    vms: frozenset[str]
+
+
 def forecast(
     context: typer.Context,
     *,
@@ -82,13 +95,14 @@ def forecast(
         raise UsageError(f"invalid --save {save}: the name of a scenario file must end in .toml")
     if options_of(context).at:
         raise UsageError("--at cannot be combined with a forecast: use --from-log")
-    log, visible = (from_log, None) if from_log else _live_pool(context)
+    live = None if from_log else _live_pool(context)
+    log = from_log if live is None else live.replica
     request = ForecastRequest(
         log=str(log), kill=tuple(kill or ()), case=case, time_limit_s=time_limit
     )
     result = _run_with_progress(request, terminal)
-    if visible is not None:
-        result = result.restricted_to(visible)
+    if live is not None:
+        result = _for_user(result, live)
     terminal.print_json(_as_record(result))
     if not terminal.is_json:
         print_forecast(terminal, result, is_detailed=bool(kill or case))
@@ -105,25 +119,41 @@ def forecast(
         )
 
 
-def _live_pool(context: typer.Context) -> tuple[Path, frozenset[str]]:
-    """Return the path of the local log replica, and the references of the VMs that the user may see.
+def _live_pool(context: typer.Context) -> LivePool:
+    """Locate the local log replica, and ask the leader what the user may see.
 
     Raises:
         OperationError: This machine has no readable log replica.
-        UsageError: --server may name another pool than that of the replica.
     """
-    advice = "run the command as root on a machine with a master, or use --from-log"
-    options = options_of(context)
-    if options.server and not options.data:
-        raise UsageError(f"a forecast reads the log replica, and cannot use --server: {advice}")
     try:
-        path = locate_log(options.data, None).replica_path
+        path = locate_log(options_of(context).data, None).replica_path
     except OperationError as error:
-        raise OperationError(f"no master was found ({error}); {advice}") from error
+        raise OperationError(f"this machine has no master: {REPLICA_ADVICE}") from error
     if not os.access(path, os.R_OK):
-        raise OperationError(f"the log replica {path} cannot be read: {advice}")
+        raise OperationError(f"the log replica {path} cannot be read: {REPLICA_ADVICE}")
     with pool_session(context) as client:
-        return path, frozenset(client.call("VM.get_all"))
+        (pool,) = client.call("pool.get_all")
+        sequence = int(client.call("event.get_current_id"))
+        return LivePool(path, pool, sequence, frozenset(client.call("VM.get_all")))
+
+
+def _for_user(result: Forecast, live: LivePool) -> Forecast:
+    """Return the part of the forecast that the user may see.
+
+    Raises:
+        OperationError: The log replica belongs to another pool, or is out of date.
+    """
+    if result.pool != live.ref:
+        raise OperationError(
+            f"the log replica {live.replica} belongs to another pool than the server: "
+            f"{REPLICA_ADVICE}"
+        )
+    if result.sequence < live.sequence:
+        raise OperationError(
+            f"the log replica {live.replica} is {live.sequence - result.sequence} events behind "
+            "the leader: check `vmpool master list`, or run the command on the leader's machine"
+        )
+    return result.restricted_to(live.vms)
 
 
 def _run_with_progress(request: ForecastRequest, terminal: Terminal) -> Forecast:

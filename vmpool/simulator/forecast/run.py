@@ -68,6 +68,7 @@ def make_forecast(
     left_out = total - len(cases)
     tolerates_pairs = incident.pool.record.ha_host_failures_to_tolerate >= PAIR
     return Forecast(
+        pool=incident.pool.record.ref,
         sequence=incident.pool.sequence,
         time_us=incident.pool.time_us,
         cases=tuple(cases),

@@ -1,0 +1,53 @@
+"""A forecast reads the log replica of a running pool, and shows a scoped user only the scope."""
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.cli import create_vm, json_output, vmpool
+from tests.support.pool import running_pool
+
+pytestmark = [
+    pytest.mark.nats,
+    pytest.mark.nightly,
+    pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd"),
+]
+PASSWORD = "a long password of alice"
+
+
+def create_local_sr(api: Any, host: str, directory: Path) -> str:
+    directory.mkdir()
+    ref, config = api.host.get_by_name_label(host)[0], {"location": str(directory)}
+    return str(api.SR.create(ref, config, "0", host, "", "file", "user", False, {}))
+
+
+def test_a_running_pool_is_forecast_with_its_replicas_and_scopes(tmp_path: Path) -> None:
+    with running_pool(tmp_path) as pool, pool.session() as api:
+        host = api.host.get_by_name_label("host2")[0]
+        local, _ = (create_local_sr(api, name, tmp_path / name) for name in ("host2", "host3"))
+        create_vm(pool, "local", "--disk", "1MiB", "--sr", api.SR.get_uuid(local))
+        shared = api.VM.get_by_uuid(create_vm(pool, "shared", "--disk", "1MiB"))
+        api.VM.add_tags(shared, "team")
+        for vm in (shared, *api.VM.get_by_name_label("local")):
+            api.VM.start_on(vm, host, False, False)
+        vmpool(pool, "vm", "replicate", "local", "--to", "host3", "--every", "1h", "--wait")
+        vmpool(pool, "vm", "protect", "local", "shared")
+        vmpool(pool, "pool", "enable-ha")
+        scope = ("--role", "read-only", "--scope", "tag:team")
+        vmpool(pool, "user", "add", "alice", *scope, stdin=PASSWORD)
+
+        (case,) = json_output(pool, "ha", "forecast", "--kill", "host2")["cases"]
+        vms = {vm["name"]: vm for vm in case["vms"]}
+        assert vms["local"]["restarted_on"] == "host3"
+        assert vms["local"]["data_loss_s"] > 0
+        assert vms["shared"]["data_loss_s"] is None
+        assert "disk locked" in [wait["cause"] for wait in vms["shared"]["waits"]]
+        assert api.VM.get_resident_on(shared) == host
+
+        (tmp_path / "password").write_text(PASSWORD)
+        login = ("--user", "alice", "--password-file", str(tmp_path / "password"))
+        printed = vmpool(pool, *login, "ha", "forecast", "--kill", "host2", "--json").stdout
+        assert [vm["name"] for vm in json.loads(printed)["cases"][0]["vms"]] == ["shared"]
