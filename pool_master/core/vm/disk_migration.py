@@ -242,6 +242,11 @@ def pool_migrate(
         vm_ref, dest, vdi_map={vdi.ref: sr.ref}, vif_map=EMPTY_MAP, options=options
     )
     guest, host, moves = validate_migrate_send(pool, request)
+    if not moves:
+        raise OperationNotAllowed(
+            f"{vdi.config.name_label} is in the CD drive of a running VM, and cannot be moved; "
+            "eject it first"
+        )
     return _accept_live_move(
         pool, guest, host, moves, context, result_ref=result_ref, options=options
     )

@@ -20,7 +20,7 @@ from shared.protocol.messages import (
     MoveDisk,
 )
 from shared.protocol.storage import MakeDisks, SpaceExhausted
-from shared.xenapi.enums import PowerState, VbdMode
+from shared.xenapi.enums import PowerState, VbdMode, VbdType
 from shared.xenapi.refs import NULL_VM, HostRef, SrRef, VdiRef, derive_ref
 from tests.support.facts import (
     HOST,
@@ -260,6 +260,16 @@ def test_the_disk_of_a_running_guest_moves_within_its_host() -> None:
     assert (disk_of(example), deleted(example)) == (NEW, [(VDI, HOST)])
     assert example.pool.tasks[task(1)].result == f"<value>{NEW}</value>"
     assert example.pool.stale_domains == {}
+
+
+def test_the_medium_in_the_drive_of_a_running_guest_does_not_move() -> None:
+    drive = vbd_created(SECOND, vdi=OTHER_VDI, userdevice="1", mode=VbdMode.RO, type=VbdType.CD)
+    example = beside().and_given(vdi_created(OTHER_VDI), drive, vm_started(incarnation=2))
+    example.when_called("VDI.pool_migrate", OTHER_VDI, BESIDE, {}).then_refused(
+        "OPERATION_NOT_ALLOWED",
+        f"{example.pool.vdis[OTHER_VDI].config.name_label} is in the CD drive of a running VM, and "
+        "cannot be moved; eject it first",
+    )
 
 
 def test_a_failure_within_its_host_never_has_the_guest_itself_removed() -> None:
