@@ -71,7 +71,7 @@ def test_exported_pool_passes_all_checks_under_faults(export: Path) -> None:
     config = SimulationConfig(log=str(export), fault_phase_s=18.0)
     outcome = run_seed(3, config)
     assert not outcome.violations, str(outcome)
-    assert outcome.events > 0
+    assert outcome.events > load_incident(export).pool.sequence
     assert outcome.acknowledged > 0
     assert outcome.digest == run_seed(3, config).digest
     assert outcome.replay == f"vmpool sim --seed 3 --from-log {export} --hours 0.005"

@@ -9,6 +9,7 @@ import pytest
 from tests.support.cli import run_vmpool, vmpool
 from tests.support.pool import RunningPool, running_pool, until
 from tests.support.vms import vm_record
+from vmpool.simulator.runs.incident import load_incident
 
 pytestmark = pytest.mark.nats
 
@@ -46,6 +47,8 @@ def test_a_simulation_continues_from_the_exported_log_of_a_real_pool(
             ],
             what="the log is copied",
         )
+        vmpool(pool, "log", "savepoint", str(tmp_path / "saved"))
+    assert len(load_incident(tmp_path / "saved").hosts) == 2
     # Each export has its own signature at the end of its last line.
     unsigned = re.compile(r',"checkpoint":\{[^{}]*\}(?=\}$)')
     exported = file.read_text().splitlines()[: len(copied)]

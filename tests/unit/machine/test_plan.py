@@ -41,6 +41,7 @@ from vmpool.machine.config.plan import (
     with_host_added,
     with_member_address,
 )
+from vmpool.machine.jobs.ejection import removable_machines
 from vmpool.machine.log_store.replication import Voter, surplus_voters
 
 
@@ -82,6 +83,12 @@ def test_a_pool_keeps_the_only_copy_of_its_log_and_a_majority_of_its_masters(fou
     assert [why_indispensable(alone, each) != "" for each in (first, second)] == [True, False]
     less = revoke(revoke(four, host), first)
     assert "join another machine first" in why_indispensable(less, second)
+
+
+def test_the_pool_learns_how_many_nats_servers_each_machine_runs(four: Plan) -> None:
+    two = reduce(admit, four.machines[:2], replace(new_plan("lab", 3), arbiter="n1"))
+    for plan, expected in ((two, ["2", "1"]), (four, ["1", "1", "1", "0"])):
+        assert [x["nats_servers"] for x in removable_machines(plan).values()] == expected
 
 
 def test_a_machine_without_guests_joins_only_as_a_master(four: Plan) -> None:

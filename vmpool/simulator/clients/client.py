@@ -177,6 +177,7 @@ class Client:
         self.new_vm: dict[str, Any] = NEW_VM
         self.excluded: Container[str] = ()  # The objects that it must not use.
         self.pause_s = 0.4  # The mean time between two operations.
+        self.task_polls_max = TASK_POLLS_MAX
         self._world = world
         self._checks = checks
         self._rng = random.Random(f"{name}/{world.random.random()}")
@@ -312,13 +313,13 @@ class Client:
         """Start an operation as a task, poll it until it finishes, and sometimes cancel it.
 
         A success is checked against the event log, and a failed task is ignored. A task that is
-        unfinished after TASK_POLLS_MAX polls is a violation.
+        unfinished after `task_polls_max` polls is a violation.
         """
         since = self._checks.clock()
         self._checks.log(f"{self.name}: Async.{method} {vm}")
         task: str = await self.session.call(f"Async.{method}", vm, *values)
         cancel_at_poll = self._rng.choice((1_000, 1_000, 3))
-        for poll in range(TASK_POLLS_MAX):
+        for poll in range(self.task_polls_max):
             await asyncio.sleep(self._rng.uniform(0.2, 1.0))
             status = await self._status(task)
             if status == "success":

@@ -141,6 +141,8 @@ def load_incident(path: Path) -> Incident:
     if obstacle := _find_obstacle(incident):
         raise IncidentError(f"{path}: {obstacle}")
     _remove_secrets(pool)
+    # Only clients from before the simulation would need the many tombstones of an old pool.
+    pool.tombstones.clear()
     return incident
 
 

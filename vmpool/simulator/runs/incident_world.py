@@ -136,8 +136,13 @@ def restore_state(cluster: Cluster, pool: Pool) -> None:
     ended_at = datetime_from_us(pool.time_us) + timedelta(seconds=1)
     cluster.beginning = ended_at - timedelta(seconds=cluster.loop.time())
     for simulated, host in zip(cluster.hosts, pool.hosts.values(), strict=True):
-        simulated.description = _describe(pool, host)
-        simulated.machine = SimulatedMachine(memory_total=simulated.description.memory_total)
+        described = simulated.description = _describe(pool, host)
+        # Guests get the CPU flags of this machine, which decide where they can migrate.
+        simulated.machine = SimulatedMachine(
+            memory_total=described.memory_total,
+            vendor=described.cpu_info.get("vendor", ""),
+            features=described.cpu_info.get("features", ""),
+        )
         simulated.watchdog.is_enabled = host.has_watchdog
         # The new journal needs a new name, because the old one's reports are already in the state.
         simulated.disk.name = f"{host.journal or host.uuid} continued"

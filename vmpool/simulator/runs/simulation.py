@@ -211,7 +211,7 @@ class Simulation:
             violations=tuple(self.checks.violations),
             trace=self.checks.trace_lines(),
             digest=hashlib.sha256(b"".join(self.checks.data)).hexdigest(),
-            events=len(self.checks.recorded),
+            events=self.checks.pool.sequence,
             simulated_s=self.loop.time() - self.began_at,
             recovered_s=self.recovered_s,
             real_s=time.perf_counter() - began,

@@ -62,6 +62,17 @@ def port_answers(example: Example, *names: str) -> None:
     example.record(decide_readiness(example.pool, context_of(example), vms))
 
 
+def test_only_a_prompt_first_report_of_a_guest_agent_counts_as_the_boot_time() -> None:
+    example = given(*a_pool(1), *runs("db"))
+    for _ in range(2):
+        agent_answers(example.after(40), "db")
+    measured_s = example.vm(vm_ref("db")).agent_boot_s
+    assert measured_s == pytest.approx(40, abs=2)
+    example.and_given(vm_started(vm_ref("db"), incarnation=2))
+    agent_answers(example.after(86_400), "db")
+    assert example.vm(vm_ref("db")).agent_boot_s == measured_s
+
+
 def test_a_vm_starts_when_the_guest_agent_of_the_one_that_it_needs_answers() -> None:
     example = after_power_failure(*runs("app", "db"), *runs("db"))
     starts(example, "db")
