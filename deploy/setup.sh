@@ -79,6 +79,9 @@ readonly NIGHTLY_PACKAGES=(
     "golang-go command -v go"
     "golang-golang-x-mod-dev test -d /usr/share/gocode/src/golang.org/x/mod/sumdb"
 )
+# A test sends the audit log to rsyslog. Installing it would start a service and replace other syslog
+# daemons, so it is only unpacked, with its libraries.
+readonly RSYSLOG=$VENV/rsyslog RSYSLOG_PACKAGES=(rsyslog libestr0 libfastjson4)
 readonly OPTION=${1:-}
 # The names of the lock files to install, separated by commas.
 LOCK_FILES=runtime,dev
@@ -265,6 +268,20 @@ install_for_tests() {
     if [[ -n $known ]] && can_be_root; then
         apt_install "$known"
     fi
+    [[ -d $RSYSLOG ]] || ! command -v apt-get >/dev/null || unpack_rsyslog ||
+        report "rsyslog could not be downloaded, so its test is skipped: see $LOG"
+}
+
+unpack_rsyslog() {
+    local work=$RSYSLOG.new archive
+    rm -rf "$work" && mkdir -p "$work/root" || return
+    # As root, apt-get would download as the user _apt, who cannot write here.
+    run_logged env -C "$work" timeout "$UV_TIMEOUT_S" apt-get -q -o Acquire::Retries=3 \
+        -o APT::Sandbox::User=root download "${RSYSLOG_PACKAGES[@]}" || return
+    for archive in "$work"/*.deb; do
+        dpkg-deb --extract "$archive" "$work/root" || return
+    done
+    mv "$work/root" "$RSYSLOG" && rm -rf "$work"
 }
 
 # Prints the packages that apt knows. One unknown name would make the whole installation fail.

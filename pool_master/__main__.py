@@ -53,6 +53,7 @@ from pool_master.shell.leader.log_check import LogCheck
 from pool_master.shell.leader.master import Master, MasterParts
 from pool_master.shell.leader.savepoints import savepoint_runner
 from pool_master.shell.log.audit import AuditLog
+from pool_master.shell.log.audit_index import INDEX_FILE
 from pool_master.shell.log.checkpoint_loop import (
     CheckpointDestinations,
     CheckpointLoop,
@@ -102,6 +103,7 @@ from shared.process.priority import reset_priority_on_fork
 from shared.process.settings import ConfigError
 from shared.process.tls import CRL_NAME, TlsSettings
 from shared.protocol.certificate import HostCa
+from shared.protocol.machine_login import MACHINE_SECRET_FILE
 from shared.xenapi.product import PRODUCT
 
 EXIT_CONFIG: Final = 2
@@ -205,7 +207,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
     replica, limits = await _open_replica(config), HttpLimits(body_bytes_max=config.body_bytes_max)
     try:
         sessions, signer = _sessions(config, bus, topics), _checkpoint_loop(config, replica, bus)
-        audit = AuditLog(replica, signer.tree)
+        audit = AuditLog(replica, signer.tree, Path(config.data_dir) / INDEX_FILE)
         calls = ShellCalls(sessions, audit, host_queries, _join_tokens(config))
         api = Api(sessions, calls, metrics=metrics)
         hosts = bus.hosts = PoolHosts(partial(_known_host_uuids, api.leader))
@@ -244,7 +246,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 leader_jobs=(*calls.jobs, incoming.abandon_stalled),
                 wait_for_complete_log=wait_for_log,
             )
-            tasks = _background_tasks(config, signer, parts)
+            tasks = _background_tasks(config, signer, parts, audit)
             await _run_with_background_tasks(Master(parts), api, *tasks)
     finally:
         await replica.close()
@@ -289,12 +291,12 @@ async def _run_with_background_tasks(
 
 
 def _background_tasks(
-    config: MasterConfig, checkpoints: CheckpointLoop, parts: MasterParts
+    config: MasterConfig, checkpoints: CheckpointLoop, parts: MasterParts, audit: AuditLog
 ) -> tuple[Callable[[PeriodicJobs], AbstractAsyncContextManager[None]], ...]:
     """Return the factories of the background tasks that every master runs.
 
     The tasks sign checkpoints, verify the event log against the checkpoints and the log replica,
-    and write the state of the periodic jobs to a file.
+    update the audit index, and write the state of the periodic jobs to a file.
     """
     log_check = LogCheck(
         parts.event_log,
@@ -306,7 +308,8 @@ def _background_tasks(
 
     def periodic_jobs(jobs: PeriodicJobs) -> AbstractAsyncContextManager[None]:
         write_job_states = jobs.runner(jobs.write_states, Path(config.data_dir))
-        return in_background(jobs.runner(log_check.check), write_job_states)
+        update_index = jobs.runner(audit.feed.maintain)
+        return in_background(jobs.runner(log_check.check), update_index, write_job_states)
 
     return partial(checkpoints.run_in_background, period_s=config.checkpoint_s), periodic_jobs
 
@@ -401,7 +404,14 @@ def _sessions(config: MasterConfig, bus: NatsBus, topics: Topics) -> Sessions:
     secrets = LoginSecrets(
         totp=_bucket_key(bus, topics, "totp"), directory=_bucket_key(bus, topics, "directory")
     )
-    return Sessions(_load_users(config), directory=directory, provider=provider, secrets=secrets)
+    sessions = Sessions(
+        _load_users(config), directory=directory, provider=provider, secrets=secrets
+    )
+    if config.nats_nkey_seed_file:
+        sessions.machine_secret_file = Path(config.nats_nkey_seed_file).with_name(
+            MACHINE_SECRET_FILE
+        )
+    return sessions
 
 
 def _load_users(config: MasterConfig) -> dict[str, User]:

@@ -95,6 +95,7 @@ async def test_a_batch_is_atomic(opened: Opener) -> None:
         (AuditQuery(object_ref="host-1"), [3]),
         (AuditQuery(object_ref="nothing"), []),
         (AuditQuery(actor="alice"), [2, 4]),
+        (AuditQuery(actor="alice", sequences=(5, 4, 1)), [4]),
         (AuditQuery(since_us=3_000, object_ref="vm-1", after_sequence=3), [4]),
         (AuditQuery(before_sequence=5, limit=2), [3, 4]),
         (AuditQuery(without_types=("VmHalted",)), [1, 2, 3, 4, 6]),

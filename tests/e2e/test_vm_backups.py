@@ -552,6 +552,9 @@ def test_files_of_a_backup_come_through_the_pool(
             assert "./app.conf" in taken.getnames()
         refused = files("sda/etc/app", "--to", str(tmp_path), code=1).stderr
         assert "app.tar already exists" in " ".join(refused.split())
+        audit = vmpool(pool, "audit", "--vm", "read", "--category", "data-access").stdout
+        assert f"downloaded sda/etc/app/app.conf of read from the backup of {made}" in audit
+        assert "read data of" not in audit, "each download is one line"
 
 
 def test_an_edit_of_the_schedule_changes_only_what_it_names(

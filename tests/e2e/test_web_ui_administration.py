@@ -270,6 +270,12 @@ def test_the_audit_log_shows_one_users_actions_of_a_day(
     deeds.get_by_label("Filter by date").fill(f"{datetime.now(UTC):%Y-%m-%d}")
     deeds.get_by_text("touched by root").first.wait_for()
 
+    deeds.get_by_label("Filter by category").select_option("authentication")
+    deeds.get_by_text("touched by root").first.wait_for(state="detached")
+    deeds.get_by_text("logged in").first.wait_for()
+    deeds.get_by_label("Filter by outcome").select_option("denied")
+    deeds.get_by_text("No events").wait_for()
+
 
 def test_a_request_and_its_outcome_are_one_line(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
     vm = make_vm("ordered")

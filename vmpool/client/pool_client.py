@@ -272,7 +272,8 @@ class PoolClient:
                 return
 
         def log_in(password: str) -> None:
-            session.login("session.login_with_password", (user, password, API_VERSION, ORIGINATOR))
+            originator = self._target.machine.originator if self._target.machine else ORIGINATOR
+            session.login("session.login_with_password", (user, password, API_VERSION, originator))
 
         if self._with_password(log_in)[1] and factor:
             factor.sessions[server, user] = session.handle

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from shared.protocol.machine_login import MachineLogin
 from vmpool.client.errors import OperationError, UsageError, wrap_os_error
 from vmpool.client.second_factor import SecondFactor
 
@@ -55,6 +56,7 @@ class Target:
         remedy: The advice in the error message if no server responds.
         is_fixed: If true, redirects to the leader are not followed.
         second_factor: The source of one-time codes. If None, the user is never prompted for one.
+        machine: Identifies the machine service in the audit log. None for all other clients.
     """
 
     servers: tuple[str, ...]
@@ -66,6 +68,7 @@ class Target:
     at: str = ""
     remedy: str = ""
     is_fixed: bool = False
+    machine: MachineLogin | None = field(default=None, repr=False)
     second_factor: SecondFactor | None = field(default=None, compare=False)
 
 

@@ -237,8 +237,16 @@ class EventGetLog:
     Unlike in event.from, changes are not merged. The filter keys are ref, actor, address, since and
     until (ISO 8601), type, command_id, after (a sequence number), limit, and wait (seconds). The
     key before (a sequence number) selects the last events before that position, and
-    bookkeeping=false omits internal bookkeeping events. An event's text contains references in
-    place of names. If the response exceeds 16 MiB, the last events have no details.
+    bookkeeping=false omits internal bookkeeping events. If the response exceeds 16 MiB, the last
+    events have no details.
+
+    The key vm (a UUID or reference) selects the events of a VM with its disks, snapshots and
+    backups. The keys category, outcome and action take comma-separated lists, and steps=false omits
+    the steps of actions. The key initiator selects the starts and results of one user's actions.
+    These keys fail with OPERATION_NOT_ALLOWED while the audit index is being built.
+
+    An entry's `text` contains references, and its `message` the names that the objects had at that
+    time. The reference page "Audit log fields" describes all keys of an entry.
     """
 
     filter: dict[str, str]
@@ -363,7 +371,7 @@ EVENT_MODEL: Final = ClassModel(
             "get_log",
             set_of(map_of(STRING, STRING)),
             audit=Audit.AUDIT_LOG,
-            errors=("INVALID_VALUE",),
+            errors=("INVALID_VALUE", "OPERATION_NOT_ALLOWED"),
         ),
         _shell_method(
             EventGetProof,

@@ -1,13 +1,16 @@
 """The records of subjects (users, groups and API tokens), and of the actors that cause events."""
 
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Struct
 
 from pool_master.core.schema.datamodel import NO_ENTRIES, constructor, runtime, rw
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import SubjectRef
+
+# The actor name of the machine service. No client can log in under it.
+MACHINE_NAME: Final = "vmpool-machine"
 
 
 class ActorKind(StrEnum):
@@ -23,6 +26,9 @@ class Actor(Struct, frozen=True, omit_defaults=True, gc=False):
 
     For a user, `session` is the session's UUID, `role` the role in effect, and `address` the
     client's address. They are empty for local root.
+
+    The machine service is stored as the user MACHINE_NAME, so that older masters can read it. The
+    `session` of a job worker is followed by a slash and the job's ID.
     """
 
     kind: ActorKind
@@ -30,6 +36,17 @@ class Actor(Struct, frozen=True, omit_defaults=True, gc=False):
     session: str = ""
     role: str = ""
     address: str = ""
+
+    @property
+    def label(self) -> str:
+        """The actor as KIND:NAME. The kind of the machine service is "machine"."""
+        is_machine = (self.kind, self.name) == (ActorKind.USER, MACHINE_NAME)
+        return f"{'machine' if is_machine else self.kind}:{self.name}"
+
+    @property
+    def job(self) -> str:
+        """The ID of the queued job that the machine service is running; "" for other actors."""
+        return self.session.partition("/")[2] if self.name == MACHINE_NAME else ""
 
 
 class Grant(Struct, frozen=True, omit_defaults=True, gc=False):

@@ -64,8 +64,12 @@ async def visible_log_entries(
 
     An entry is returned only if it matches `log_filter`, refers to no hidden object, and refers to
     an object in `visible` that is specific to the user's scope. Objects that are public or shared
-    by all users do not count.
+    by all users do not count. Entries name only objects that the user can see now.
     """
+    vm = log_filter.get("vm", "")
+    if vm and user.pool.uuids.get(("VM", vm), vm) not in visible.classes:
+        # The events of a shared disk must not reveal which hidden or deleted VMs have used it.
+        log_filter = {**log_filter, "vm": NULL}
     tables = user.pool.tables
     own_refs = {
         ref: None
@@ -82,6 +86,8 @@ async def visible_log_entries(
             and not any(map(rights.hides, entry["refs"].split()))
         ]
 
-    return await audit.find(
-        log_filter, services.changes, services.writer, AuditScope(tuple(own_refs), filter_entries)
-    )
+    def is_visible(ref: str) -> bool:
+        return ref in visible.classes
+
+    scope = AuditScope(tuple(own_refs), filter_entries, is_visible)
+    return await audit.find(log_filter, services.changes, services.writer, scope)

@@ -1,6 +1,7 @@
 """The audit log: finds events through the log replica's index, and returns them as string maps.
 
-The events themselves are read from the log records, never from the index. A response contains a
+The events themselves are read from the log records, never from the index. Filters by VM,
+category, outcome and action, and the names in an entry, come from the audit index. A response contains a
 limited number of events. To get more, a client continues after the sequence number of the last one.
 """
 
@@ -9,22 +10,31 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
+from difflib import get_close_matches
+from functools import partial
+from itertools import groupby, zip_longest
+from operator import attrgetter
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from pool_master.core.api.reason import EventSelector, Reason, causal_chain
-from pool_master.core.log.codec import event_from_bytes, events_of, refs_of, without_secrets
-from pool_master.core.log.events import RecordedEvent
+from pool_master.core.log.codec import event_from_bytes, events_of, without_secrets
+from pool_master.core.log.events import EVENT_TYPES, RecordedEvent
 from pool_master.core.log.hash_chain import unseal
 from pool_master.core.log.merkle import split_leaf
+from pool_master.shell.log.audit_index import MAIN_KEY, SEQUENCE_MAX, AuditIndex
+from pool_master.shell.log.categories import Category, Outcome
 from pool_master.shell.log.changes import ANY, ChangeNotifier
+from pool_master.shell.log.entries import Annotation, full_entry
+from pool_master.shell.log.index_feed import IndexFeed
 from pool_master.shell.log.past import PoolHistory
 from pool_master.shell.log.replica import AuditQuery, LogReplica, LogReplicaError
-from pool_master.shell.log.sentences import BOOKKEEPING_EVENTS, describe
+from pool_master.shell.log.sentences import BOOKKEEPING_EVENTS, truncate
 from pool_master.shell.log.tree import LogTree
 from pool_master.shell.log.writer import Writer
-from shared.protocol.codec import datetime_from_us, datetime_to_us
+from shared.protocol.codec import datetime_to_us
 from shared.xenapi.errors import (
     HostStillBooting,
     InvalidValue,
@@ -36,7 +46,8 @@ LIMIT_MAX: Final = 1_000
 # The limit on the event details in one response. Further events are returned without details; a
 # client gets those by requesting fewer events.
 DETAILS_BYTES_MAX: Final = 16 * 1024 * 1024
-SEQUENCE_MAX: Final = 2**62
+# The number of values in a filter that is a list.
+LIST_VALUES_MAX: Final = 200
 WAIT_S_MAX: Final = 60.0
 # How many of the latest clock steps a search by time considers.
 CLOCK_STEPS_MAX: Final = 500
@@ -52,6 +63,12 @@ FILTER_KEYS: Final = (
     "since",
     "until",
     "type",
+    "vm",
+    "category",
+    "outcome",
+    "action",
+    "initiator",
+    "steps",
     "bookkeeping",
     "command_id",
     "after",
@@ -64,6 +81,8 @@ FILTER_KEYS: Final = (
 SCOPED_READ_MAX: Final = 10_000
 
 Entry = Mapping[str, str]
+# Groups of keys for `AuditIndex.search`.
+Keys = Sequence[Sequence[str]]
 
 
 class AuditScope(NamedTuple):
@@ -72,17 +91,25 @@ class AuditScope(NamedTuple):
     Attributes:
         refs: only events that are indexed under one of these objects are read.
         filter_visible: takes those events, and returns the visible ones.
+        is_visible: tells whether the caller may learn the name of an object, given its reference.
     """
 
     refs: tuple[str, ...]
     filter_visible: Callable[[list[dict[str, str]]], list[dict[str, str]]]
+    is_visible: Callable[[str], bool]
 
 
 class AuditLog:
-    """Queries the audit log, for `event.get_log` and for explanations of an object's state."""
+    """Queries the audit log, for `event.get_log` and for explanations of an object's state.
 
-    def __init__(self, replica: LogReplica, tree: LogTree | None = None) -> None:
+    `index_path` is the file of the audit index. Without one, a temporary index is built on demand.
+    """
+
+    def __init__(
+        self, replica: LogReplica, tree: LogTree | None = None, index_path: Path | None = None
+    ) -> None:
         self._replica = replica
+        self.feed = IndexFeed(replica, AuditIndex(index_path))
         self._tree = tree  # A simulated master has none.
         self.past = PoolHistory(replica)
 
@@ -109,16 +136,21 @@ class AuditLog:
 
         Raises:
             InvalidValue: a key is unknown, or a value is invalid.
+            OperationNotAllowed: a filter needs the audit index, which is unavailable or incomplete.
             HostStillBooting: this master stopped leading during the wait.
         """
         query, wait_s = _parse_filters(filters)
+        keys = _parse_keys(filters)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait_s
         while True:
             position = writer.tail.position
             await self.wait_for_replica(position)
+            search = await self._prepare_search(filters.get("vm", ""), keys)
             found = await (
-                self._find(query) if scope is None else self._find_in_scope(scope, query)
+                self._find(query, search)
+                if scope is None
+                else self._find_in_scope(scope, query, search)
             )
             left_s = deadline - loop.time()
             if found or left_s <= 0:
@@ -128,7 +160,29 @@ class AuditLog:
             if writer.tail.position == position:
                 await changes.wait(ANY, left_s)
 
-    async def _find_in_scope(self, scope: AuditScope, query: AuditQuery) -> list[dict[str, str]]:
+    async def _prepare_search(self, vm: str, keys: Keys) -> Keys:
+        """Update the audit index if the search needs it, and return `keys` with the key of `vm`.
+
+        Raises:
+            OperationNotAllowed: the index is incomplete or unavailable.
+        """
+        if not (vm or keys):
+            return ()
+        try:
+            if remaining := await self.feed.catch_up():
+                raise OperationNotAllowed(
+                    f"the audit index is being built, and {remaining} log records remain: "
+                    "try again later"
+                )
+            vm_keys = [await self.feed.run(partial(self.feed.index.vm_key, vm))] if vm else []
+        except OSError as error:
+            raise OperationNotAllowed(f"{error}: check the leader's disk, and try again") from error
+        # Only the actions are more selective than the VM.
+        return sorted(filter(None, (vm_keys, *keys)), key=lambda x: not x[0].startswith("action/"))
+
+    async def _find_in_scope(
+        self, scope: AuditScope, query: AuditQuery, keys: Keys
+    ) -> list[dict[str, str]]:
         """Return the matching events that are visible in `scope`.
 
         At most SCOPED_READ_MAX events are examined, so the result may be incomplete.
@@ -136,7 +190,7 @@ class AuditLog:
         found: list[dict[str, str]] = []
         page = replace(query, among=scope.refs, limit=max(query.limit, SETTINGS_READ_MAX))
         for _ in range(SCOPED_READ_MAX // page.limit if query.limit else 0):
-            read = await self._find(page)
+            read = await self._find(page, keys, scope.is_visible)
             found = (
                 scope.filter_visible(read) + found
                 if query.before_sequence
@@ -314,7 +368,12 @@ class AuditLog:
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _find(self, query: AuditQuery) -> list[dict[str, str]]:
+    async def _find(
+        self,
+        query: AuditQuery,
+        keys: Keys = (),
+        is_visible: Callable[[str], bool] = lambda _ref: True,
+    ) -> list[dict[str, str]]:
         """Return the matching events as string maps.
 
         Details beyond a total of DETAILS_BYTES_MAX are replaced with "{}", except for the first
@@ -322,37 +381,67 @@ class AuditLog:
         """
         bytes_left = DETAILS_BYTES_MAX
         entries: list[dict[str, str]] = []
-        cached: tuple[int, list[RecordedEvent]] = (0, [])
-        for row in await self._replica.find_events(query):
-            if cached[0] != row.position:
-                records = await self._replica.records(after=row.position - 1, limit=1)
-                cached = (row.position, events_of(unseal(records[0].data)))
-            entry = audit_entry(cached[1][row.sequence - cached[1][0].sequence])
-            bytes_left -= len(entry["detail"])
-            entries.append(entry if bytes_left > 0 or not entries else entry | {"detail": "{}"})
+        rows = await (self.feed.search(query, keys) if keys else self._replica.find_events(query))
+        indexed = await self._indexed_position() if rows else 0
+        for position, group in groupby(rows, key=attrgetter("position")):
+            records = await self._replica.records(after=position - 1, limit=1)
+            events, wanted = events_of(unseal(records[0].data)), [row.sequence for row in group]
+            annotations = await self._annotations(events, wanted) if position <= indexed else []
+            for sequence, annotation in zip_longest(wanted, annotations):
+                entry = full_entry(events[sequence - events[0].sequence], annotation, is_visible)
+                bytes_left -= len(entry["detail"])
+                entries.append(entry if bytes_left > 0 or not entries else entry | {"detail": "{}"})
         return entries
 
+    async def _indexed_position(self) -> int:
+        """Try to index all records of the replica, and return the position reached."""
+        try:
+            await self.feed.catch_up()
+            return await self.feed.run(self.feed.index.position)
+        except OSError:  # The periodic job reports the error. The events are shown without names.
+            return 0
 
-def audit_entry(recorded: RecordedEvent) -> dict[str, str]:
-    """Return an event as the string map that API clients receive, with secrets removed."""
-    actor = recorded.actor
-    detail = msgspec.json.encode(without_secrets(recorded.event))
-    return {
-        "sequence": str(recorded.sequence),
-        "id": recorded.event_id,
-        "term": str(recorded.term),
-        "time": datetime_from_us(recorded.time_us).isoformat(timespec="milliseconds"),
-        "type": type(recorded.event).__name__,
-        "actor": f"{actor.kind}:{actor.name}",
-        "session": actor.session,
-        "role": actor.role,
-        "address": actor.address,
-        "cause": recorded.cause,
-        "command_id": recorded.command_id,
-        "refs": " ".join(refs_of(recorded.event)),
-        "detail": detail.decode(),
-        "text": describe(type(recorded.event).__name__, msgspec.json.decode(detail), str),
-    }
+    async def _annotations(
+        self, events: Sequence[RecordedEvent], wanted: Sequence[int]
+    ) -> list[Annotation]:
+        try:
+            return await self.feed.run(partial(self.feed.index.annotations, events, wanted))
+        except OSError:
+            return []
+
+
+def _parse_keys(filters: Mapping[str, str]) -> Keys:
+    """Return the groups of audit index keys for the filters that need the index, except `vm`.
+
+    Raises:
+        InvalidValue: a value is unknown, or a list is too long.
+    """
+    keys = []
+    for key, choices in (("action", None), ("outcome", Outcome), ("category", Category)):
+        values = list(filter(None, filters.get(key, "").split(",")))
+        if len(values) > LIST_VALUES_MAX:
+            raise InvalidValue(key, f"{len(values)} values (at most {LIST_VALUES_MAX} are allowed)")
+        for value in values:
+            if choices is None:
+                _parse_number({key: value}, key, 0, SEQUENCE_MAX)
+            elif value not in list(choices):
+                raise InvalidValue(key, f"{truncate(value)} (must be one of {', '.join(choices)})")
+        keys += [[f"{key}/{value}" for value in values]] if values else []
+    if user := filters.get("initiator", "").removeprefix("user:"):
+        keys.append([f"initiator/user:{user}"])
+    return [*keys, [MAIN_KEY]] if filters.get("steps") == "false" else keys
+
+
+def _parse_type(name: str) -> str:
+    """Return `name` if it is empty or an event type; else raise InvalidValue with similar types."""
+    if not name or name in EVENT_TYPES:
+        return name
+    # The sentences say "deleted" where XenAPI and the event types say "destroy".
+    wanted = truncate(name).lower().replace("deleted", "destroyed")
+    types = {each.lower(): each for each in EVENT_TYPES}
+    similar = [types[each] for each in get_close_matches(wanted, types, n=3)]
+    hint = f"; did you mean {' or '.join(similar)}?" if similar else ""
+    raise InvalidValue("type", f"{truncate(name)} (no such event type{hint})")
 
 
 def _parse_filters(filters: Mapping[str, str]) -> tuple[AuditQuery, float]:
@@ -368,7 +457,7 @@ def _parse_filters(filters: Mapping[str, str]) -> tuple[AuditQuery, float]:
         object_ref=filters.get("ref", ""),
         actor=filters.get("actor", "").rpartition(":")[2],
         address=filters.get("address", ""),
-        event_type=filters.get("type", ""),
+        event_type=_parse_type(filters.get("type", "")),
         without_types=tuple(sorted(BOOKKEEPING_EVENTS))
         if filters.get("bookkeeping") == "false"
         else (),

@@ -23,8 +23,8 @@ import structlog
 
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.state.pool import Pool
-from pool_master.shell.log.audit import audit_entry
 from pool_master.shell.log.debounce import debounce
+from pool_master.shell.log.entries import audit_entry
 from pool_master.shell.log.follower import decode_events
 from pool_master.shell.log.stream import EventLog, LogUnavailable
 from pool_master.shell.log.writer import Commit, Writer

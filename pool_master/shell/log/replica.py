@@ -119,6 +119,7 @@ class AuditQuery:
     Attributes:
         object_ref: an object that the event refers to or changed.
         among: objects of which the event must concern at least one; None for no restriction.
+        sequences: the sequence numbers of the events to choose from; empty for no restriction.
         actor: the actor's name.
         address: the actor's network address.
         event_type: the name of the event class.
@@ -134,6 +135,7 @@ class AuditQuery:
 
     object_ref: str = ""
     among: tuple[str, ...] | None = None
+    sequences: tuple[int, ...] = ()
     actor: str = ""
     address: str = ""
     event_type: str = ""
@@ -391,6 +393,10 @@ class LogReplica:
             (
                 "sequence IN (SELECT sequence FROM event_objects WHERE object_ref IN (SELECT value FROM json_each(?)))",
                 "" if query.among is None else json.dumps(query.among),
+            ),
+            (
+                "sequence IN (SELECT value FROM json_each(?))",
+                json.dumps(query.sequences) if query.sequences else "",
             ),
             ("actor_name = ?", query.actor),
             ("address != '' AND address = ?", query.address),

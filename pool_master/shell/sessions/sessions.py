@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -33,7 +34,7 @@ from pool_master.core.rules.revocation import changed_subjects, subject_digests
 from pool_master.core.rules.roles import assert_role
 from pool_master.core.state.directory import DirectoryConfig
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.subject import Subject
+from pool_master.core.state.subject import MACHINE_NAME, Subject
 from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.http.credentials import HttpCredentials
@@ -44,9 +45,11 @@ from pool_master.shell.sessions.accounts import Accounts, Identity, LoginSecrets
 from pool_master.shell.sessions.audit_counts import AuditCounts
 from pool_master.shell.sessions.credentials import hash_password
 from pool_master.shell.sessions.directory import LdapDirectory
+from pool_master.shell.sessions.machine_secret import is_machine
 from pool_master.shell.sessions.oidc import OidcProvider
 from shared.process.listener import client_network
 from shared.process.periodic_jobs import periodic
+from shared.protocol.machine_login import parse_machine_login
 from shared.protocol.quotas import PASSWORD_CHANGES, POOL, SESSIONS, SlotPool, owner_of
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
@@ -102,6 +105,8 @@ class Sessions:
         secrets: LoginSecrets = LoginSecrets(),
         sources: Sources = REAL_SOURCES,
     ) -> None:
+        # The file with the secret that identifies the machine service; None if there is none.
+        self.machine_secret_file: Path | None = None
         self.accounts = Accounts(users, sources, directory, provider, secrets=secrets)
         self.audit_counts = AuditCounts(sources.new_id)
         self.password_changes = SlotPool(PASSWORD_CHANGES)
@@ -129,22 +134,28 @@ class Sessions:
 
         Args:
             password: a token, or a password that may be followed by a one-time or recovery code.
-            originator: the client's name for itself, which is stored in the session.
+            originator: the client's name for itself, which is stored in the session. The machine
+                service sends its `MachineLogin` instead, and gets the name MACHINE_NAME.
 
         Raises:
             SessionAuthenticationFailed: the credentials are wrong, or the login is not allowed now.
         """
+        claim = parse_machine_login(originator)
+        machine = claim if claim and is_machine(claim, self.machine_secret_file) else None
         if isinstance(peer, LocalRoot):
-            identity, address = Identity(name=name or "root", role=Role.POOL_ADMIN), ""
+            identity = Identity(name=name or "root", role=Role.POOL_ADMIN)
+            identity, address = self._as_actor(identity, is_machine=bool(machine)), ""
         else:
             address, _ = self._origin_of(peer, writer.pool)
             if self._is_master_machine(peer):
                 self.accounts.trust_address(name, peer.address, writer.pool)
-            identity = await self._authenticate(name, password, peer, writer)
+            identity = await self._authenticate(
+                name, password, peer, writer, is_machine=bool(machine)
+            )
             _assert_unchanged(identity, writer.pool)
         session = Session(
             ref=SessionRef(REF_PREFIX + self._new_id()),
-            uuid=self._new_id(),
+            uuid=self._new_id() + (f"/{machine.job}" if machine and machine.job else ""),
             role=identity.role,
             grants=identity.grants,
             subjects=identity.subjects,
@@ -159,13 +170,27 @@ class Sessions:
             and identity.subject == NULL_SUBJECT,
             subject=identity.subject,
             auth_user_name=identity.name,
-            originator=originator,
+            originator=MACHINE_NAME if claim else originator,
             login_method=identity.login_method,
             must_enrol_totp=identity.must_enrol(writer.pool),
         )
         self._evict_for(session)
         self._entries[session.ref] = _SessionEntry(session)
         return session.ref
+
+    def _as_actor(self, identity: Identity, *, is_machine: bool) -> Identity:
+        """Return the identity under which an authenticated client acts.
+
+        That is MACHINE_NAME for a pool-admin who has sent the machine secret.
+
+        Raises:
+            SessionAuthenticationFailed: the client's own name is MACHINE_NAME.
+        """
+        if identity.name == MACHINE_NAME:
+            reason = "this name is reserved for the machine service: use another account"
+            raise SessionAuthenticationFailed(identity.name, reason)
+        is_admin = identity.role is Role.POOL_ADMIN and identity.subject == NULL_SUBJECT
+        return replace(identity, name=MACHINE_NAME) if is_machine and is_admin else identity
 
     def _is_master_machine(self, peer: Remote) -> bool:
         """Return whether the client runs on a master's machine, like root's CLI or a backup job.
@@ -209,12 +234,13 @@ class Sessions:
     def _quota_owner(self, identity: Identity, peer: Peer) -> str:
         """Return the key under which a new session's quotas are counted: POOL, or the user.
 
-        POOL is used for local root and for the pool's own jobs, which run on the leader's machine
-        and log in as the administrator of `password_file`.
+        POOL is used for local root, for the machine service, and for the administrator of
+        `password_file` on the leader's machine, which is how an older machine service logs in.
         """
         is_admin = identity.role is Role.POOL_ADMIN and self.accounts.is_in_password_file(
             identity.name
         )
+        is_admin |= identity.name == MACHINE_NAME
         if isinstance(peer, LocalRoot) or (is_admin and peer.is_same_machine):
             return POOL
         return owner_of(identity.name)
@@ -256,7 +282,7 @@ class Sessions:
         return ref
 
     async def _authenticate(
-        self, name: str, password: str, peer: Remote, writer: Writer
+        self, name: str, password: str, peer: Remote, writer: Writer, *, is_machine: bool = False
     ) -> Identity:
         """Authenticate a user, and record the success or the failure in the event log.
 
@@ -267,6 +293,7 @@ class Sessions:
             identity = await self.accounts.authenticate(
                 name, password, peer.rate_limit_key, writer.pool, for_session=True
             )
+            identity = self._as_actor(identity, is_machine=is_machine)
         except SessionAuthenticationFailed as error:
             # A missing code is the first half of a normal login.
             if decode_login_refusal(error.parameters) is not LoginRefusal.CODE_REQUIRED:

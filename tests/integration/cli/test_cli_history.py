@@ -48,10 +48,10 @@ def test_the_audit_log_shows_who_did_what_to_one_vm(pool: RunningPool) -> None:
     vmpool(pool, "vm", "start", "watched", "--on", "host1")
     vmpool(pool, "vm", "stop", "watched")
     vmpool(pool, "vm", "destroy", uuid)
-    story = vmpool(pool, "audit", "--vm", uuid).stdout
+    story = vmpool(pool, "audit", "--vm", uuid, "--steps").stdout
     wanted = (
         "watched was created  VM.create",
-        "start of watched was requested, on host1  VM.start_on",
+        "started watched on host1  VM.start_on",
         "watched is Running on host1",
         "watched is Halted",
         "watched was deleted  VM.destroy",
@@ -60,7 +60,7 @@ def test_the_audit_log_shows_who_did_what_to_one_vm(pool: RunningPool) -> None:
     assert -1 not in places
     assert places == sorted(places)
 
-    everything = vmpool(pool, "audit", "--limit", "1000").stdout
+    everything = vmpool(pool, "audit", "--limit", "1000", "--steps").stdout
     assert "OpaqueRef" not in everything, "people read names"
     assert "network interface 0 was added to watched" in everything
 

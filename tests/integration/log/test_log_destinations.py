@@ -15,7 +15,14 @@ from tests.integration.log.test_follower import an_example, records_of
 from tests.support.pool import until
 from vmpool.cli.log.destinations import Destination, open_destination
 from vmpool.cli.log.export import LogExporter
-from vmpool.cli.log.formats import Format, as_cloudevent, as_syslog
+from vmpool.cli.log.formats import (
+    METADATA_FIELDS,
+    SUMMARY_FIELDS,
+    SYSLOG_BYTES_MAX,
+    Format,
+    as_cloudevent,
+    as_syslog,
+)
 from vmpool.client.errors import OperationError, UsageError
 
 RECORDS = list(enumerate(records_of(an_example()), 1))
@@ -134,7 +141,8 @@ def test_a_syslog_server_and_a_receiver_of_cloudevents_get_every_event() -> None
 
 
 def test_a_name_cannot_escape_from_its_field() -> None:
-    event = dict.fromkeys(("role", "address", "session", "cause", "refs"), "")
+    event = dict.fromkeys(("role", "address", "session", "cause", "refs", *SUMMARY_FIELDS), "")
+    event |= {"outcome": "failure"}
     event |= {"sequence": "7", "type": "SignInRefused", "time": "2026-12-20T10:00:00.000+00:00"}
     event |= {"actor": HOSTILE, "detail": json.dumps({"name": HOSTILE}, ensure_ascii=False)}
 
@@ -144,8 +152,38 @@ def test_a_name_cannot_escape_from_its_field() -> None:
     found = SYSLOG.fullmatch(line)
     assert found is not None
     assert int(found[1]) == 13 * 8 + 4
-    assert found[7].count('="') == 2
+    assert found[7].count('="') == 3
     assert json.loads(as_cloudevent("lab", event))["data"]["event"] == {"name": HOSTILE}
+
+
+@pytest.mark.parametrize("text", ["x", '"', "\x00", "\N{PILE OF POO}", "]\n"])
+def test_a_syslog_message_fits_a_default_buffer_and_stays_valid(text: str) -> None:
+    names = (*METADATA_FIELDS, *SUMMARY_FIELDS)
+    event = dict.fromkeys(names, text * 20_000) | {"type": "FieldSet", "time": "2026-12-20T10:00Z"}
+    for value in (text * 20_000, dict.fromkeys(map(str, range(5_000)), text)):
+        line = as_syslog("lab", event | {"detail": json.dumps({"value": value})})
+        found = SYSLOG.fullmatch(line.decode())
+        assert len(line) <= SYSLOG_BYTES_MAX
+        assert found is not None
+        assert json.loads(found[8])["audit"]["truncated"] == "true"
+
+
+@pytest.mark.parametrize("is_index_lost", [False, True])
+def test_a_resumed_export_names_objects_that_an_earlier_run_has_seen(
+    tmp_path: Path, *, is_index_lost: bool
+) -> None:
+    target, resume = tmp_path / "events", tmp_path / "position"
+    for end in (len(RECORDS) - 1, len(RECORDS)):
+        destination = open_destination(str(target), Format.JSON, append=True)
+        exporting = LogExporter("lab", Format.JSON, destination, resume, follows=False)
+        for record in RECORDS[exporting.first_needed() - 1 : end]:
+            exporting.export_batch([record])
+        exporting.close()
+        if is_index_lost:
+            (tmp_path / "position.index").unlink()
+    lines = target.read_bytes().splitlines()
+    assert sequences(lines) == list(range(1, len(RECORDS) + 1))
+    assert json.loads(lines[-1])["vm_name"] == "web"
 
 
 def test_a_format_is_sent_only_to_destinations_that_support_it() -> None:

@@ -4,7 +4,7 @@ import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { TextWithCode } from "../text-with-code";
 import { formatClockSeconds, formatDay, formatDayHeading } from "../time";
-import { finishingCommandOf, fetchEventsAfter, fetchEventsBefore, LATEST_SEQUENCE, describeEvent, actorName, significantEvents, type Filter, type LogEvent } from "./log";
+import { fetchEventsAfter, fetchEventsBefore, LATEST_SEQUENCE, describeEvent, actorName, significantEvents, type Filter, type LogEvent } from "./log";
 import { isPermitted, permissionError } from "../api/role";
 import { showMoment } from "./moment";
 
@@ -56,8 +56,8 @@ export function EventList({ events }: { events: LogEvent[] }) {
   let day = formatDay(new Date());
   return (
     <ol class="event-list">
-      {mergeOutcomes(groupEvents(events)).map((events) => {
-        const event = events.find(isRequest) ?? events[0]!;
+      {groupEvents(events).map((events) => {
+        const event = events.findLast(({ part }) => part === "start") ?? events[0]!;
         const last = Math.max(...events.map(({ sequence }) => Number(sequence)));
         const time = new Date(event.time);
         const isNewDay = formatDay(time) !== day;
@@ -83,10 +83,19 @@ export function EventList({ events }: { events: LogEvent[] }) {
 const describeEvents = (events: LogEvent[]): string[] =>
   [...Map.groupBy(events, describeEvent)].map(([text, { length }]) => (length > 1 ? `${text}, ${length} times` : text));
 
-/** The text of one audit log entry. Requests are omitted if their outcome is known, and long lists are collapsed. */
+/**
+ * The text of one audit log entry: the result of an action, with its steps collapsed beneath it. For an operation on a
+ * VM, and for events without a result, it lists the effects instead. Long lists are collapsed.
+ */
 function EventSummary({ events: all }: { events: LogEvent[] }) {
-  const outcome = all.filter((event) => !isRequest(event));
-  const events = outcome.length > 0 ? outcome : all;
+  const results = all.filter(({ part }) => part === "result");
+  const effects = all.filter((event) => !isRequest(event) && event.type !== "TaskSucceeded");
+  if (results.length > 0 && !(all.some(isRequest) && effects.length > 0)) {
+    const summary = [...new Set(results.map(describeEvent))].join("; ");
+    const steps = describeEvents(all.filter(({ part }) => part === "step").toReversed());
+    return steps.length === 0 ? <TextWithCode text={summary} /> : <details><summary>{summary}</summary>{steps.join("; ")}</details>;
+  }
+  const events = effects.length > 0 ? effects : all;
   const settings = describeEvents(events.filter(isSetting));
   const others = describeEvents(events.filter((event) => !isSetting(event)));
   const shown = others.length > OTHERS_SHOWN ? others.slice(0, 1) : others;
@@ -105,31 +114,17 @@ const isRequest = ({ type }: LogEvent) => type === "OperationAccepted";
 
 const isSetting = (event: LogEvent) => ["FieldSet", "MapKeySet", "MapKeyRemoved"].includes(event.type);
 
-/** Group consecutive events that belong to one command, or that are repetitions or setting changes by one actor. */
+/** Group the events of each action. Neighbours are merged if they belong to one command, or are repetitions or setting changes by one actor. */
 function groupEvents(events: LogEvent[]): LogEvent[][] {
   const groups: LogEvent[][] = [];
-  for (const event of events) {
-    const last = groups.at(-1);
-    if (last && (last[0]!.command_id === event.command_id || isSameSeries(last.at(-1)!, event))) last.push(event);
-    else groups.push([event]);
+  for (const action of Map.groupBy(events, (event) => event.action ?? event.sequence).values()) {
+    const previous = groups.at(-1)?.at(-1);
+    const event = action[0]!;
+    const isSimple = action.length === 1 && !groups.at(-1)?.some(({ part }) => part === "result");
+    if (previous && isSimple && (previous.command_id === event.command_id || isSameSeries(previous, event))) groups.at(-1)!.push(event);
+    else groups.push(action);
   }
   return groups;
-}
-
-/**
- * Merge each group with a request into the group that contains its outcome, which precedes it in
- * the newest-first list. That group is extended in place. Returns the remaining groups, including
- * requests whose outcome is not in the list.
- */
-function mergeOutcomes(groups: LogEvent[][]): LogEvent[][] {
-  const byCommand = new Map(groups.map((group) => [group[0]!.command_id, group]));
-  return groups.filter((group) => {
-    const request = group.find(isRequest);
-    const outcome = request && byCommand.get(finishingCommandOf(request));
-    if (!outcome || outcome === group) return true;
-    outcome.push(...group);
-    return false;
-  });
 }
 
 /** Return whether one actor caused both events in quick succession, and they are identical or both change settings. */

@@ -11,19 +11,23 @@ from typing import Annotated, Final
 import typer
 from rich.text import Text
 
+from pool_master.shell.log.categories import Category, Outcome
 from pool_master.shell.log.sentences import BOOKKEEPING_EVENTS, sentence_of
 from shared.process.backoff import Backoff
 from shared.process.control_characters import sanitize_line
+from shared.protocol.machine_login import MACHINE_ORIGINATOR
 from shared.protocol.time_zones import format_log_time
+from vmpool.cli.log.filters import CategoryFilter, OutcomeFilter, parse_choices
 from vmpool.cli.log.history import (
     PAGE_SIZE,
+    Action,
     Filter,
     LogEvent,
-    NameResolver,
     actor_filter,
+    newest_actions,
     newest_events,
-    object_filter,
     read_pages,
+    vm_filter,
 )
 from vmpool.cli.log.proofs import ProofOption, write_proofs
 from vmpool.client.errors import ApiError, Unreachable
@@ -43,7 +47,8 @@ VmFilter = Annotated[
     typer.Option(
         "--vm",
         metavar="VM",
-        help="Filter by VM (name, UUID or reference). The VM may have been destroyed.",
+        help="Filter by VM (name, UUID or reference), with its disks, snapshots and backups. The VM "
+        "may have been deleted.",
     ),
 ]
 ActorFilter = Annotated[
@@ -51,7 +56,8 @@ ActorFilter = Annotated[
     typer.Option(
         "--actor",
         metavar="ACTOR",
-        help="Filter by user, host or master (user:NAME, host:NAME or master:NAME).",
+        help="Filter by user, host or master (user:NAME, host:NAME or master:NAME). "
+        "vmpool-machine is the pool's own job worker.",
     ),
 ]
 AddressFilter = Annotated[
@@ -69,6 +75,23 @@ TypeFilter = Annotated[
         show_default=False,
     ),
 ]
+SinceOption = Annotated[
+    str,
+    typer.Option(metavar="TIME", help="Start time, either relative (2h, 15m, 1d) or in ISO 8601."),
+]
+UntilOption = Annotated[
+    str, typer.Option(metavar="TIME", help="End time, in the same format as --since.")
+]
+LimitOption = Annotated[
+    int,
+    typer.Option(
+        metavar="N",
+        min=1,
+        max=100_000,
+        help="Maximum number of actions or events. The newest are shown.",
+    ),
+]
+StepsFlag = Annotated[bool, typer.Option("--steps", help="Show the steps beneath each action.")]
 AllFlag = Annotated[bool, typer.Option("--all", help="Include bookkeeping events.")]
 
 
@@ -82,6 +105,8 @@ def events(
     actor: ActorFilter = "",
     address: AddressFilter = "",
     event_type: TypeFilter = "",
+    category: CategoryFilter = None,
+    outcome: OutcomeFilter = None,
     after: Annotated[
         int,
         typer.Option(
@@ -99,11 +124,10 @@ def events(
     With --follow, new events are shown as well. None is missed if the leader changes.
     """
     terminal = Terminal(is_json=as_json)
+    others = {"type": event_type, "address": address, **_choice_filters(category, outcome)}
     with pool_session(context) as client:
-        query = _build_filter(client, vm, actor, {"type": event_type, "address": address})
-        printer = EventPrinter(
-            terminal, NameResolver(client), include_bookkeeping=everything or bool(event_type)
-        )
+        query = _build_filter(client, vm, actor, others)
+        printer = EventPrinter(terminal, include_bookkeeping=everything or bool(event_type))
         if after < 0:
             last = newest_events(
                 client, query, limit=RECENT_EVENTS, include_bookkeeping=printer.include_bookkeeping
@@ -124,52 +148,74 @@ def audit(
     vm: VmFilter = "",
     actor: ActorFilter = "",
     address: AddressFilter = "",
-    since: Annotated[
-        str,
-        typer.Option(
-            metavar="TIME", help="Start time, either relative (2h, 15m, 1d) or in ISO 8601."
-        ),
-    ] = "",
-    until: Annotated[
-        str, typer.Option(metavar="TIME", help="End time, in the same format as --since.")
-    ] = "",
+    since: SinceOption = "",
+    until: UntilOption = "",
     event_type: TypeFilter = "",
-    limit: Annotated[
-        int,
-        typer.Option(
-            metavar="N", min=1, max=100_000, help="Maximum number of events. The newest are shown."
-        ),
-    ] = 50,
+    category: CategoryFilter = None,
+    outcome: OutcomeFilter = None,
+    limit: LimitOption = 50,
+    steps: StepsFlag = False,
     everything: AllFlag = False,
     proof: ProofOption = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show the audit log: who changed what, when, from where and why."""
+    """Show the audit log: who read or changed what, when and from where, and who was denied.
+
+    Each line is one action, such as a restore. With --all, --type or --json, each is one event.
+    """
     terminal = Terminal(is_json=as_json)
-    now = datetime.now(UTC)
+    others = {"type": event_type, "address": address, **_choice_filters(category, outcome)}
+    for key, text in (("since", since), ("until", until)):
+        others[key] = text and parse_time(text, datetime.now(UTC)).isoformat()
+    printer = EventPrinter(terminal, include_bookkeeping=True)
     with pool_session(context) as client:
-        query = _build_filter(client, vm, actor, {"type": event_type, "address": address})
-        for key, text in (("since", since), ("until", until)):
-            if text:
-                query[key] = parse_time(text, now).isoformat()
-        include_bookkeeping = everything or bool(event_type) or as_json
-        found = newest_events(client, query, limit=limit, include_bookkeeping=include_bookkeeping)
-        terminal.print_json(found)
-        if not terminal.is_json:
-            names = NameResolver(client)
-            EventPrinter(terminal, names, include_bookkeeping=include_bookkeeping).show(found)
+        query = _build_filter(client, vm, actor, others)
+        if everything or event_type or as_json:
+            found = newest_events(client, query, limit=limit, include_bookkeeping=True)
+            is_partial = len(found) == limit
+            terminal.print_json(found)
+            printer.show([] if as_json else found)
+        else:
+            found, is_partial = _show_actions(client, query, printer, limit=limit, steps=steps)
         if proof:
             write_proofs(client, [int(event["sequence"]) for event in found], proof, terminal)
     if not found:
         terminal.print_text("No matching events.", "dim")
-    elif len(found) == limit and not as_json:
-        terminal.print_note(f"only the newest {limit} events are shown; use --limit to show more")
+    elif is_partial and not as_json:
+        terminal.print_note("earlier matches are not shown; use --limit or --until to show them")
+
+
+def _show_actions(
+    client: PoolClient, query: Filter, printer: "EventPrinter", *, limit: int, steps: bool
+) -> tuple[list[LogEvent], bool]:
+    """Print the newest matching actions. Return their events, and whether earlier ones match too.
+
+    The events are those that match, with the start and the results of each action, oldest first.
+    """
+    actions, is_partial = newest_actions(client, query, limit=limit)
+    found: dict[int, LogEvent] = {}
+    for action in actions:
+        printer.show_action(action, has_all_steps=steps)
+        found |= {int(x["sequence"]): x for x in (action.start, *action.results, *action.matches)}
+    return [found[sequence] for sequence in sorted(found)], is_partial
+
+
+def _choice_filters(category: list[str] | None, outcome: list[str] | None) -> Filter:
+    return {
+        "category": ",".join(parse_choices("--category", category, Category)),
+        "outcome": ",".join(parse_choices("--outcome", outcome, Outcome)),
+    }
 
 
 def _build_filter(client: PoolClient, vm: str, actor: str, others: Filter) -> Filter:
     """Combine the VM and actor filters with the non-empty entries of `others`."""
     given = {key: value for key, value in others.items() if value}
-    return {**object_filter(client, vm), **actor_filter(client, actor), **given}
+    by_actor = actor_filter(client, actor)
+    is_user = by_actor == {"actor": actor} and actor.rpartition(":")[0] in {"", "user"}
+    if is_user and "outcome" in given and actor != MACHINE_ORIGINATOR:
+        # A host records the outcome of a user's operation, so the user is not its actor.
+        by_actor = {"initiator": actor}
+    return {**vm_filter(client, vm), **by_actor, **given}
 
 
 def _last_sequence(client: PoolClient, shown: list[LogEvent]) -> int:
@@ -182,12 +228,9 @@ def _last_sequence(client: PoolClient, shown: list[LogEvent]) -> int:
 class EventPrinter:
     """Prints one event per line, under a heading for each day, or as JSON lines."""
 
-    def __init__(
-        self, terminal: Terminal, names: NameResolver, *, include_bookkeeping: bool
-    ) -> None:
+    def __init__(self, terminal: Terminal, *, include_bookkeeping: bool) -> None:
         self.include_bookkeeping = include_bookkeeping
         self.terminal = terminal
-        self._names = names
         self._day = ""
 
     def show(self, events: list[LogEvent]) -> None:
@@ -204,15 +247,31 @@ class EventPrinter:
             else:
                 self._write(event)
 
-    def _write(self, event: LogEvent) -> None:
-        self._names.learn(event)
-        sentence = sentence_of(event, self._names)
+    def show_action(self, action: Action, *, has_all_steps: bool) -> None:
+        """Print an action as one line: the time and actor of its start, and its result.
+
+        Further results that differ get a line each. The matching steps are printed beneath if
+        `has_all_steps` is set, or if the action is listed only because of them.
+        """
+        start = action.start
+        results = {each["message"]: each for each in action.results}.values()
+        for result in results or [start]:
+            self._write(start | {key: result[key] for key in ("type", "message") if key in result})
+        main = {each["sequence"] for each in (start, *action.results)}
+        if has_all_steps or not any(each["sequence"] in main for each in action.matches):
+            for event in action.matches:
+                if results or event["sequence"] != start["sequence"]:
+                    self._write(event, indent="    ")
+
+    def _write(self, event: LogEvent, indent: str = "") -> None:
+        sentence = sentence_of(event)
         day, clock = format_log_time(sentence.moment.astimezone())
-        if day != self._day:
+        if day != self._day and not indent:
             self._day = day
             self.terminal.out.print(Text(day, style="bold"))
         cause = f"  {sentence.cause}" if sentence.cause and sentence.cause != sentence.text else ""
         line = Text.assemble(
+            indent,
             (clock, "dim"),
             "  ",
             (f"{sanitize_line(sentence.actor):<12.24}", "cyan"),

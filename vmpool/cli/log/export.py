@@ -6,11 +6,15 @@ is skipped.
 
 In the format `records`, the master's key signs the last record, so that `vmpool log verify` can
 detect a truncated export.
+
+The formats with one event per line name objects as they were at each event. The names come from an
+audit index that the export builds as it reads the log. With --resume, it is stored next to the
+position, so that the next run need not read the log from its start.
 """
 
 import sys
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime
 from functools import partial
@@ -20,9 +24,11 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 from msgspec import Struct, ValidationError, json
 
+from pool_master.shell.log.categories import Category, Outcome, is_selected
 from shared.process.backoff import Backoff
 from shared.process.files import write_atomically
 from vmpool.cli.log.destinations import STDOUT, Destination, open_destination
+from vmpool.cli.log.filters import CategoryFilter, OutcomeFilter, parse_choices
 from vmpool.cli.log.formats import FORMATTERS, Format
 from vmpool.cli.log.keys import own_key
 from vmpool.cli.log.restore import ConfigOption, DataOption
@@ -81,6 +87,8 @@ def export(
     target: TargetArgument = STDOUT,
     *,
     export_format: FormatOption = Format.RECORDS,
+    category: CategoryFilter = None,
+    outcome: OutcomeFilter = None,
     resume: ResumeOption = None,
     follow: Annotated[
         bool,
@@ -99,6 +107,9 @@ def export(
     """Export the event log as raw records, JSON, syslog (RFC 5424) or CloudEvents."""
     import asyncio
 
+    from pool_master.shell.log.audit_index import AuditIndexError
+
+    categories, outcomes = _parse_filters(export_format, category, outcome)
     location = locate_log(data or options_of(context).data, config)
     from_replica = from_replica or from_copy
     if from_replica and not location.replica_path.is_file():
@@ -108,7 +119,10 @@ def export(
         exporter = LogExporter(location.pool, export_format, destination, resume, follows=follow)
         if export_format is Format.RECORDS:
             exporter.sign = _signer(location)
+        exporter.categories, exporter.outcomes = categories, outcomes
         asyncio.run(_export(exporter, location, from_replica=from_replica))
+    except AuditIndexError as error:
+        raise OperationError(f"{error}; run the export again") from error
     except OSError as error:
         raise OperationError(f"cannot write to {target}: {error}") from error
     if target != STDOUT:
@@ -117,11 +131,26 @@ def export(
         )
 
 
+def _parse_filters(
+    export_format: Format, category: list[str] | None, outcome: list[str] | None
+) -> tuple[list[str], list[str]]:
+    """Return the values of --category and --outcome; raise UsageError if they cannot be used."""
+    if (category or outcome) and export_format is Format.RECORDS:
+        raise UsageError(
+            "the format records cannot be filtered, because its hash chain needs every record: "
+            "use --format json, syslog or cloudevents"
+        )
+    categories = parse_choices("--category", category, Category)
+    return categories, parse_choices("--outcome", outcome, Outcome)
+
+
 class LogExporter:
     """Formats log records, delivers them to a destination, and tracks the position.
 
     Attributes:
         follows: Whether the export waits for new records and retries failed deliveries.
+        categories: The categories of the events to export; empty for all.
+        outcomes: The outcomes of the events to export; empty for all.
         count: The number of records that this run has exported.
         position: The last exported record, initially from the `resume` file.
         sign: Returns the signature for the number and data of the last record; None for no signature.
@@ -136,7 +165,11 @@ class LogExporter:
         *,
         follows: bool,
     ) -> None:
+        from pool_master.shell.log.audit_index import AuditIndex
+
         self.follows = follows
+        self.categories: Sequence[str] = ()
+        self.outcomes: Sequence[str] = ()
         self.count = 0
         self.sign: Callable[[int, bytes], Checkpoint] | None = None
         self.position = _read_position(resume)
@@ -146,6 +179,18 @@ class LogExporter:
         self._resume = resume
         # Whether the log is known to still contain the last exported record.
         self._is_same_log = self.position.record == 0
+        self._index = AuditIndex(resume and Path(f"{resume}.index"), is_searchable=False)
+        if self.position.record == 0:
+            self._index.discard()
+
+    def first_needed(self) -> int:
+        """Return the number of the first record that `export_batch` needs.
+
+        This is the last exported record, which shows whether the log has been replaced, or an
+        earlier one if the index lacks it.
+        """
+        indexed = self.position.record if self._format is Format.RECORDS else self._index.position()
+        return max(1, min(indexed, self.position.record))
 
     def export_batch(self, batch: list[tuple[int, bytes]], *, is_last: bool = False) -> None:
         """Format and deliver a batch of (record number, data) pairs, and advance the position.
@@ -154,21 +199,27 @@ class LogExporter:
         `follows`, a failed delivery is retried until it succeeds. `is_last` means that the log
         currently has no later record.
 
-        The first batch of a resumed export must start with the last record that was exported
-        before. That record is only compared with the saved position.
+        The first batch of a resumed export must start with the record `first_needed`. Records
+        that were exported before are only indexed, and the last of them is compared with the saved
+        position.
 
         Raises:
             OperationError: The log has a gap, or differs from the log that was exported before.
             OSError: The delivery failed, or the position cannot be saved.
         """
+        read = batch
         if not self._is_same_log:
-            self._check_same_log(batch[0] if batch else None)
+            batch = [each for each in read if each[0] >= self.position.record]
+            if batch or not read:
+                self._check_same_log(batch[0] if batch else None)
             batch = batch[1:]
         for number, (record, _) in enumerate(batch, self.position.record + 1):
             if record != number:
                 raise OperationError(
                     f"record {number} is missing; run `vmpool log verify` for details"
                 )
+        if self._format is not Format.RECORDS:
+            self._index.add(read)
         if not batch:
             return
         signed = _last_record_number(batch) if is_last else 0
@@ -205,7 +256,7 @@ class LogExporter:
         until it succeeds. Otherwise the error propagates.
         """
         backoff = Backoff(initial_s=POLL_INTERVAL_S, max_s=RETRY_DELAY_S_MAX)
-        while True:
+        while lines:
             try:
                 self._destination.write(lines)
             except OSError as error:
@@ -219,17 +270,24 @@ class LogExporter:
 
     def _format_record(self, record: int, data: bytes, *, is_signed: bool) -> list[bytes]:
         from pool_master.core.log.json_lines import export_line
-        from pool_master.shell.log.audit import audit_entry
+        from pool_master.shell.log.entries import full_entry
         from pool_master.shell.log.follower import decode_events
 
         if self._format is Format.RECORDS:
             signature = self.sign(record, data) if is_signed and self.sign else None
             return [export_line(record, data, signature)]
-        write = FORMATTERS[self._format]
-        return [write(self._pool, audit_entry(recorded)) for recorded in decode_events(data)]
+        write, events = FORMATTERS[self._format], decode_events(data)
+        annotations = self._index.annotations(events, [each.sequence for each in events])
+        entries = map(full_entry, events, annotations)
+        return [
+            write(self._pool, entry)
+            for entry in entries
+            if is_selected(entry, self.categories, self.outcomes)
+        ]
 
     def close(self) -> None:
-        """Close the destination."""
+        """Close the destination and the index."""
+        self._index.close()
         self._destination.close()
 
 
@@ -293,8 +351,7 @@ async def _export(exporter: LogExporter, location: LogLocation, *, from_replica:
     try:
         async with AsyncExitStack() as stack:
             stack.callback(exporter.close)
-            # Read the last exported record again, to check that the log has not been replaced.
-            after = max(0, exporter.position.record - 1)
+            after = exporter.first_needed() - 1
             if from_replica:
                 replica = await LogReplica.open(location.replica_path)
                 stack.push_async_callback(replica.close)

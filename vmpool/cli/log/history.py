@@ -1,31 +1,29 @@
-"""Queries the event log through `event.get_log`, and resolves references to names.
+"""Queries the event log through `event.get_log`, and groups its events into actions.
 
-Responses are paginated by the sequence number of their last event. The names of destroyed objects
-are looked up in the log, and cached.
+Responses are paginated by sequence number. The master resolves references to names.
 """
 
-import json
-from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, Final
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final
 
-from pool_master.shell.log.sentences import BOOKKEEPING_EVENTS, NULL
-from vmpool.client.errors import ClientError, NotFound
+from pool_master.shell.log.categories import Part
+from vmpool.client.errors import ApiError, NotFound
 from vmpool.client.lookup import find
+from vmpool.client.output.advice import explain
+from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
 
 PAGE_SIZE: Final = 1_000
-WINDOW_MIN: Final = 512
-WINDOW_GROWTH: Final = 8
-LOOKUPS_MAX: Final = 2_000
-# The field with the new object's reference, for each event whose `config` has that object's name.
-_CREATED_REF_FIELDS: Final = {
-    "VmCreated": "vm",
-    "VdiCreated": "vdi",
-    "NetworkCreated": "network",
-    "VmGroupCreated": "group",
-}
+# The number of actions that one request may name.
+ACTIONS_PER_REQUEST: Final = 200
+# The limit on the events that one search for actions holds in memory.
+EVENTS_MAX: Final = 100_000
+END_OF_LOG: Final = 2**62
+
+_IDENTIFIERS: Final = ("object_uuid", "object_name")
 
 LogEvent = dict[str, str]
 Filter = dict[str, str]
@@ -44,34 +42,94 @@ def read_pages(client: PoolClient, query: Filter, *, after: int) -> Iterator[lis
         after = int(found[-1]["sequence"])
 
 
+def read_backwards(client: PoolClient, query: Filter, *, page_size: int) -> Iterator[LogEvent]:
+    """Yield the matching events, newest first. Pages grow from `page_size` to PAGE_SIZE."""
+    before = END_OF_LOG
+    while True:
+        page_size = min(page_size, PAGE_SIZE)
+        found = client.call(
+            "event.get_log", {**query, "before": str(before), "limit": str(page_size)}
+        )
+        yield from reversed(found)
+        if len(found) < page_size:
+            return
+        before, page_size = int(found[0]["sequence"]), 2 * page_size
+
+
 def newest_events(
     client: PoolClient, query: Filter, *, limit: int, include_bookkeeping: bool
 ) -> list[LogEvent]:
     """Return the last `limit` events that match `query`, oldest first.
 
-    The search starts with a window at the end of the log, and widens it until it has enough events.
-    The types in BOOKKEEPING_EVENTS are skipped unless `include_bookkeeping` is set.
+    Bookkeeping events are skipped unless `include_bookkeeping` is set.
     """
-    end = int(client.call("event.get_current_id"))
-    window = max(WINDOW_MIN, limit)
-    while True:
-        after = max(0, end - window)
-        matches: deque[LogEvent] = deque(maxlen=limit)
-        for page in read_pages(client, query, after=after):
-            matches.extend(
-                event
-                for event in page
-                if include_bookkeeping or event["type"] not in BOOKKEEPING_EVENTS
-            )
-        if len(matches) == limit or after == 0:
-            return list(matches)
-        window *= WINDOW_GROWTH
+    query = query if include_bookkeeping else {**query, "bookkeeping": "false"}
+    return list(islice(read_backwards(client, query, page_size=limit), limit))[::-1]
 
 
-def object_filter(client: PoolClient, vm: str) -> Filter:
+@dataclass(frozen=True, slots=True)
+class Action:
+    """One thing that an actor did.
+
+    Attributes:
+        start: the event that started it, or its first known event if that one is hidden.
+        results: the events that ended it. An export of several disks has one for each disk.
+        matches: its events that match the user's filter.
+    """
+
+    start: LogEvent
+    results: list[LogEvent]
+    matches: list[LogEvent]
+
+
+def newest_actions(client: PoolClient, query: Filter, *, limit: int) -> tuple[list[Action], bool]:
+    """Return the last `limit` actions with an event that matches `query`, oldest first.
+
+    The second value tells whether earlier matches were left out. That also happens after EVENTS_MAX
+    events. Bookkeeping events are ignored.
+    """
+    matches: dict[str, list[LogEvent]] = {}
+    is_partial = False
+    events = read_backwards(client, {**query, "bookkeeping": "false"}, page_size=4 * limit)
+    for count, event in enumerate(events):
+        # An older master does not group events.
+        action = event.get("action", event["sequence"])
+        if is_partial := count == EVENTS_MAX or (action not in matches and len(matches) == limit):
+            break
+        matches.setdefault(action, []).append(event | {"detail": ""})
+    main = _main_events(client, [key for key, found in matches.items() if "action" in found[0]])
+    actions = [
+        Action(
+            start=(main.get(action) or found[::-1])[0],
+            results=[each for each in main.get(action, ()) if each["part"] == Part.RESULT],
+            matches=found[::-1],
+        )
+        for action, found in sorted(matches.items(), key=lambda item: int(item[0]))
+    ]
+    return actions, is_partial
+
+
+def _main_events(client: PoolClient, actions: list[str]) -> dict[str, list[LogEvent]]:
+    """Return the start and the results of each action; none while the audit index is being built."""
+    main: dict[str, list[LogEvent]] = {}
+    try:
+        for first in range(0, len(actions), ACTIONS_PER_REQUEST):
+            query = {"action": ",".join(actions[first : first + ACTIONS_PER_REQUEST])}
+            for page in read_pages(client, {**query, "steps": "false"}, after=0):
+                for event in page:
+                    main.setdefault(event["action"], []).append(event | {"detail": ""})
+    except ApiError as refusal:
+        if refusal.code != "OPERATION_NOT_ALLOWED":
+            raise
+        Terminal(is_json=False).print_note(f"names may be missing: {explain(refusal)}", "yellow")
+    return main
+
+
+def vm_filter(client: PoolClient, vm: str) -> Filter:
     """Return the event filter for a VM's name, UUID or reference, or {} if `vm` is empty.
 
-    A destroyed VM is looked up in the log. If several had this name, the last one created is used.
+    A deleted VM is looked up in the log, by its last name or else by its first. If several had this
+    name, the latest one is used.
 
     Raises:
         NotFound: Neither the pool nor the log has such a VM.
@@ -79,17 +137,22 @@ def object_filter(client: PoolClient, vm: str) -> Filter:
     if not vm:
         return {}
     try:
-        return {"ref": find(client, "VM", vm)}
+        ref = find(client, "VM", vm)
     except NotFound:
-        last = ""
-        for page in read_pages(client, {"type": "VmCreated"}, after=0):
-            for event in page:
-                detail = json.loads(event["detail"])
-                if vm in {detail["vm"], detail["uuid"], detail["config"]["name_label"]}:
-                    last = detail["vm"]
-        if not last:
+        for event_type in ("VmDestroyed", "VmCreated", "VmBackupsSeen"):
+            for event in read_backwards(client, {"type": event_type}, page_size=100):
+                if vm in {event["refs"].partition(" ")[0], *map(event.get, _IDENTIFIERS)}:
+                    return {"vm": event.get("object_uuid") or vm}
+        raise
+    try:
+        client.call("event.get_log", {"vm": ref, "limit": "0"})
+    except ApiError as refusal:
+        if refusal.code != "INVALID_VALUE":
             raise
-        return {"ref": last}
+        note = "the leader runs an older version: events of the VM's disks and backups are missing"
+        Terminal(is_json=False).print_note(note, "yellow")
+        return {"ref": ref}
+    return {"vm": ref}
 
 
 def actor_filter(client: PoolClient, actor: str) -> Filter:
@@ -105,95 +168,3 @@ def actor_filter(client: PoolClient, actor: str) -> Filter:
         with suppress(NotFound):
             return {"actor": client.call("host.get_uuid", find(client, "host", name))}
     return {"actor": actor}
-
-
-class NameResolver:
-    """Resolves references to display names, including those of destroyed objects."""
-
-    def __init__(self, client: PoolClient) -> None:
-        self._client = client
-        self._names: dict[str, str] = {NULL: "none"}
-        self._lookups = 0
-        self._is_loaded = False
-
-    def __call__(self, ref: str) -> str:
-        """Return the object's name, or the reference itself if the name is unknown.
-
-        NULL is named "none". The first call fetches the names of all VMs, hosts and the pool. Up
-        to `LOOKUPS_MAX` other references are looked up in the log. Results are cached, and client
-        errors are suppressed.
-        """
-        if not self._is_loaded:
-            self._is_loaded = True
-            self._load_current_names()
-        if ref in self._names:
-            return self._names[ref]
-        name = ref
-        if ref.startswith("OpaqueRef:") and self._lookups < LOOKUPS_MAX:
-            self._lookups += 1
-            with suppress(ClientError):
-                name = self._from_log(ref) or ref
-        self._names[ref] = name
-        return name
-
-    def learn(self, event: LogEvent) -> None:
-        """Cache the name of an object or task that an event creates, or apply a rename.
-
-        A rename applies only to a cached object. Naming a PBD, VBD or task can query the pool for
-        the names of the related objects.
-        """
-        detail = json.loads(event["detail"])
-        self._learn(event["type"], detail)
-
-    def _load_current_names(self) -> None:
-        for class_name in ("VM", "host", "pool"):
-            with suppress(ClientError):
-                for ref, record in self._client.call(f"{class_name}.get_all_records").items():
-                    self._names[ref] = record["name_label"] or record["uuid"]
-                    if class_name == "host":
-                        self._names[record["uuid"]] = record["name_label"] or record["uuid"]
-
-    def _from_log(self, ref: str) -> str:
-        """Return the name from the object's first five log events, or "" if they have none.
-
-        All names that these events define are cached. A task is named by its action.
-        """
-        for event in self._client.call("event.get_log", {"ref": ref, "limit": "5"}):
-            self._learn(event["type"], json.loads(event["detail"]))
-        return self._names.get(ref, "")
-
-    def _learn(self, event_type: str, detail: dict[str, Any]) -> None:
-        match event_type:
-            case named if named in _CREATED_REF_FIELDS:
-                ref = detail[_CREATED_REF_FIELDS[event_type]]
-                self._names.setdefault(ref, detail["config"].get("name_label") or ref)
-            case "SrCreated":
-                self._names.setdefault(detail["sr"], detail["name_label"])
-            case "PbdCreated":
-                connection = f"{self(detail['sr'])} on {self(detail['host'])}"
-                self._names.setdefault(detail["pbd"], connection)
-            case "VifCreated":
-                device = f"network interface {detail['config']['device']}"
-                self._names.setdefault(detail["vif"], device)
-            case "VbdCreated":
-                vdi = detail["config"]["VDI"]
-                self._names.setdefault(detail["vbd"], "a drive" if vdi == NULL else self(vdi))
-            case "HostJoined":
-                self._names.setdefault(detail["host"], detail["name_label"])
-                self._names.setdefault(detail["uuid"], detail["name_label"])
-            case "SubjectCreated":
-                self._names.setdefault(detail["subject"], detail["config"]["subject_identifier"])
-            case "TaskCreated":
-                self._names.setdefault(detail["task"], self._task_name(detail))
-            case "OperationAccepted":
-                self._names[detail["task"]] = f"{detail['operation']} of {self(detail['vm'])}"
-            case "StorageOperationAccepted" | "DeviceOperationAccepted" | "EvacuationAccepted":
-                self._names.setdefault(detail["task"], detail["name_label"].removeprefix("Async."))
-            case "FieldSet" if detail["field"] == "name_label" and detail["ref"] in self._names:
-                self._names[detail["ref"]] = str(detail["value"])
-
-    def _task_name(self, detail: dict[str, Any]) -> str:
-        label = str(detail["name_label"]).removeprefix("Async.")
-        subject = next(iter(detail.get("parameters") or ()), "")
-        is_object = isinstance(subject, str) and subject.startswith("OpaqueRef:")
-        return f"{label} of {self(subject)}" if is_object else label

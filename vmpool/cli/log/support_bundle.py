@@ -226,6 +226,7 @@ def _events(client: PoolClient, redactor: Redactor) -> list[Any]:
     """
     found = []
     for event in newest_events(client, {}, limit=EVENTS_MAX, include_bookkeeping=True):
+        event.pop("message", None)  # It can contain the old value of a secret.
         detail = json.loads(event["detail"])
         # The event's sentence could contain the secret without a key that identifies it.
         has_no_secret = redactor.json(detail) == json.dumps(detail, indent=1)

@@ -7,7 +7,6 @@ from typing import Annotated, Final
 import typer
 
 from vmpool.cli.log.events import EventPrinter
-from vmpool.cli.log.history import NameResolver
 from vmpool.client.errors import NotFound
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, pool_session
@@ -36,7 +35,7 @@ def why(
         if terminal.is_json:
             terminal.print_json(reasons)
             return
-        printer = EventPrinter(terminal, NameResolver(client), include_bookkeeping=True)
+        printer = EventPrinter(terminal, include_bookkeeping=True)
         for state, events in groupby(reasons, key=lambda event: str(event["state"])):
             state_events = list(events)
             terminal.print_text(state, "bold")

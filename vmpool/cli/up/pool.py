@@ -16,6 +16,7 @@ import secrets
 import select
 import signal
 from collections.abc import AsyncIterator, Callable, Coroutine
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -28,6 +29,7 @@ from shared.process.files import write_atomically
 from shared.process.package_signature import EXTRA_KEYS_DIRECTORY
 from shared.process.periodic_jobs import PeriodicJobs
 from shared.process.supervision import Child, ChildFailed
+from shared.protocol.machine_login import MachineLogin
 from shared.xenapi.jobs import BackupTargetJob
 from vmpool.cli.up.options import (
     UpError,
@@ -42,6 +44,7 @@ from vmpool.client.retry import NO_LEADER_CODES
 from vmpool.client.settings import options_from_directory, resolve_target
 from vmpool.machine.config.machine_files import (
     AGENT_DATA,
+    MACHINE_SECRET,
     MASTER,
     MASTER_DATA,
     PKI,
@@ -138,9 +141,9 @@ async def _up(options: UpOptions) -> int:
 
 def _backup_dispatcher(data: Path) -> JobDispatcher:
     """Return a dispatcher for the pool's backup jobs, in place of the machine service."""
-    return JobDispatcher(
-        resolve_target(options_from_directory(data)), worker_command(data), kind=BackupTargetJob
-    )
+    machine = MachineLogin((data / MASTER_MACHINE / MACHINE_SECRET).read_text())
+    target = replace(resolve_target(options_from_directory(data)), machine=machine)
+    return JobDispatcher(target, worker_command(data), kind=BackupTargetJob)
 
 
 def _host_names(options: UpOptions) -> list[str]:

@@ -22,6 +22,7 @@ from shared.process.files import write_atomically
 from shared.process.revoked import SERIALS_NAME, format_serials
 from shared.process.settings import as_toml
 from shared.process.tls import CRL_NAME, GUESTS_CA_FILE, LIBVIRT_CRL_NAME
+from shared.protocol.machine_login import MACHINE_SECRET_FILE
 from vmpool.machine.config.certificates import new_key, public_key_of, revoked_serials
 from vmpool.machine.config.nats_config import (
     CLIENT_PORT,
@@ -67,6 +68,7 @@ ssbzSibBsu/6iGtCOGEoXJf//////////wIBAg==
 """
 HOST_SEED: Final = ETC / "host.seed"
 MASTER_SEED: Final = ETC / "master.seed"
+MACHINE_SECRET: Final = ETC / MACHINE_SECRET_FILE
 CERTIFICATE: Final = ETC / "certificate.pem"
 KEY: Final = ETC / "key.pem"
 DH_PARAMETERS: Final = QEMU / "dh-params.pem"
@@ -275,10 +277,11 @@ def plan_dependent_files(
 ) -> dict[Path, bytes]:
     """Return the files of a master that are regenerated whenever the plan changes.
 
-    These are vmpool.json and the configurations of the machine's nats-servers.
+    These are vmpool.json, the machine secret and the configurations of the machine's nats-servers.
     """
     found = {
         CLIENT: _client_config(plan, machine),
+        MACHINE_SECRET: plan.machine_secret.encode(),
         NATS: nats_text(plan, machine, layout).encode(),
     }
     if plan.arbiter == machine.name:

@@ -11,6 +11,7 @@ only ever added, and a revoked machine stays revoked, so the order in which the 
 changes does not matter.
 """
 
+import hmac
 import re
 import secrets
 import uuid
@@ -215,6 +216,12 @@ class Plan(Struct, kw_only=True):
         because two replicas lose their quorum when either one fails.
         """
         return MASTERS if len(self.leading) >= MASTERS and not self.arbiter else 1
+
+    @property
+    def machine_secret(self) -> str:
+        """The secret with which the masters' machines identify themselves in the audit log."""
+        key = self.nats_passwords.get(SERVER, "").encode()
+        return hmac.new(key, b"machine secret", "sha256").hexdigest() if key else ""
 
     @property
     def has_secrets(self) -> bool:

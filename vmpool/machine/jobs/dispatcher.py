@@ -26,6 +26,7 @@ from shared.process.own_python import PYTHON_COMMAND
 from shared.process.periodic_jobs import PeriodicJobs, periodic
 from shared.process.programs import die_with_parent
 from shared.process.version import installed_version
+from shared.protocol.machine_login import MACHINE_SECRET_VARIABLE
 from shared.protocol.sr_locations import mount_point_of
 from shared.xenapi.errors import SrBackendFailure, TaskCancelled
 from shared.xenapi.jobs import BackupTargetJob, JobStatus, QueuedJob
@@ -171,6 +172,8 @@ class JobDispatcher:
         vmpool package has been replaced.
         """
         environment = dict(os.environ)
+        if self.target.machine:
+            environment[MACHINE_SECRET_VARIABLE] = self.target.machine.secret
         if isinstance(job, BackupTargetJob):
             environment |= read_environment_file(self.secrets) if self.secrets else {}
             environment[HELPER_VMS_VARIABLE] = str(self._helper_vms or "")

@@ -5,12 +5,14 @@ reported the job's success or failure to the pool, or when the job is no longer 
 other exit code means that the job was interrupted and is still in the queue.
 """
 
+import os
 import sys
 from argparse import ArgumentParser
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import assert_never
 
+from shared.protocol.machine_login import MACHINE_SECRET_VARIABLE, MachineLogin
 from shared.xenapi.jobs import (
     AnyJob,
     BackupTargetJob,
@@ -39,8 +41,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("job_id", metavar="ID", help="the job's ID in `vmpool task queue`")
     parsed = parser.parse_args(arguments)
     options = GlobalOptions(data=parsed.data, server=parsed.server, ca_file=parsed.ca_file)
+    # The secret is removed, so that restic and helper VMs do not inherit it.
+    secret = os.environ.pop(MACHINE_SECRET_VARIABLE, "")
+    machine = MachineLogin(secret, parsed.job_id) if secret else None
     try:
-        run_job(resolve_target(options, may_prompt=False), parsed.job_id)
+        run_job(replace(resolve_target(options, may_prompt=False), machine=machine), parsed.job_id)
     except ClientError as error:
         reason = explain(error) if isinstance(error, ApiError) else error
         BackgroundProgress().notify(f"job {parsed.job_id}: {reason}")

@@ -15,6 +15,7 @@ import msgspec
 from pool_master.shell.http.join_tokens import PORT, SIGNATURE_HEADER
 from shared.process.revoked import reject_revoked
 from shared.process.trust import explain_verification_error
+from shared.protocol.machine_login import MachineLogin
 from shared.xenapi.paths import AUTHORITY_PATH
 from vmpool.client.settings import Target
 from vmpool.machine.config.certificates import Authority
@@ -77,13 +78,14 @@ def join(
 
 
 def api_target(plan: Plan) -> Target:
-    """Return the addresses and root credentials of the pool's API, from a master's plan."""
+    """Return the addresses and credentials with which the machine service calls the pool's API."""
     return Target(
         servers=tuple(f"https://{machine.address}" for machine in plan.master_machines),
         user="root",
         password=plan.password,
         ca_file=str(ROOT / CA_FILE),
         is_insecure=False,
+        machine=MachineLogin(plan.machine_secret),
     )
 
 

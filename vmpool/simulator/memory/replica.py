@@ -163,6 +163,7 @@ def _matches_query(row: IndexRow, query: AuditQuery) -> bool:
     return (
         row.sequence > query.after_sequence
         and (not query.before_sequence or row.sequence < query.before_sequence)
+        and (not query.sequences or row.sequence in query.sequences)
         and row.type not in query.without_types
         and (not query.object_ref or query.object_ref in row.object_refs)
         and (not query.actor or row.actor_name == query.actor)

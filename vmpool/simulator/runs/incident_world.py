@@ -40,7 +40,7 @@ from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.boot import domain_config
 from pool_master.core.vm.migration_steps import is_migration_committed
 from pool_master.shell.archive.records import replica_record
-from pool_master.shell.log.audit import audit_entry
+from pool_master.shell.log.entries import audit_entry
 from pool_master.shell.log.replica import Savepoint
 from shared.protocol.codec import datetime_from_us, encode
 from shared.protocol.devices import HostNetwork

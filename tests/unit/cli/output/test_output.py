@@ -17,7 +17,13 @@ from pool_master.core.api.classes import CLASS_BY_NAME
 from pool_master.core.log.events import EVENT_TYPES
 from pool_master.core.schema.datamodel import MANDATORY
 from pool_master.core.vm.creation import CONSTRUCTOR_MEMBERS
-from pool_master.shell.log.sentences import BOOKKEEPING_EVENTS, sentence_of
+from pool_master.shell.log.sentences import (
+    BOOKKEEPING_EVENTS,
+    NameResolver,
+    actor_name,
+    describe,
+    sentence_of,
+)
 from shared.process.control_characters import REPLACEMENT, sanitize_line
 from shared.xenapi import errors
 from vmpool.cli.vm import command as vm
@@ -392,14 +398,17 @@ def test_an_unknown_or_short_failure_is_shown_raw_in_one_line(description: list[
 # --- history
 
 
-def event_of(event_type: str, detail: dict[str, Any], **members: str) -> dict[str, str]:
+def event_of(
+    event_type: str, detail: dict[str, Any], name_of: NameResolver, **members: str
+) -> dict[str, str]:
     plain = {
         "sequence": "7",
         "time": "2024-05-01T12:00:00.000+00:00",
         "type": event_type,
         "actor": "user:root",
         "cause": "VM.start",
-        "detail": json.dumps(detail),
+        "message": describe(event_type, detail, name_of),
+        "actor_name": actor_name(members.get("actor", "user:root"), name_of),
     }
     return {**plain, **members}
 
@@ -418,7 +427,7 @@ def _is_record(field_type: object) -> bool:
 
 def test_every_event_has_its_sentence_even_where_defaults_are_left_out() -> None:
     for name, event_type in EVENT_TYPES.items():
-        chapter = sentence_of(event_of(name, mandatory_detail(event_type)), lambda ref: ref)
+        chapter = sentence_of(event_of(name, mandatory_detail(event_type), str))
         assert not chapter.text.startswith(f"{name}:")
         assert "{" not in chapter.text
 
@@ -432,16 +441,16 @@ def test_a_sentence_uses_names_and_says_where() -> None:
     }
     detail = {"operation": "pool_migrate", "vm": "OpaqueRef:1", "host": "OpaqueRef:h"}
     moved = sentence_of(
-        event_of("OperationAccepted", {**detail, "destination": "OpaqueRef:i"}), names.__getitem__
+        event_of("OperationAccepted", {**detail, "destination": "OpaqueRef:i"}, names.__getitem__)
     )
     started = sentence_of(
         event_of(
             "VmStarted",
             {"vm": "OpaqueRef:1", "host": "OpaqueRef:h", "incarnation": 3},
+            names.__getitem__,
             actor="host:h-uuid",
             cause="CommandSucceeded",
-        ),
-        names.__getitem__,
+        )
     )
     assert moved.text == "migration of web was requested, from host1 to host2"
     assert (moved.actor, moved.cause) == ("root", "VM.start")
@@ -451,7 +460,7 @@ def test_a_sentence_uses_names_and_says_where() -> None:
 
 def test_an_event_of_a_newer_server_is_told_by_its_fields() -> None:
     chapter = sentence_of(
-        event_of("VmTeleported", {"vm": "OpaqueRef:1", "far": True}), lambda _: "web"
+        event_of("VmTeleported", {"vm": "OpaqueRef:1", "far": True}, lambda _: "web")
     )
     assert chapter.text == "VmTeleported: vm web, far true"
 

@@ -218,6 +218,25 @@ def test_a_scope_is_checked_and_ends_the_sessions(teams: Teams) -> None:
         assert anna.refusal("event.from", ["vm"], token, 0.0) == ["EVENTS_LOST"]
 
 
+def test_the_log_names_no_hidden_vm_that_has_used_a_visible_disk(teams: Teams) -> None:
+    call, anna = teams.pool.call, teams.user("anna", Role.READ_ONLY, WEB)
+    call("VM.set_name_label", teams.db, "secret-project")
+    call("VM.set_name_description", teams.web, teams.db)
+    (vbd,) = [x for x in call("VM.get_VBDs", teams.web) if call("VBD.get_type", x) == "Disk"]
+    record = call("VBD.get_record", vbd)
+    call("VBD.destroy", call("VBD.create", record | {"VM": teams.db, "userdevice": "5"}))
+    call("VDI.set_name_description", record["VDI"], "shared")
+    uuid = call("VM.get_uuid", teams.db)
+
+    assert "secret-project" in str(call("event.get_log", {"ref": record["VDI"]})[-1])
+    seen = str(anna.call("event.get_log", {"limit": "1000"}))
+    assert "shared" in seen
+    assert not [each for each in ("secret-project", uuid, teams.db) if each in seen]
+    for vm in (uuid, teams.db):
+        assert call("event.get_log", {"vm": vm})
+        assert anna.call("event.get_log", {"vm": vm}) == []
+
+
 def test_the_log_is_read_in_full_pages_of_visible_entries(teams: Teams) -> None:
     anna = teams.user("anna", Role.READ_ONLY, WEB)
     for number in range(5):

@@ -1,0 +1,28 @@
+"""Recognizes logins of the machine service (see shared/protocol/machine_login.py)."""
+
+import hmac
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from shared.protocol.machine_login import MachineLogin
+
+log = structlog.get_logger(__name__)
+
+# The length of a UUID.
+JOB_ID_CHARACTERS_MAX: Final = 36
+
+
+def is_machine(claim: MachineLogin, secret_file: Path | None) -> bool:
+    """Return whether a claim has the machine secret. The result is False without a secret.
+
+    The file is read at each login, because the machine service may write it after the master starts.
+    """
+    try:
+        secret = secret_file.read_bytes().strip() if secret_file else b""
+    except OSError as error:
+        log.warning("login.machine_secret_unreadable", why=str(error))
+        return False
+    is_equal = hmac.compare_digest(secret, claim.secret.encode("utf-8", "replace"))
+    return bool(secret) and is_equal and len(claim.job) <= JOB_ID_CHARACTERS_MAX
