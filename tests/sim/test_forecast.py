@@ -5,6 +5,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
@@ -14,6 +15,7 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HaEnabled
+from shared.process.sandbox import _CREATE_RULESET, _libc
 from shared.protocol.forecast import CaseForecast, CaseKind, Forecast, ForecastRequest, VmForecast
 from tests.support.forecast_pools import GIB, VmPlan, incident_of, memory_fields, pool_events
 from vmpool.cli.app import main
@@ -310,6 +312,29 @@ def test_a_killed_process_fails_the_forecast(
     ((score, niceness),) = seen
     assert score == "1000\n"
     assert niceness >= 10
+
+
+def test_a_process_that_exceeds_its_memory_fails_the_forecast(
+    savepoint: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    allocate = f"bytearray({client.MEMORY_BYTES_MAX})"
+    monkeypatch.setattr(client, "PYTHON_COMMAND", (sys.executable, "-c", allocate))
+    with pytest.raises(client.ForecastFailed, match="limit of 2048 MiB"):
+        client.run_forecast(ForecastRequest(log=str(savepoint)))
+
+
+def test_the_process_can_read_only_the_log(
+    savepoint: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if _libc.syscall(_CREATE_RULESET, None, 0, 1) < 0:
+        pytest.skip("the kernel has no Landlock")
+    other = savepoint.with_name("key")
+    other.touch()
+    for path, mode in ((savepoint, "a"), (other, "r")):
+        opening = f"open({str(path)!r}, {mode!r})"
+        monkeypatch.setattr(client, "PYTHON_COMMAND", (sys.executable, "-c", opening))
+        with pytest.raises(client.ForecastFailed, match="PermissionError"):
+            client.run_forecast(ForecastRequest(log=str(savepoint)))
 
 
 def test_a_process_that_exceeds_its_time_fails_the_forecast(

@@ -29,9 +29,13 @@ def forecast_case(incident: Incident, case: Case) -> CaseForecast:
 
     Raises:
         IncidentError: the simulated pool does not match the real one.
+        MemoryError: the simulation has exceeded the memory limit.
     """
     text = scenario_text(incident, case)
     result = play(read_scenario(text, "forecast.toml", real_pool=incident), recovers=False)
+    if any(MemoryError.__name__ in text for text in result.differences):
+        # The simulator takes this for a crash of a simulated service, but it is not a defect.
+        raise MemoryError
     tolerated = max(1, incident.pool.record.ha_host_failures_to_tolerate)
     outcome = CaseForecast(
         name=case.name,
