@@ -1,6 +1,7 @@
 """Fills pools with test data for the web UI, from empty to thousands of VMs."""
 
 from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
 from itertools import cycle
 from typing import Any, Final
 from uuid import uuid4
@@ -34,6 +35,29 @@ TAGS: Final = (
     "приложения",
 )
 GIB: Final = 1 << 30
+# The VMs of a small company: name, memory in GiB, CPUs, tag and host. A halted VM has no host.
+TYPICAL_VMS: Final = (
+    ("database", 16, 8, "production/shop", "host1"),
+    ("web1", 4, 2, "production/shop", "host1"),
+    ("web2", 4, 2, "production/shop", "host2"),
+    ("cache", 8, 2, "production/shop", "host3"),
+    ("mail", 8, 4, "production/office", "host3"),
+    ("files", 6, 2, "production/office", "host2"),
+    ("wiki", 2, 1, "production/office", "host3"),
+    ("vpn", 1, 1, "infrastructure", "host1"),
+    ("dns", 1, 1, "infrastructure", "host2"),
+    ("monitoring", 6, 4, "infrastructure", "host1"),
+    ("build", 16, 8, "development", "host2"),
+    ("staging", 8, 4, "development", "host3"),
+    ("windows-test", 8, 4, "development", ""),
+    ("old-intranet", 4, 2, "", ""),
+)
+MEMORY_FIELDS: Final = (
+    "memory_static_max",
+    "memory_dynamic_max",
+    "memory_dynamic_min",
+    "memory_static_min",
+)
 
 
 def fill_with_nothing(_xenapi: Any) -> None:
@@ -47,6 +71,40 @@ def fill_with_one(xenapi: Any) -> None:
     xenapi.VM.start(vm, False, False)
 
 
+def fill_with_typical(xenapi: Any) -> None:
+    """Create TYPICAL_VMS, with HA, two weeks of fictitious backups, VLANs and users."""
+    (pool,) = xenapi.pool.get_all()
+    now = datetime.now(UTC)
+    days = [f"{now - timedelta(days=age):%Y-%m-%dT%H}-00-00Z" for age in range(14)]
+    schedule = {"target": "/srv/backups", "time": f"{now:%H}:00", "keep_daily": "14"}
+    trunk = next(pif for pif in xenapi.PIF.get_all() if xenapi.PIF.get_physical(pif))
+    for name, tag in (("office", "10"), ("dmz", "20")):
+        xenapi.pool.create_VLAN_from_PIF(trunk, xenapi.network.create({"name_label": name}), tag)
+    backed_up = {}
+    for name, gib, cpus, tag, host in TYPICAL_VMS:
+        sizes = dict.fromkeys(MEMORY_FIELDS, str(gib * GIB))
+        sizes |= dict.fromkeys(("VCPUs_max", "VCPUs_at_startup"), str(cpus))
+        vm = xenapi.VM.create(vm_record(name, tags=[tag] if tag else [], **sizes))
+        add_disk(xenapi, vm, f"{name} disk", 0)
+        add_interface(xenapi, vm, xenapi.PIF.get_network(trunk), 0)
+        if tag.startswith(("production", "infrastructure")):
+            xenapi.VM.set_ha_restart_priority(vm, "restart")
+            backed_up[xenapi.VM.get_uuid(vm)] = name
+        if host:
+            xenapi.VM.start_on(vm, xenapi.host.get_by_name_label(host)[0], False, False)
+    xenapi.pool.enable_ha([], {})
+    xenapi.pool.set_ha_host_failures_to_tolerate(pool, 1)
+    xenapi.pool.set_backup_schedule(pool, {**schedule, "VMs": ",".join(backed_up)})
+    for number, (uuid, name) in enumerate(backed_up.items()):
+        states = {
+            day: "unproven" if (age + number) % 3 else "booted" for age, day in enumerate(days)
+        }
+        xenapi.VM_backup.introduce(uuid, name, states, "")
+    hourly = {"name_label": "hourly", "type": "snapshot", "frequency": "hourly", "enabled": True}
+    xenapi.VMSS.create({**hourly, "retained_snapshots": "6", "schedule": {"min": "45"}})
+    create_users(xenapi, ["anna", "ben"])
+
+
 def fill_with_some(xenapi: Any) -> None:
     """Create 30 VMs with difficult names, and networks, users, alerts and backups.
 
@@ -58,10 +116,7 @@ def fill_with_some(xenapi: Any) -> None:
         tags = [TAGS[number % len(TAGS)]] if number % 3 else []
         description = " ".join(["A description that repeats."] * (number % 5))
         memory = str((number + 1) * 100 << 20)
-        sizes = dict.fromkeys(
-            ("memory_static_max", "memory_dynamic_max", "memory_dynamic_min", "memory_static_min"),
-            memory,
-        )
+        sizes = dict.fromkeys(MEMORY_FIELDS, memory)
         vm = xenapi.VM.create(vm_record(name, tags=tags, name_description=description, **sizes))
         vms.append(vm)
         add_disk(xenapi, vm, f"{name[:80]} disk", 0)
@@ -74,10 +129,7 @@ def fill_with_some(xenapi: Any) -> None:
     for device in range(1, 12):
         add_disk(xenapi, vms[1], NAMES[device], device)
     for device, network in enumerate(networks[:7]):
-        record = {"device": str(device), "network": network, "VM": vms[1], "MAC": "", "MTU": "1500"}
-        xenapi.VIF.create(
-            {**record, "other_config": {}, "qos_algorithm_type": "", "qos_algorithm_params": {}}
-        )
+        add_interface(xenapi, vms[1], network, device)
     for name in NAMES[:8]:
         xenapi.VM.snapshot(vms[1], name)
     create_users(xenapi, [NAMES[2], "carol@example.org", "operators"])
@@ -121,6 +173,13 @@ def add_disk(xenapi: Any, vm: str, name: str, device: int) -> None:
     xenapi.VBD.create({**attachment, **unused, "type": "Disk", "mode": "RW", "bootable": False})
 
 
+def add_interface(xenapi: Any, vm: str, network: str, device: int) -> None:
+    """Connect a VM to a network as `device`."""
+    record = {"device": str(device), "network": network, "VM": vm, "MAC": "", "MTU": "1500"}
+    unused = {"other_config": {}, "qos_algorithm_type": "", "qos_algorithm_params": {}}
+    xenapi.VIF.create({**record, **unused})
+
+
 def create_users(xenapi: Any, names: list[str]) -> None:
     """Create a user with the role vm-admin for each name."""
     (role,) = xenapi.role.get_by_name_label("vm-admin")
@@ -158,6 +217,7 @@ def create_backup_records(xenapi: Any, vms: list[str]) -> None:
 POOLS: Final[dict[str, tuple[int, Callable[[Any], None]]]] = {
     "none": (1, fill_with_nothing),
     "one": (1, fill_with_one),
+    "typical": (3, fill_with_typical),
     "some": (3, fill_with_some),
     "thousands": (8, fill_with_thousands),
 }

@@ -27,15 +27,15 @@ SEARCH = "Search VMs and hosts"
 UNUSED: dict[str, Any] = {"other_config": {}, "qos_algorithm_type": "", "qos_algorithm_params": {}}
 DRIVE = {"VDI": "", "userdevice": "0", "empty": True, "type": "CD", "mode": "RO", "bootable": False}
 LONG_TASK_MS = 50
-# Records when the first VM is shown, and when a search has found another VM. Each time is taken in
-# the following frame.
+# Records when the first VM or the dashboard is shown, and when a search has found a VM. Each time
+# is taken in the following frame.
 TIMING_SCRIPT = """(session) => {
     sessionStorage.setItem("vmpool.session", session);
     window.seen = {};
     const vms = () => document.querySelectorAll("a.vm, .vm-table tbody th a");
     const when = (is, then) =>
         requestAnimationFrame(() => (is() ? setTimeout(then) : when(is, then)));
-    when(() => vms().length > 0, () => {
+    when(() => vms().length > 0 || document.querySelector(".tiles"), () => {
         seen.shown = performance.now();
         const search = document.querySelector("input[type=search]");
         search.value = "vm4711";
@@ -50,13 +50,13 @@ def main() -> None:
         create_vms(pool)
         session = pool.log_in()
         with running_browser() as browser:
-            for view in ("", "vms"):
+            for view in ("", "hosts", "vms"):
                 seen = [measure_load(browser, pool, session, view) for _ in range(ROUNDS)]
                 for milestone in ("shown", "usable"):
                     median = statistics.median(each[milestone] for each in seen)
-                    print(f"{view or 'hosts':8} {milestone:8} {median:6.0f} ms", flush=True)
+                    print(f"{view or 'dashboard':9} {milestone:8} {median:6.0f} ms", flush=True)
             seen_after = [measure_devices_tab(browser, pool, session) for _ in range(ROUNDS)]
-            print(f"{'a VM':8} {'devices':8} {statistics.median(seen_after):6.0f} ms", flush=True)
+            print(f"{'a VM':9} {'devices':8} {statistics.median(seen_after):6.0f} ms", flush=True)
             measure_responsiveness(browser, pool, session)
 
 

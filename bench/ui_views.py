@@ -18,13 +18,13 @@ from bench.ui_pools import POOLS
 from tests.support.browser import BROWSER, CHROMIUM, logged_in, running_browser
 from tests.support.pool import running_pool
 
-# Width, height and color scheme. The heights exceed real screens, so that a screenshot shows more
-# of a view.
+# Width, height and color scheme.
 SCREENS: Final = (
-    (360, 1500, "light"),
-    (1024, 1300, "light"),
-    (1024, 1300, "dark"),
-    (1600, 1000, "light"),
+    (390, 844, "light"),
+    (390, 844, "dark"),
+    (1024, 768, "light"),
+    (1440, 900, "light"),
+    (1440, 900, "dark"),
     (2560, 1440, "light"),
 )
 # The time allowed for rendering after each step.
@@ -46,17 +46,6 @@ def click(name: str, role: str = "button") -> Step:
     def step(page: Any) -> None:
         found = page.get_by_role(role, name=name).first
         if found.count() and found.is_enabled():
-            found.dispatch_event("click")
-
-    return step
-
-
-def click_text(text: str) -> Step:
-    """Return a step that clicks the first element with exactly this text, if there is one."""
-
-    def step(page: Any) -> None:
-        found = page.get_by_text(text, exact=True).first
-        if found.count():
             found.dispatch_event("click")
 
     return step
@@ -110,22 +99,30 @@ NO_MATCHES: Final = {"search": "no object has this name"}
 # For each view, the parameters of its URL fragment and the steps that open it. VM, HOST, SR and
 # HALTED are placeholders for the UUIDs from `sample_objects`.
 VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
-    "hosts": ({}, ()),
+    "dashboard": ({}, (wait_for_data,)),
+    "palette": ({}, (click("Commands"),)),
+    "navigation": ({}, (click("Navigation"),)),
+    "hosts": ({"view": "hosts"}, ()),
+    "hosts-table": ({"view": "hosts", "section": "table"}, ()),
     "hosts-search": ({"search": "0"}, ()),
     "hosts-nothing": (NO_MATCHES, ()),
     "vms": ({"view": "vms"}, ()),
-    "vms-group": ({"view": "vms"}, (click("Add group"), scroll_to_end("main form"))),
+    "vms-group": ({"view": "vms", "section": "groups"}, (click("Add group"),)),
+    "vms-schedules": ({"view": "vms", "section": "schedules"}, ()),
+    "vms-templates": ({"view": "vms", "section": "templates"}, ()),
     "vms-selected": ({"view": "vms"}, (click("Select all listed VMs", "checkbox"),)),
     "vms-tag": ({"view": "vms", "tag": "customer"}, ()),
-    "vms-columns": ({"view": "vms"}, (click_text("Columns"),)),
+    "vms-columns": ({"view": "vms"}, (click("Columns"),)),
     "vms-nothing": ({"view": "vms", **NO_MATCHES}, ()),
     "storage": ({"view": "storage"}, ()),
-    "storage-ceph": ({"view": "storage"}, (select_option("Disks on Ceph"),)),
+    "storage-ceph": ({"view": "storage"}, (click("Add storage"), select_option("Disks on Ceph"))),
+    "storage-import": ({"view": "storage"}, (click("Import files"),)),
+    "storage-disks": ({"view": "storage", "section": "disks"}, ()),
     "storage-nothing": ({"view": "storage", **NO_MATCHES}, ()),
     "networks": ({"view": "networks"}, ()),
     "networks-within": (
         {"view": "networks"},
-        (select_option("Host-internal"), scroll_to_end("main form")),
+        (click("Add network"), select_option("Host-internal")),
     ),
     "networks-nothing": ({"view": "networks", **NO_MATCHES}, ()),
     "backups": ({"view": "backups"}, ()),
@@ -133,12 +130,18 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "backups-change": ({"view": "backups"}, (click("Edit"),)),
     "backups-add": ({"view": "backups"}, (click("Add schedule"),)),
     "backups-restore": ({"view": "backups"}, (click("Restore "),)),
+    "replicas": ({"view": "replicas"}, ()),
+    "alerts": ({"view": "alerts"}, ()),
+    "tasks": ({"view": "tasks"}, ()),
+    "jobs": ({"view": "tasks", "section": "jobs"}, ()),
     "activity": ({"view": "activity"}, (wait_for_data,)),
     "pool": ({"view": "pool"}, (wait_for_data,)),
-    "pool-below": ({"view": "pool"}, (wait_for_data, scroll_to_end(".settings-cards"))),
+    "pool-below": ({"view": "pool"}, (wait_for_data, scroll_to_end(".card-grid"))),
     "pool-notifications": ({"view": "pool"}, (click("Edit notifications"),)),
     "pool-settings": ({"view": "pool"}, (click("Edit settings"),)),
-    "pool-user": ({"view": "pool"}, (click("Add user"),)),
+    "users": ({"view": "users"}, ()),
+    "users-add": ({"view": "users"}, (click("Add user"),)),
+    "users-directory": ({"view": "users"}, (click("Configure directory"),)),
     "pool-update": ({"view": "pool"}, (click("Preview migrations"), wait_for_data)),
     "pool-shutdown": ({"view": "pool"}, (click("Shut down all machines"),)),
     "vm": ({"vm": "VM"}, ()),
@@ -155,13 +158,37 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "vm-snapshots": ({"vm": "VM", "tab": "snapshots"}, ()),
     "vm-history": ({"vm": "VM", "tab": "history"}, ()),
     "vm-to-pool": ({"vm": "VM"}, (click("Replicate to pool"),)),
-    "vm-clone": ({"vm": "VM"}, (click("Clone"),)),
-    "vm-power-off": ({"vm": "VM"}, (click("Power off"),)),
-    "vm-delete": ({"vm": "VM"}, (click("Delete"),)),
+    "vm-clone": (
+        {"vm": "VM"},
+        (
+            click("More"),
+            click("Clone"),
+        ),
+    ),
+    "vm-power-off": (
+        {"vm": "VM"},
+        (
+            click("More"),
+            click("Power off"),
+        ),
+    ),
+    "vm-delete": (
+        {"vm": "VM"},
+        (
+            click("More"),
+            click("Delete"),
+        ),
+    ),
     "host": ({"host": "HOST"}, ()),
     "host-failure": ({"host": "HOST"}, (click("Simulate failure"),)),
     "host-evacuate": ({"host": "HOST"}, (click("Evacuate…"),)),
-    "host-removal": ({"host": "HOST"}, (click("Remove…"),)),
+    "host-removal": (
+        {"host": "HOST"},
+        (
+            click("More"),
+            click("Remove…"),
+        ),
+    ),
     "host-console": ({"host": "HOST", "tab": "console"}, ()),
     "host-machine": ({"host": "HOST", "tab": "machine"}, (wait_for_data,)),
     "host-history": ({"host": "HOST", "tab": "history"}, ()),
@@ -197,7 +224,7 @@ def capture_views(
                 {key: objects.get(value, value) for key, value in parameters.items()}
             )
             page.evaluate("address => { location.hash = address }", address or "view=")
-            page.evaluate("scrollTo(0, 0)")
+            page.evaluate("document.querySelector('main').scrollTo(0, 0)")
             page.wait_for_timeout(RENDER_DELAY_MS)
             for step in steps:
                 step(page)
@@ -214,6 +241,8 @@ def reset_view(page: Any) -> None:
     """Go online again, and close any dialog, selection or past state that a view opened."""
     if IS_CHROMIUM:
         page.context.set_offline(False)
+    page.evaluate("document.querySelector('.rail-backdrop')?.click()")
+    page.keyboard.press("Escape")
     for name in ("Cancel", "Close", "Return to present", "Clear selection"):
         found = page.get_by_role("button", name=name, exact=True)
         if found.count():

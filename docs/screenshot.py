@@ -3,8 +3,6 @@
 It starts a new simulated pool, and requires Chromium.
 """
 
-import os
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,41 +11,28 @@ from typing import Any, Final
 
 from playwright.sync_api import sync_playwright
 
+from bench.ui_pools import fill_with_typical
 from tests.support.pool import running_pool
 
 DIRECTORY: Final = Path(__file__).parent
-# Name, memory and host of each VM. The host is "" for a halted VM.
-VMS: Final = (
-    ("web1", "8GiB", "host1"),
-    ("web2", "8GiB", "host2"),
-    ("database", "24GiB", "host1"),
-    ("mail", "12GiB", "host3"),
-    ("build", "32GiB", "host2"),
-    ("wiki", "4GiB", "host3"),
-    ("monitoring", "6GiB", "host1"),
-    ("old-intranet", "4GiB", ""),
-)
 # The time until the hosts have collected enough samples for a ten-minute chart.
-METRICS_DELAY_MS: Final = 200_000
+METRICS_DELAY_MS: Final = 600_000
 RENDER_DELAY_MS: Final = 1_000
 
 
 def main() -> None:
     """Create a pool with example VMs, and replace all screenshots."""
     with tempfile.TemporaryDirectory() as directory, running_pool(Path(directory), hosts=3) as pool:
-        for name, memory, host in VMS:
-            _vmpool(pool.data, "create", name, "--memory", memory)
-            if host:
-                _vmpool(pool.data, "start", name, "--on", host)
-        _vmpool(pool.data, "migrate", "web2", "--to", "host3")
+        with pool.session() as xenapi:
+            fill_with_typical(xenapi)
+            (web2,) = xenapi.VM.get_by_name_label("web2")
+            xenapi.VM.pool_migrate(web2, xenapi.host.get_by_name_label("host3")[0], {})
         with _open_web_ui(pool.server, pool.user, pool.password) as page:
             page.wait_for_timeout(METRICS_DELAY_MS)
+            with pool.session() as xenapi:
+                # The example's backup target does not exist, which raises an alert.
+                xenapi.message.destroy_many(xenapi.message.get_all())
             _take_screenshots(page)
-
-
-def _vmpool(data: Path, *words: str) -> None:
-    environment = {**os.environ, "VMPOOL_DATA": str(data)}
-    subprocess.run(["vmpool", "vm", *words], env=environment, check=True, capture_output=True)
 
 
 @contextmanager
@@ -57,19 +42,22 @@ def _open_web_ui(server: str, user: str, password: str) -> Iterator[Any]:
         browser = running.chromium.launch(
             executable_path="/usr/bin/chromium", args=["--no-sandbox"]
         )
-        page = browser.new_page(viewport={"width": 1360, "height": 850}, color_scheme="light")
+        page = browser.new_page(viewport={"width": 1440, "height": 900}, color_scheme="light")
         page.goto(f"{server}/ui/")
         page.get_by_label("User").fill(user)
         page.get_by_label("Password").fill(password)
         page.get_by_role("button", name="Log in").click()
-        page.get_by_role("link", name="web2").wait_for()
+        page.get_by_role("region", name="Pool status").wait_for()
         yield page
         browser.close()
 
 
 def _take_screenshots(page: Any) -> None:
+    page.get_by_text("The pool is healthy").wait_for()
+    _save_screenshot(page, "page-dashboard.png")
+    page.get_by_role("link", name="Hosts", exact=True).click()
     page.get_by_role("link", name="web2").click()
-    page.locator(".explanation").wait_for()
+    page.locator(".explanation").first.wait_for()
     page.locator("figure canvas").last.wait_for()
     _save_screenshot(page, "page.png")
     page.emulate_media(color_scheme="dark")
@@ -81,7 +69,9 @@ def _take_screenshots(page: Any) -> None:
     page.emulate_media(color_scheme="light")
     page.get_by_role("link", name="web2").click()
     page.get_by_role("complementary").get_by_role("link", name="History").click()
-    page.locator(".event-list li").filter(has_text="web2 is Running").get_by_role("button").click()
+    page.locator(".event-list li").filter(has_text="web2 is Running").get_by_role(
+        "button"
+    ).first.click()
     page.get_by_role("region", name="Timeline").get_by_role("status").wait_for()
     _save_screenshot(page, "page-past.png")
 

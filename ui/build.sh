@@ -20,8 +20,8 @@ npm ci --ignore-scripts --prefer-offline --no-fund --no-audit --loglevel=error
 node_modules/.bin/tsc
 rm -rf "$OUT"
 # Code splitting moves lazily loaded modules, such as consoles and charts, into separate files.
-node_modules/.bin/esbuild src/main.tsx --bundle --minify --splitting --format=esm --target=es2022 --legal-comments=none \
-    --chunk-names='[name]-[hash]' --log-level=warning --outdir="$OUT"
+node_modules/.bin/esbuild src/main.tsx src/main.css --bundle --minify --splitting --format=esm --target=es2022 --legal-comments=none \
+    --chunk-names='[name]-[hash]' --loader:.woff2=file --log-level=warning --outdir="$OUT"
 # Add preload links, so that the browser fetches the imports of main.js in parallel with main.js.
 readonly SCRIPT='<script type="module"'
 {

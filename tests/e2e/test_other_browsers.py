@@ -49,7 +49,7 @@ def test_logging_in_still_works_after_pressing_escape(
 def test_web_ui_smoke_test(page: Any, xenapi: Any, hosts: dict[str, str], make_vm: MakeVm) -> None:
     make_vm("at rest")
     xenapi.VM.start_on(make_vm("at work"), hosts["host1"], False, False)
-    for view in ("VMs", "Storage", "Networks", "Backups", "Pool", "Hosts"):
+    for view in ("Dashboard", "VMs", "Storage", "Networks", "Backups", "Pool", "Hosts"):
         open_view(page, view)
 
     page.get_by_role("link", name="at rest").click()

@@ -238,6 +238,7 @@ def test_the_web_ui_shows_a_removals_effects_progress_and_remaining_steps(
     for needed in ("it has the only copy of the log", ""):
         machine = {"name": "host2", "needed": needed}
         client.call("pool.set_machines", record, {uuid: machine})
+        page.get_by_role("button", name="More").click()
         page.get_by_role("button", name="Remove…").click()
         is_needed = plan.get_by_text(
             "The host cannot be removed now: it has the only copy of the log"
@@ -309,6 +310,7 @@ def test_a_machine_that_high_availability_needs_is_not_removed(
     machine = {xenapi.host.get_uuid(hosts["host2"]): {"name": "host2", "needed": ""}}
     client.call("pool.set_machines", record, machine)
     page.get_by_role("link", name="host2", exact=True).click()
+    page.get_by_role("button", name="More").click()
     page.get_by_role("button", name="Remove…").click()
 
     plan = region(page, "Remove host2")

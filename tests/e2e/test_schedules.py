@@ -133,7 +133,7 @@ def test_the_web_ui_shows_and_edits_a_schedule_in_its_own_zone(
         open_view(page, "Pool")
         card = region(page, "Pool time zone")
         card.get_by_role("button", name="Edit time zone").click()
-        card.get_by_label("Time zone").fill("Asia/Tokyo")
+        card.get_by_label("Time zone", exact=True).fill("Asia/Tokyo")
         card.get_by_role("button", name="Save").click()
         card.get_by_text("backups old (UTC)").wait_for()
 
@@ -153,6 +153,7 @@ def test_the_web_ui_creates_a_schedule_and_assigns_it_to_a_vm(
 ) -> None:
     vm, db = make_vm("office"), make_vm("its database")
     open_view(page, "VMs")
+    page.get_by_role("link", name="Snapshot schedules", exact=True).click()
     card = region(page, "Snapshot schedules")
     card.get_by_role("button", name="Add schedule…").click()
     card.get_by_label("Name").fill("workdays")
@@ -161,13 +162,14 @@ def test_the_web_ui_creates_a_schedule_and_assigns_it_to_a_vm(
         card.get_by_label(day).uncheck()
     card.get_by_role("button", name="Save").click()
     card.get_by_text("Monday, Tuesday at 21:05 UTC, keeps 7").wait_for()
-    card.get_by_role("button", name="Edit…").click()
+    card.get_by_role("button", name="Edit schedule").click()
     card.get_by_label("Time zone").fill("Europe/Berlin")
     card.get_by_label("Hourly").check()
     card.get_by_label("Enabled").uncheck()
     card.get_by_role("button", name="Save").click()
     card.get_by_text("hourly at :05 Europe/Berlin, keeps 7; disabled").wait_for()
 
+    page.get_by_role("link", name="Inventory", exact=True).click()
     page.get_by_role("link", name="office").first.click()
     page.get_by_role("button", name="Schedule", exact=True).click()
     form = page.get_by_role("form", name="Schedule of office")
@@ -185,6 +187,7 @@ def test_the_web_ui_creates_a_schedule_and_assigns_it_to_a_vm(
     assert held["ready-port"] == "8080", "the form keeps a change that was made while it was open"
 
     page.keyboard.press("Escape")
+    page.get_by_role("link", name="Snapshot schedules", exact=True).click()
     card.get_by_role("button", name="Run now").click()
     (snapshot,) = until(lambda: xenapi.VM.get_snapshots(vm), what="the VM has a snapshot")
     card.get_by_role("button", name="Remove").click()

@@ -24,8 +24,10 @@ from tests.support.browser import (
     logged_in,
     needs_browser,
     new_context,
+    open_form,
     open_view,
     region,
+    table_row,
 )
 from tests.support.input_devices import HAS_FOCUS
 from tests.support.jobs import fail_jobs, jobs_of
@@ -69,17 +71,24 @@ TOO_WIDE: Final = """() => [document.documentElement, ...document.querySelectorA
 VIEWS: Final = (
     ("button", "Replicate to host", "[aria-label='Replication of read aloud']"),
     ("link", "History", ".event-list li"),
-    ("link", "Devices", "text=New disk (GiB)"),
+    ("link", "Devices", "text=Add disk…"),
     ("link", "Snapshots", "text=Take snapshot"),
     ("button", "More", ".menu >> text=Power off"),
     ("button", "Power off", "dialog[open]"),
     ("button", "Cancel", "text=Take snapshot"),
     ("link", "VMs", "th >> text=read aloud"),
-    ("link", "Storage", "[aria-label='Import files']"),
-    ("link", "Networks", "[aria-label='Add network']"),
+    ("link", "Storage", "table[aria-label='Repositories']"),
+    ("button", "Import files…", "dialog[open]"),
+    ("button", "Cancel", "table[aria-label='Repositories']"),
+    ("link", "Networks", "table[aria-label='Networks']"),
     ("link", "Backups", "[aria-label='Backup schedules']"),
+    ("link", "Replicas", "[aria-label='Remote pools']"),
+    ("link", "Alerts", "[aria-label='Alerts'] li"),
+    ("link", "Tasks", "table[aria-label='Tasks']"),
     ("link", "Activity", "[aria-label='Audit log'] li"),
     ("link", "Pool", "[aria-label='Masters'] li"),
+    ("link", "Users", "[aria-label='LDAP directory']"),
+    ("link", "Dashboard", "[aria-label='Protection'] li"),
     ("link", "Hosts", "[aria-label='Host host1']"),
     ("link", "host1", "aside >> text=UUID"),
     ("button", "Simulate failure", "[aria-label='Failure simulation for host1']"),
@@ -106,6 +115,7 @@ def test_a_vm_is_migrated_and_shut_down_by_dragging_it(
     region(page, "Host host1").hover()
     region(page, "Not running").hover()  # which may appear only now
     page.mouse.up()
+    page.get_by_role("dialog").get_by_role("button", name="Shut down").click()
     until(lambda: xenapi.VM.get_power_state(vm) == "Halted", what="the VM is halted")
 
 
@@ -122,6 +132,7 @@ def test_actions_follow_what_is_done_elsewhere(page: Any, xenapi: Any, make_vm: 
     panel.get_by_role("button", name="Shut down").wait_for()
     panel.get_by_role("button", name="More").click()
     pause.click()  # waits until it is enabled
+    page.get_by_role("dialog").get_by_role("button", name="Pause").click()
     until(lambda: xenapi.VM.get_power_state(vm) == "Paused", what="the VM is paused")
 
 
@@ -290,7 +301,7 @@ def test_a_vm_can_be_installed_from_an_iso_dropped_on_the_web_ui(
     page: Any, xenapi: Any, name: str, sr: str
 ) -> None:
     page.get_by_role("link", name="Storage", exact=True).click()
-    form = page.get_by_role("form", name="Import files")
+    form = open_form(page, "Import files")
     dropped = page.evaluate_handle(
         """(name) => {
             const given = new DataTransfer();
@@ -370,7 +381,8 @@ def test_a_failed_download_from_a_url_shows_its_reason(
     pool = simulated_pool
     with logged_in(browser, pool.server, pool.user, pool.password, tolerated="409") as page:
         page.get_by_role("link", name="Storage", exact=True).click()
-        page.get_by_placeholder("https://", exact=True).fill("http://169.254.169.254/secrets.iso")
+        form = open_form(page, "Import files")
+        form.get_by_placeholder("https://", exact=True).fill("http://169.254.169.254/secrets.iso")
         page.keyboard.press("Enter")
 
         page.get_by_text("masters do not connect to it for users").wait_for()
@@ -402,11 +414,11 @@ def test_a_setting_of_the_pool_is_changed_by_its_name_and_a_wrong_one_refused(
     page.get_by_role("link", name="Pool", exact=True).click()
     settings = region(page, "Settings")
     settings.get_by_role("button", name="Edit settings").click()
-    settings.get_by_text("Replication, restart").click()
     field = settings.get_by_label("return-after-s")
     field.fill("soon")
     settings.get_by_role("button", name="Save").click()
-    page.get_by_text("it takes 0 to 604800 seconds").first.wait_for()
+    page.get_by_role("dialog").get_by_text("it takes 0 to 604800 seconds").wait_for()
+    assert field.input_value() == "soon"
 
     field.fill("60")
     settings.get_by_role("button", name="Save").click()
@@ -471,7 +483,7 @@ def test_failing_replication_to_a_second_site_is_shown(
 
 
 def test_a_colleague_gets_an_account(page: Any, xenapi: Any, simulated_pool: RunningPool) -> None:
-    page.get_by_role("link", name="Pool", exact=True).click()
+    page.get_by_role("link", name="Users", exact=True).click()
     page.get_by_role("button", name="Add user").click()
     form = page.get_by_role("form", name="Add user")
     form.get_by_label("Name", exact=True).fill("anna")
@@ -572,6 +584,7 @@ def test_a_schedule_asks_before_it_prunes_the_backups_in_a_new_target(
     for value in range(1, 4):
         backed_up.back_up({0: value}, full=True)
     page.get_by_role("link", name="Backups", exact=True).click()
+    page.get_by_role("button", name="Add schedule").click()
     form = page.get_by_role("form", name="Backup schedule")
     form.get_by_label("NFS share").fill(str(tmp_path))
     form.get_by_label("Keep daily").fill("1")
@@ -593,6 +606,7 @@ def test_a_vm_is_backed_up_and_restored(
 ) -> None:
     make_vm("kept")
     page.get_by_role("link", name="Backups", exact=True).click()
+    page.get_by_role("button", name="Add schedule").click()
     form = page.get_by_role("form", name="Backup schedule")
     form.get_by_label("NFS share").fill(str(tmp_path))
     form.get_by_role("button", name="Save").click()
@@ -613,7 +627,7 @@ def test_a_vm_is_backed_up_and_restored(
     page.keyboard.press("Enter")
 
     until(lambda: xenapi.VM.get_by_name_label("as it was"), what="the backup is restored")
-    row = page.get_by_role("listitem").filter(has=page.get_by_label("Backup of kept"))
+    row = table_row(page, "kept")
     assert "not tested" in row.inner_text()
     page.get_by_role("button", name="Pin backup of kept").press("Enter")
     page.get_by_role("button", name="Unpin backup of kept").wait_for()
@@ -630,7 +644,9 @@ def test_a_vm_is_backed_up_and_restored(
     for name in ("Edit databases", "Edit"):
         page.get_by_role("button", name=name, exact=True).click()
         page.get_by_role("button", name="Delete schedule").click()
-        page.get_by_role("dialog").get_by_role("button", name="Delete schedule").click()
+        question = page.get_by_role("dialog", name="Delete backup schedule")
+        question.get_by_role("button", name="Delete schedule").click()
+        form.wait_for(state="detached")
     until(lambda: not xenapi.VM_backup.get_all(), what="the pool has stopped making backups")
 
 
@@ -660,7 +676,7 @@ def test_an_ended_session_does_not_interrupt_the_user(
 
 def test_logging_in_or_out_applies_to_all_tabs(page: Any, simulated_pool: RunningPool) -> None:
     other = page.context.new_page()
-    other.goto(f"{simulated_pool.server}/ui/")
+    other.goto(f"{simulated_pool.server}/ui/#view=hosts")
     region(other, "Host host1").wait_for()
 
     other.get_by_role("button", name="Log out").click()
@@ -817,6 +833,7 @@ def test_the_effect_on_vms_is_shown_before_an_update_and_before_a_host_is_remove
     software.get_by_text("on its way").wait_for()
 
     software.get_by_role("link", name="host3", exact=True).press("Enter")
+    page.get_by_role("button", name="More").press("Enter")
     page.get_by_role("button", name="Remove…").press("Enter")
 
     region(page, "Remove host3").get_by_text("on its way").wait_for()
@@ -826,6 +843,7 @@ def test_a_host_that_is_gone_for_good_is_removed(page: Any, xenapi: Any) -> None
     uuid = str(uuid4())
     xenapi.host.create(uuid, "sold", "", "sold", "192.0.2.9")
     page.get_by_role("link", name="sold", exact=True).click()
+    page.get_by_role("button", name="More").click()
     page.get_by_role("button", name="Remove…").click()
 
     page.get_by_role("button", name="Remove now").click()
@@ -847,7 +865,7 @@ def test_on_a_phone_long_names_make_nothing_wider_than_the_screen(
     page.set_viewport_size({"width": 360, "height": 740})
     page.get_by_role("link", name=name).click()
     places = (
-        ("Devices", "text=New disk (GiB)"),
+        ("Devices", "text=Add disk…"),
         ("Snapshots", "text=Take snapshot"),
         ("Overview", "dd"),
     )
@@ -857,7 +875,8 @@ def test_on_a_phone_long_names_make_nothing_wider_than_the_screen(
         page.locator(f"aside >> {shown}").first.wait_for()
         assert page.evaluate(TOO_WIDE) == [], tab
     page.get_by_role("link", name="Close").click()
-    for view in ("VMs", "Storage", "Networks", "Backups", "Activity", "Pool", "Hosts"):
+    views = ("Dashboard", "Hosts", "VMs", "Storage", "Networks", "Backups", "Replicas", "Alerts")
+    for view in (*views, "Tasks", "Activity", "Pool", "Users"):
         open_view(page, view)
         assert page.evaluate(TOO_WIDE) == [], view
 

@@ -20,7 +20,7 @@ from shared.xenapi.refs import MessageRef
 from shared.xenapi.vm_keys import REPLICATES
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.test_disk_transfers import attach, new_disk
-from tests.support.browser import logged_in, needs_browser, open_view, region
+from tests.support.browser import logged_in, needs_browser, open_form, open_view, region, table_row
 from tests.support.cli import vmpool
 from tests.support.pool import RunningPool, polling_in_background, running_pool, until
 from tests.support.vms import halted_vm
@@ -46,7 +46,7 @@ def colleague(
 def introduce(here: Any, own: str, there: Any, name: str) -> None:
     """Allow the pool of one page to replicate VMs to the pool of the other."""
     for page in (here, there):
-        page.get_by_role("link", name="Pool", exact=True).click()
+        page.get_by_role("link", name="Replicas", exact=True).click()
     there.get_by_role("button", name="Invite pool…").click()
     form = there.get_by_role("form", name="Invite pool")
     form.get_by_label("Name of the remote pool").fill(own)
@@ -102,10 +102,11 @@ def test_a_vm_is_replicated_to_another_pool_and_fails_over(
         (copy,) = session.VM.get_by_name_label("travelling")
         assert session.VM.get_power_state(copy) == "Running"
     assert xenapi.VM.get_power_state(vm) == "Halted"
-    page.get_by_role("link", name="Pool", exact=True).click()
+    page.get_by_role("link", name="Replicas", exact=True).click()
     page.get_by_role("button", name="Disconnect attic").click()
     page.get_by_role("dialog").get_by_role("button", name="Disconnect").click()
     page.get_by_role("button", name="Disconnect attic").wait_for(state="detached")
+    open_view(page, "Users")
     page.get_by_role("button", name="Remove attic").click()
     page.get_by_role("dialog").get_by_role("button", name="Remove").click()
     page.get_by_role("button", name="Remove attic").wait_for(state="detached")
@@ -124,8 +125,8 @@ def test_a_read_only_user_sees_why_the_buttons_are_disabled(
     assert panel.get_by_role("button", name="Edit").is_disabled()
     panel.get_by_role("link", name="Console").click()
     panel.get_by_text("Your role (read-only) does not allow this.").wait_for()
-    for view in ("Storage", "Networks", "Backups", "Pool"):
-        usable = open_view(colleague, view).locator("button:not(:disabled):not(.moment)")
+    for view in ("Storage", "Networks", "Backups", "Replicas", "Pool", "Users"):
+        usable = open_view(colleague, view).locator("button:not(:disabled):not(.moment, thead *)")
         names = set(usable.all_inner_texts())
         own_account = {"Change password…", "Two-factor authentication…"}
         assert names <= {"Preview migrations", *own_account}, view
@@ -333,22 +334,22 @@ def test_storage_in_the_machine_of_one_host_is_added(
     page: Any, xenapi: Any, tmp_path: Path
 ) -> None:
     page.get_by_role("link", name="Storage", exact=True).click()
-    form = page.get_by_role("form", name="Add storage")
     for name, use in (("its disks", "Disks"), ("its installers", "ISO files")):
-        form.get_by_label("New storage").fill(name)
+        form = open_form(page, "Add storage")
+        form.get_by_label("Name", exact=True).fill(name)
         form.get_by_label("Content").select_option(use)
         form.get_by_label("Available on").select_option("host2")
         form.get_by_label("Directory on host2").fill(str(tmp_path))
         form.get_by_role("button", name="Add").click()
 
-        region(page, f"Storage {name}").get_by_text("On host2", exact=True).wait_for()
+        table_row(page, f"Storage {name}").get_by_text("On host2", exact=True).wait_for()
 
-    region(page, "Storage its installers").get_by_text("ISO library").wait_for()
+    table_row(page, "Storage its installers").get_by_text("ISO library").wait_for()
     for name in ("its disks", "its installers"):
         page.get_by_role("link", name=name).press("Enter")
         page.get_by_role("button", name="Disconnect").press("Enter")
         page.get_by_role("dialog").get_by_role("button", name="Disconnect").press("Enter")
-        region(page, f"Storage {name}").wait_for(state="detached")
+        table_row(page, f"Storage {name}").wait_for(state="detached")
 
 
 def disconnect(xenapi: Any, sr: str) -> None:
@@ -366,13 +367,13 @@ def test_storage_that_was_disconnected_is_used_again(
     disconnect(xenapi, sr)
     (tmp_path / SR_MARKER).write_text(uuid)  # as hosts do that are not simulated
     page.get_by_role("link", name="Storage", exact=True).click()
-    form = page.get_by_role("form", name="Add storage")
-    form.get_by_label("New storage").fill("back again")
+    form = open_form(page, "Add storage")
+    form.get_by_label("Name", exact=True).fill("back again")
     form.get_by_label("NFS share").fill(str(tmp_path))
     form.get_by_role("button", name="Add").click()
     page.get_by_role("dialog").get_by_role("button", name="Reattach").click()
 
-    region(page, "Storage back again").get_by_text("On all hosts").wait_for()
+    table_row(page, "Storage back again").get_by_text("On all hosts").wait_for()
     (sr,) = xenapi.SR.get_by_name_label("back again")
     assert xenapi.SR.get_uuid(sr) == uuid
     disconnect(xenapi, sr)
@@ -380,20 +381,20 @@ def test_storage_that_was_disconnected_is_used_again(
 
 def test_a_disks_data_is_destroyed_only_after_a_warning(page: Any, xenapi: Any) -> None:
     page.get_by_role("link", name="Storage", exact=True).click()
-    form = page.get_by_role("form", name="Add storage")
-    form.get_by_label("New storage").fill("fast")
+    form = open_form(page, "Add storage")
+    form.get_by_label("Name", exact=True).fill("fast")
     form.get_by_label("Content").select_option("Disks on LVM")
     form.get_by_label("Available on").select_option("host3")
     form.get_by_label("Volume group on host3").fill("/dev/sdb")
     form.get_by_role("button", name="Add").click()
 
-    question = page.get_by_role("dialog")
+    question = page.get_by_role("dialog", name="Use /dev/sdb")
     question.get_by_text("All data on /dev/sdb of host3 will be erased").wait_for()
     question.get_by_role("button", name="Cancel").click()
 
     question.wait_for(state="detached")
     assert xenapi.SR.get_by_name_label("fast") == []
-    assert form.get_by_label("New storage").input_value() == "fast", "it can be put right"
+    assert form.get_by_label("Name", exact=True).input_value() == "fast", "it can be put right"
 
 
 @pytest.fixture
@@ -431,7 +432,7 @@ def test_an_alert_links_to_the_view_that_resolves_it(
     )
 
     for text, way, place in ways:
-        page.get_by_role("link", name="Activity", exact=True).click()
+        page.get_by_role("link", name="Alerts", exact=True).click()
         said = page.get_by_role("listitem").filter(has_text=text)
         said.get_by_role("link", name=way).press("Enter")
         page.wait_for_url(f"**{place}**")
@@ -502,7 +503,7 @@ def test_a_lost_host_is_confirmed_to_be_off_from_its_alert(
     uuid = str(uuid4())
     host = xenapi.host.create(uuid, "burnt", "", "burnt", "192.0.2.9")
     alert("HA_HOST_FAILED", "Host", uuid, "burnt does not respond.")
-    page.get_by_role("link", name="Activity", exact=True).click()
+    page.get_by_role("link", name="Alerts", exact=True).click()
     said = page.get_by_role("listitem").filter(has_text="burnt does not respond")
     said.get_by_role("button", name="Declare dead…").click()
     page.get_by_role("dialog").get_by_label("Reason").fill("I have seen it")
@@ -527,7 +528,7 @@ def test_high_availability_is_paused_and_resumed(
     page.get_by_role("dialog").get_by_text("guarded").wait_for()
     page.get_by_role("dialog").get_by_role("button", name="Pause").press("Enter")
 
-    page.get_by_role("link", name="Activity", exact=True).click()
+    page.get_by_role("link", name="Alerts", exact=True).click()
     alerts = page.get_by_role("listitem").filter(has_text="High availability is paused until")
     alerts.get_by_role("button", name="Resume HA").click()
 

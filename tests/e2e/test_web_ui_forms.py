@@ -4,7 +4,7 @@ from typing import Any
 
 from shared.xenapi.refs import NULL
 from tests.e2e.conftest import MakeVm
-from tests.support.browser import needs_browser, region
+from tests.support.browser import needs_browser, open_form, region
 from tests.support.pool import until
 
 pytestmark = needs_browser
@@ -15,11 +15,13 @@ def test_a_vm_gets_a_group_and_a_host_that_it_prefers(
 ) -> None:
     vm = make_vm("placed")
     page.get_by_role("link", name="VMs", exact=True).click()
+    page.get_by_role("link", name="Groups", exact=True).click()
     page.get_by_role("button", name="Add group").click()
     form = page.get_by_role("form", name="Add group")
     form.get_by_label("Name").fill("pair")
     form.get_by_label("Placement rule").select_option("affinity")
     form.get_by_role("button", name="Add").click()
+    page.get_by_role("link", name="Inventory", exact=True).click()
     page.get_by_role("link", name="placed").click()
 
     page.get_by_role("button", name="Edit").click()
@@ -42,6 +44,7 @@ def test_a_vm_gets_a_schedule_after_a_wrong_time_was_refused(
 ) -> None:
     vm = make_vm("timed")
     page.get_by_role("link", name="VMs", exact=True).click()
+    page.get_by_role("link", name="Snapshot schedules", exact=True).click()
     page.get_by_role("button", name="Add schedule").click()
     form = page.get_by_role("form", name="Snapshot schedule")
     form.get_by_label("Name").fill("nightly")
@@ -49,6 +52,7 @@ def test_a_vm_gets_a_schedule_after_a_wrong_time_was_refused(
     form.get_by_role("button", name="Save").click()
     region(page, "Snapshot schedules").get_by_text("Saturday at 02:00 UTC").wait_for()
     (schedule,) = xenapi.VMSS.get_by_name_label("nightly")
+    page.get_by_role("link", name="Inventory", exact=True).click()
     page.get_by_role("link", name="timed").click()
 
     page.get_by_role("button", name="Schedule", exact=True).click()
@@ -75,13 +79,11 @@ def test_a_vm_gets_a_tag_a_disk_and_an_interface(page: Any, xenapi: Any, make_vm
     until(lambda: xenapi.VM.get_tags(vm) == ["web"], what="the VM has the tag")
 
     page.get_by_role("link", name="Devices").click()
-    until(
-        page.get_by_label("Network for new interface").input_value,
-        what="the web UI has loaded the networks",
-    )
-    page.get_by_role("button", name="Add disk").click()
+    form = open_form(page, "Add disk")
+    until(form.get_by_label("Storage").input_value, what="the web UI has loaded the SRs")
+    form.get_by_role("button", name="Add").click()
     page.get_by_role("button", name="Remove equipped disk").wait_for()
-    page.get_by_role("button", name="Add interface").click()
+    open_form(page, "Add interface").get_by_role("button", name="Add").click()
     page.get_by_role("button", name="Remove interface 0").wait_for()
 
     (vbd,) = xenapi.VM.get_VBDs(vm)

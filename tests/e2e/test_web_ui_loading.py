@@ -92,7 +92,7 @@ def test_a_vm_is_dragged_before_its_allowed_operations_are_loaded(
             "**/jsonrpc",
             lambda route: None if awaited_refs(route.request) else route.continue_(),
         )
-        page.goto(f"{simulated_pool.server}/ui/")
+        page.goto(f"{simulated_pool.server}/ui/#view=hosts")
 
         shown = region(page, "Not running").get_by_role("link", name="early")
         shown.drag_to(region(page, "Host host2"))

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from tests.support.browser import needs_browser, region
+from tests.support.browser import needs_browser, open_form, table_row
 from tests.support.pool import until
 
 pytestmark = needs_browser
@@ -10,11 +10,12 @@ pytestmark = needs_browser
 
 def test_a_network_for_a_vlan_is_added_on_all_hosts(page: Any, xenapi: Any) -> None:
     page.get_by_role("link", name="Networks").click()
-    page.get_by_placeholder("Name").fill("office")
-    page.get_by_label("VLAN ID").fill("5")
-    page.get_by_role("button", name="Add").click()
+    form = open_form(page, "Add network")
+    form.get_by_label("Name").fill("office")
+    form.get_by_label("VLAN ID").fill("5")
+    form.get_by_role("button", name="Add").click()
 
-    office = region(page, "Network office")
+    office = table_row(page, "Network office")
     office.get_by_text("On all hosts").wait_for()
     office.get_by_role("button", name="Delete network office").click()
     page.get_by_role("dialog").get_by_role("button", name="Delete").click()
@@ -39,14 +40,14 @@ def test_a_call_whose_response_is_lost_runs_once_and_its_result_is_shown(
 
     page.route("**/jsonrpc", lose_first_answer)
     page.get_by_role("link", name="Networks", exact=True).click()
-    form = page.get_by_role("form", name="Add network")
-    form.get_by_label("New network").fill("between guests")
+    form = open_form(page, "Add network")
+    form.get_by_label("Name").fill("between guests")
     form.get_by_label("Type").select_option("host")
     form.get_by_label("MTU").fill("9000")
     form.get_by_role("button", name="Add").click()
 
-    # The form is cleared once the web UI knows that the network was created.
-    until(lambda: not form.get_by_label("New network").input_value(), what="the form is cleared")
+    # The dialog closes once the web UI knows that the network was created.
+    form.wait_for(state="detached")
     assert lost
     (network,) = xenapi.network.get_by_name_label("between guests")
     assert xenapi.network.get_MTU(network) == "9000"
@@ -59,9 +60,9 @@ def test_a_host_that_cannot_connect_a_network_says_why_and_tries_again(
     office = xenapi.network.create({"name_label": "wide office", "MTU": "60000"})
     trunk = next(pif for pif in xenapi.PIF.get_all() if xenapi.PIF.get_physical(pif))
     xenapi.pool.create_VLAN_from_PIF(trunk, office, "7")
-    page.get_by_role("link", name="Activity", exact=True).click()
+    page.get_by_role("link", name="Alerts", exact=True).click()
     page.get_by_role("link", name="View networks").first.click()
-    network = region(page, "Network wide office")
+    network = table_row(page, "Network wide office")
     network.get_by_text("Explain").click()
     network.get_by_text("host2 is not connected to wide office").click()
     network.get_by_text("does not support an MTU of 60000").first.wait_for()
@@ -79,13 +80,13 @@ def test_a_bond_is_added_on_all_hosts_and_leaves_nothing_when_it_is_deleted(
 ) -> None:
     before = len(xenapi.PIF.get_all())
     page.get_by_role("link", name="Networks", exact=True).click()
-    form = page.get_by_role("form", name="Add network")
-    form.get_by_label("New network").fill("bonded")
+    form = open_form(page, "Add network")
+    form.get_by_label("Name").fill("bonded")
     form.get_by_label("Type").select_option("bond")
     form.get_by_label("Unused interfaces").fill("eth8, eth9")
     form.get_by_role("button", name="Add").click()
 
-    bonded = region(page, "Network bonded")
+    bonded = table_row(page, "Network bonded")
     bonded.get_by_text("On all hosts").wait_for()
     assert len(xenapi.Bond.get_all()) == len(xenapi.host.get_all())
     bonded.get_by_role("button", name="Delete network bonded").click()

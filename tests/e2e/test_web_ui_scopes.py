@@ -11,7 +11,7 @@ PASSWORD: Final = "correct horse"
 
 
 def add_anna(page: Any) -> None:
-    open_view(page, "Pool")
+    open_view(page, "Users")
     page.get_by_role("button", name="Add user").click()
     form = page.get_by_role("form", name="Add user")
     form.get_by_label("Name", exact=True).fill("anna")
@@ -34,8 +34,9 @@ def test_a_user_has_the_vms_that_an_administrator_gives_and_no_others(
     make_vm("payroll", other_config={"folder": "/office"})
     add_anna(page)
     with logged_in(browser, simulated_pool.server, "anna", PASSWORD) as hers:
-        for view in ("Storage", "Pool", "VMs"):
-            assert "payroll" not in open_view(hers, view).first.inner_text()
+        for view in ("Dashboard", "Storage", "Tasks", "Pool", "Users", "VMs"):
+            open_view(hers, view)
+            assert "payroll" not in hers.locator("main").inner_text()
         hers.get_by_role("link", name="shop-web").first.click()
         hers.get_by_role("complementary").get_by_role("button", name="Start", exact=True).click()
         until(lambda: xenapi.VM.get_power_state(web) == "Running", what="the VM runs")

@@ -39,7 +39,7 @@ def test_a_user_enrols_when_required_and_logs_in_with_a_code(browser: Any, tmp_p
     with running_pool(tmp_path, hosts=1) as pool:
         vmpool(pool, "user", "add", "anna", "--role", "read-only", stdin=f"{PASSWORD}\n")
         with logged_in(browser, pool.server, pool.user, pool.password) as admin:
-            open_view(admin, "Pool").get_by_label("Require two-factor authentication").click()
+            open_view(admin, "Users").get_by_label("Require two-factor authentication").click()
             admin.get_by_role("dialog").get_by_role("button", name="Require").click()
             admin.get_by_role("checkbox", name="Require two-factor", checked=True).wait_for()
         with closing(new_context(browser)) as context:
@@ -57,7 +57,7 @@ def test_a_user_enrols_when_required_and_logs_in_with_a_code(browser: Any, tmp_p
             page.get_by_label("One-time code").fill(app.at(int(time.time()) + 30))
             page.get_by_role("button", name="Log in").click()
 
-            open_view(page, "Pool").get_by_role("button", name="Two-factor authentication").click()
+            open_view(page, "Users").get_by_role("button", name="Two-factor authentication").click()
             page.get_by_label("Your password").fill(PASSWORD)
             page.get_by_role("button", name="Continue").click()
             page.get_by_label("One-time code").fill(codes[0])

@@ -60,7 +60,7 @@ def new_context(browser: Any, **device: Any) -> Any:
 def logged_in(
     browser: Any, server: str, user: str, password: str, *, tolerated: str = "", **device: Any
 ) -> Iterator[Any]:
-    """Open the web UI in a new browser context, log in, and yield the page.
+    """Open the Hosts view in a new browser context, log in, and yield the page.
 
     The page is yielded after it has sent `event.from`. Before that, it may show a VM without
     knowing its allowed operations. Browser errors fail the test at the end of the block.
@@ -74,7 +74,7 @@ def logged_in(
         page = context.new_page()
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.on("console", lambda line: errors.append(line.text) if line.type == "error" else None)
-        page.goto(f"{server}/ui/")
+        page.goto(f"{server}/ui/#view=hosts")
         page.get_by_label("User").fill(user)
         page.get_by_label("Password").fill(password)
         with page.expect_request(
@@ -89,8 +89,11 @@ def logged_in(
 
 def open_view(page: Any, name: str) -> Any:
     """Click the link to a view of the web UI, and return its locator once it is rendered."""
-    page.get_by_role("link", name=name, exact=True).click()
-    page.locator("header [aria-current=page]").filter(has_text=name).wait_for()
+    page.locator("header").wait_for()
+    if (toggle := page.get_by_role("button", name="Navigation", exact=True)).is_visible():
+        toggle.click()  # a narrow screen hides the sidebar
+    page.get_by_role("navigation", name="Views").get_by_role("link", name=name, exact=True).click()
+    page.locator("header h1").filter(has_text=name).wait_for()
     view = page.locator("main > :not(.running-tasks)")
     view.first.wait_for()
     return view
@@ -99,3 +102,14 @@ def open_view(page: Any, name: str) -> Any:
 def region(page: Any, name: str) -> Any:
     """Return the locator of the ARIA region with this name."""
     return page.get_by_role("region", name=name, exact=True)
+
+
+def table_row(page: Any, name: str) -> Any:
+    """Return the locator of the table row with this name."""
+    return page.get_by_role("row", name=name, exact=True)
+
+
+def open_form(page: Any, name: str) -> Any:
+    """Open the dialog whose button and form have this name, and return the form's locator."""
+    page.get_by_role("button", name=name).click()
+    return page.get_by_role("form", name=name)

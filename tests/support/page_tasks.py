@@ -79,6 +79,11 @@ class UiSession:
         if tab:
             self.device.press(self.page.get_by_role("complementary").get_by_role("link", name=tab))
 
+    def open_form(self, name: str) -> Any:
+        """Open the dialog whose button and form have this name, and return the form's locator."""
+        self.device.press(self.button(f"{name}…"))
+        return self.page.get_by_role("form", name=name)
+
     def choose_more(self, name: str) -> None:
         """Choose an action from the VM's "More" menu."""
         self.device.press(self.button("More"))
@@ -135,8 +140,9 @@ def start_vm(ui: UiSession) -> Steps:
 def shut_down_vm(ui: UiSession) -> Steps:
     ui.ensure_running()
     ui.open()
-    yield
     ui.device.press(ui.button("Shut down"))
+    yield
+    ui.confirm("Shut down")
     return lambda x: x.VM.get_power_state(ui.vm) == "Halted"
 
 
@@ -239,10 +245,12 @@ def set_preferred_host(ui: UiSession) -> Steps:
 def add_vm_to_group(ui: UiSession) -> Steps:
     name = ui.directory.name
     ui.open_view("VMs")
+    ui.open_view("Groups")
     ui.device.press(ui.button("Add group…"))
     ui.device.write(ui.page.get_by_role("form", name="Add group").get_by_label("Name"), name)
     ui.device.press(ui.button("Add"))
     region(ui.page, "Groups").get_by_text(name).wait_for()
+    ui.open_view("Inventory")
     ui.open()
     ui.device.press(ui.button("Edit"))
     ui.device.press(ui.page.get_by_label(f"Member of group {name}"))
@@ -304,9 +312,9 @@ def revert_to_snapshot(ui: UiSession) -> Steps:
 
 def add_disk(ui: UiSession) -> Steps:
     ui.open("Devices")
-    ui.device.write(ui.page.get_by_label("New disk (GiB)"), "3")
+    ui.device.write(ui.open_form("Add disk").get_by_label("Size (GiB)"), "3")
     yield
-    ui.device.press(ui.button("Add disk"))
+    ui.device.press(ui.button("Add"))
     return lambda x: len(x.VM.get_VBDs(ui.vm)) == 1
 
 
@@ -340,11 +348,11 @@ def add_interface(ui: UiSession) -> Steps:
     network = {"name_label": ui.directory.name, "name_description": "", "other_config": {}}
     ui.call_api(lambda x: x.network.create(network))
     ui.open("Devices")
-    choices = ui.page.get_by_label("Network for new interface")
+    choices = ui.open_form("Add interface").get_by_label("Network")
     choices.get_by_text(ui.directory.name).wait_for(state="attached")
     ui.device.choose(choices, ui.directory.name)
     yield
-    ui.device.press(ui.button("Add interface"))
+    ui.device.press(ui.button("Add"))
     return lambda x: len(x.VM.get_VIFs(ui.vm)) == 1
 
 
@@ -390,14 +398,14 @@ def evacuate_host(ui: UiSession) -> Steps:
 def view_storage(ui: UiSession) -> Steps:
     yield
     ui.open_view("Storage")
-    ui.page.get_by_role("region", name="Storage ").first.wait_for()
+    ui.page.get_by_role("row", name="Storage ").first.wait_for()
     return lambda _: True
 
 
 def add_shared_storage(ui: UiSession) -> Steps:
     ui.open_view("Storage")
-    form = ui.page.get_by_role("form", name="Add storage")
-    ui.device.write(form.get_by_label("New storage"), ui.directory.name)
+    form = ui.open_form("Add storage")
+    ui.device.write(form.get_by_label("Name", exact=True), ui.directory.name)
     ui.device.write(form.get_by_label("NFS share"), str(ui.directory))
     yield
     ui.device.press(form.get_by_role("button", name="Add"))
@@ -406,8 +414,8 @@ def add_shared_storage(ui: UiSession) -> Steps:
 
 def add_local_storage(ui: UiSession) -> Steps:
     ui.open_view("Storage")
-    form = ui.page.get_by_role("form", name="Add storage")
-    ui.device.write(form.get_by_label("New storage"), ui.directory.name)
+    form = ui.open_form("Add storage")
+    ui.device.write(form.get_by_label("Name", exact=True), ui.directory.name)
     ui.device.choose(form.get_by_label("Available on"), ui.hosts[1])
     ui.device.write(form.get_by_label(f"Directory on {ui.hosts[1]}"), str(ui.directory))
     yield
@@ -424,8 +432,8 @@ def add_local_storage(ui: UiSession) -> Steps:
 
 def add_network(ui: UiSession) -> Steps:
     ui.open_view("Networks")
-    form = ui.page.get_by_role("form", name="Add network")
-    ui.device.write(form.get_by_label("New network"), ui.directory.name)
+    form = ui.open_form("Add network")
+    ui.device.write(form.get_by_label("Name", exact=True), ui.directory.name)
     ui.device.choose(form.get_by_label("Type"), "Host-internal")
     yield
     ui.device.press(form.get_by_role("button", name="Add"))
@@ -435,8 +443,8 @@ def add_network(ui: UiSession) -> Steps:
 def add_vlan(ui: UiSession) -> Steps:
     tag = str(10 + len(ui.call_api(lambda x: x.network.get_all())))
     ui.open_view("Networks")
-    form = ui.page.get_by_role("form", name="Add network")
-    ui.device.write(form.get_by_label("New network"), ui.directory.name)
+    form = ui.open_form("Add network")
+    ui.device.write(form.get_by_label("Name", exact=True), ui.directory.name)
     ui.device.write(form.get_by_label("VLAN ID"), tag)
     yield
     ui.device.press(form.get_by_role("button", name="Add"))
@@ -444,7 +452,7 @@ def add_vlan(ui: UiSession) -> Steps:
 
 
 def add_user(ui: UiSession) -> Steps:
-    ui.open_view("Pool")
+    ui.open_view("Users")
     ui.device.press(ui.button("Add user, group or token…"))
     form = ui.page.get_by_role("form", name="Add user")
     ui.device.write(form.get_by_label("Name", exact=True), ui.directory.name)

@@ -2,7 +2,8 @@
 
 import { signal, useSignal } from "@preact/signals";
 import type { ComponentChildren } from "preact";
-import { useEffect, useRef } from "preact/hooks";
+import { useLayoutEffect, useRef } from "preact/hooks";
+import { SeverityIcon } from "./severity";
 
 interface DialogOptions {
   title: string;
@@ -38,13 +39,21 @@ export function ActiveDialog() {
   return activeDialog.value && <Dialog key={activeDialog.value.options} {...activeDialog.value} />;
 }
 
-/** Return the ref for a `dialog` element, which opens modally on mount. Browser back or forward calls `onBack`. */
+/**
+ * Return the ref for a `dialog` element, which opens modally on mount. Browser back or forward calls `onBack`. On
+ * unmount, the focus returns to the element that had it before.
+ */
 export function useDialog(onBack: () => void) {
   const dialog = useRef<HTMLDialogElement>(null);
-  useEffect(() => {
+  useLayoutEffect(() => {
+    const opener = document.activeElement as HTMLElement | null;
     dialog.current?.showModal();
     addEventListener("popstate", onBack);
-    return () => removeEventListener("popstate", onBack);
+    return () => {
+      removeEventListener("popstate", onBack);
+      // The opener is inert until the dialog has been removed.
+      queueMicrotask(() => document.activeElement === document.body && opener?.focus());
+    };
   }, []);
   return dialog;
 }
@@ -65,7 +74,7 @@ function Dialog({ options, resolve }: { options: DialogOptions; resolve: (result
   return (
     <dialog ref={dialog} aria-labelledby="dialog-title" onClose={() => close(null)}>
       <form onSubmit={(event) => (event.preventDefault(), close({ text: text.value, choice: choice.value }))}>
-        <h2 id="dialog-title">{options.title}</h2>
+        <h2>{options.isDestructive && <SeverityIcon tone="warning" />}<span id="dialog-title">{options.title}</span></h2>
         {options.detail && <div>{options.detail}</div>}
         {options.text && (
           <label>

@@ -4,6 +4,7 @@ import { useSignal } from "@preact/signals";
 import type { ComponentChildren, FormHTMLAttributes, InputHTMLAttributes, SelectHTMLAttributes } from "preact";
 import { errorMessage } from "./api/errors";
 import { openOnKey } from "./open-on-key";
+import { Notice } from "./severity";
 
 /** The values submitted in a form. */
 export class FormValues extends FormData {
@@ -38,7 +39,7 @@ export function useFormAction() {
     await action.catch((error) => (text.value = errorMessage(error))).finally(() => (isBusy.value = false));
   }
 
-  return { runAction, isBusy: isBusy.value, errorAlert: text.value && <p role="alert" class="problem">{text}</p> };
+  return { runAction, isBusy: isBusy.value, errorAlert: text.value && <Notice role="alert" tone="critical">{text}</Notice> };
 }
 
 /** A form that replaces an object's details during editing. Calls `onDone` after a successful save, and on Cancel. */
@@ -46,6 +47,7 @@ export function EditForm(form: { label: string; save: (values: FormValues) => Pr
   const { runAction, errorAlert } = useFormAction();
   return (
     <Form class="settings" aria-label={form.label} onValues={(values) => runAction(form.save(values).then(form.onDone))}>
+      <h3>{form.label}</h3>
       {form.children}
       {errorAlert}
       <div class="buttons">
@@ -108,5 +110,5 @@ export function ActionList({ label, options, onPick, ...list }: SelectProps & { 
     onPick?.(selected);
   }
 
-  return <select {...openOnKey} {...list} value="" onChange={choose}><Options of={[["", `${label}…`], ...options]} /></select>;
+  return <select class="action-list" {...openOnKey} {...list} value="" onChange={choose}><Options of={[["", `${label}…`], ...options]} /></select>;
 }

@@ -1,50 +1,53 @@
-// The entry point of the web UI: login, event subscription and layout. All views except Hosts are loaded lazily.
+// The entry point of the web UI: login, event subscription and layout. All views except the dashboard are loaded lazily.
 
 import { effect } from "@preact/signals";
 import { render } from "preact";
 import { initialLoad, watchPool, pastRecords } from "./api/live";
 import { connection, session } from "./api/xenapi";
+import { Dashboard } from "./dashboard/dashboard";
 import { ActiveDialog } from "./dialog";
 import { isTimelineOpen } from "./history/moment";
 import { lazy, preloadAll } from "./lazy";
 import { RunningTasks } from "./pool/running-tasks";
 import { Header } from "./pool/header";
-import { HostGrid } from "./pool/hosts";
 import { pollLoad } from "./pool/load";
-import { ErrorBanners } from "./pool/error-banners";
 import { LoginDialog } from "./pool/login";
-import { isCreating, route, selectedHost, selectedSr, selectedVm, type Route } from "./pool/view";
-import "@xterm/xterm/css/xterm.css";
-import "uplot/dist/uPlot.min.css";
-import "./style.css";
+import { currentView, isPaletteOpen } from "./pool/navigation";
+import { isCreating, selectedHost, selectedSr, selectedVm } from "./pool/view";
+import { Notices } from "./toasts";
 
 // Ordered by how soon users typically need them, which is also the preload order.
+const HostsView = lazy(async () => (await import("./pool/hosts")).HostsView);
+const Palette = lazy(async () => (await import("./pool/palette")).Palette);
 const VmPanel = lazy(async () => (await import("./vm/panel")).VmPanel);
 const HostPanel = lazy(async () => (await import("./host/panel")).HostPanel);
 const SrPanel = lazy(async () => (await import("./storage/panel")).SrPanel);
 const CreateVm = lazy(async () => (await import("./vm/create")).CreateVm);
 const Timeline = lazy(async () => (await import("./history/timeline")).Timeline);
 const VIEWS = {
-  "": HostGrid,
-  vms: lazy(async () => (await import("./pool/vms")).VmTable),
-  storage: lazy(async () => (await import("./storage/srs")).SrGrid),
-  networks: lazy(async () => (await import("./network/networks")).NetworkGrid),
+  "": Dashboard,
+  hosts: HostsView,
+  vms: lazy(async () => (await import("./pool/vms")).VmsView),
+  storage: lazy(async () => (await import("./storage/srs")).StorageView),
+  networks: lazy(async () => (await import("./network/networks")).NetworksView),
   backups: lazy(async () => (await import("./pool/backups")).Backups),
+  replicas: lazy(async () => (await import("./pool/replicas-view")).ReplicasView),
+  alerts: lazy(async () => (await import("./pool/alerts-view")).AlertsView),
+  tasks: lazy(async () => (await import("./pool/tasks-view")).TasksView),
   activity: lazy(async () => (await import("./pool/activity")).Activity),
   pool: lazy(async () => (await import("./pool/settings")).PoolSettings),
+  users: lazy(async () => (await import("./pool/users")).UsersView),
 };
-
-const viewOf = ({ view }: Route) => VIEWS[view ?? ""] ?? HostGrid;
 
 function App() {
   const hasPanel = selectedVm.value ?? selectedHost.value ?? selectedSr.value;
-  const View = viewOf(route.value);
+  const { view } = currentView.value;
+  const View = VIEWS[view];
   return (
     <>
       {connection.value !== "" && (
         <div class="page">
           <Header />
-          <ErrorBanners />
           {isTimelineOpen.value && <Timeline />}
           <div class={hasPanel ? "columns with-panel" : "columns"}>
             {/* Panels precede the list in tab order, because the list may have hundreds of tab stops. */}
@@ -53,11 +56,13 @@ function App() {
             {selectedSr.value && <SrPanel key={selectedSr.value.ref} sr={selectedSr.value} />}
             <main key="main">
               <View />
-              <RunningTasks />
+              {view !== "" && view !== "tasks" && <RunningTasks />}
             </main>
           </div>
         </div>
       )}
+      <Notices />
+      {isPaletteOpen.value && <Palette />}
       {isCreating.value && <CreateVm />}
       <ActiveDialog />
       {session.value === "" && <LoginDialog />}
@@ -74,7 +79,7 @@ const container = document.getElementById("page")!;
 container.replaceChildren(); // remove the load error placeholder
 render(<App />, container);
 // Load the initial view in parallel with the first API calls.
-const initialView = viewOf(route.peek());
+const initialView = VIEWS[currentView.peek().view];
 if ("load" in initialView) initialView.load();
 void watchPool();
 void pollLoad();

@@ -2,10 +2,12 @@
 
 import type { ComponentChildren } from "preact";
 import { useId, useRef } from "preact/hooks";
+import { Icon } from "./icon";
 
-const WIDTH_PX = 210;
+const WIDTH_PX = 230;
 const MARGIN_PX = 8;
 
+/** A menu of buttons, which close it, or of checkboxes, which leave it open. */
 export function Menu({ label, children }: { label: string; children: ComponentChildren }) {
   const id = useId();
   const button = useRef<HTMLButtonElement>(null);
@@ -16,10 +18,10 @@ export function Menu({ label, children }: { label: string; children: ComponentCh
    * scrolling container.
    */
   function position() {
-    const { left, top, bottom } = button.current!.getBoundingClientRect();
+    const { right, top, bottom } = button.current!.getBoundingClientRect();
     const isAbove = bottom > innerHeight - top;
     const style = menu.current!.style;
-    style.left = `${Math.max(MARGIN_PX, Math.min(left, innerWidth - WIDTH_PX - MARGIN_PX))}px`;
+    style.left = `${Math.max(MARGIN_PX, Math.min(right - WIDTH_PX, innerWidth - WIDTH_PX - MARGIN_PX))}px`;
     style.top = isAbove ? "auto" : `${bottom + MARGIN_PX / 2}px`;
     style.bottom = isAbove ? `${innerHeight - top + MARGIN_PX / 2}px` : "auto";
   }
@@ -28,14 +30,14 @@ export function Menu({ label, children }: { label: string; children: ComponentCh
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
     if (!step) return;
     event.preventDefault();
-    const items = [...menu.current!.querySelectorAll("button")];
-    const index = items.indexOf(document.activeElement as HTMLButtonElement);
+    const items = [...menu.current!.querySelectorAll<HTMLElement>("button, input")];
+    const index = items.indexOf(document.activeElement as HTMLElement);
     items.at((index + step) % items.length)?.focus();
   }
 
   return (
     <>
-      <button ref={button} class="more" type="button" popovertarget={id} aria-haspopup="true">{label}</button>
+      <button ref={button} type="button" popovertarget={id} aria-haspopup="true">{label}<Icon name="expand" /></button>
       <div
         ref={menu}
         id={id}
@@ -45,7 +47,7 @@ export function Menu({ label, children }: { label: string; children: ComponentCh
         aria-label={label}
         onBeforeToggle={position}
         onKeyDown={moveFocus}
-        onClick={() => menu.current!.hidePopover()}
+        onClick={(event) => (event.target as Element).closest("button") && menu.current!.hidePopover()}
       >
         {children}
       </div>

@@ -1,5 +1,3 @@
-declare module "*.css";
-
 // Type declarations for the parts of noVNC that the web UI uses. noVNC ships none.
 declare module "@novnc/novnc" {
   export default class RFB extends EventTarget {

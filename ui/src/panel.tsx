@@ -6,6 +6,8 @@ import { watchDetails, pastRecords } from "./api/live";
 import { shownTime } from "./history/moment";
 import { navigate, linkTo, route } from "./pool/view";
 import { formatInstant } from "./time";
+import { Icon, type IconName } from "./icon";
+import { Tabs } from "./tabs";
 
 export interface Tab<T> {
   label: string;
@@ -14,8 +16,9 @@ export interface Tab<T> {
 
 interface Props<T> {
   name: string;
-  /** The icon in front of the name, if any. */
-  state: ComponentChildren;
+  icon: IconName;
+  /** The indicator in front of the status, if any. */
+  state?: ComponentChildren;
   status: string;
   /** The action buttons. They are hidden while the history is shown. */
   actions: ComponentChildren;
@@ -41,7 +44,7 @@ export function PropertyList({ properties }: { properties: Record<string, Compon
   );
 }
 
-export function Panel<T extends object>({ name, state, status, actions, tabs, of, at }: Props<T>) {
+export function Panel<T extends object>({ name, icon, state, status, actions, tabs, of, at }: Props<T>) {
   const title = useRef<HTMLHeadingElement>(null);
   const tab = tabs[route.value.tab ?? ""] ? (route.value.tab ?? "") : "";
   const { label, Content } = tabs[tab]!;
@@ -62,20 +65,17 @@ export function Panel<T extends object>({ name, state, status, actions, tabs, of
   }, []);
 
   return (
-    <aside class="card panel" aria-labelledby="panel-title">
-      <div class="title">
-        {state}
-        <h2 id="panel-title" ref={title} tabIndex={-1}>{name}</h2>
-        <a class="close" aria-label="Close" href={linkTo({})}>×</a>
+    <aside class="panel" aria-labelledby="panel-title">
+      <div class="panel-heading">
+        <Icon name={icon} />
+        <div class="title">
+          <h2 id="panel-title" ref={title} tabIndex={-1}>{name}</h2>
+          <p role="status" class="detail">{state}{status}{shownTime.value && `, as of ${formatInstant(shownTime.value)}`}</p>
+        </div>
+        <a class="close button quiet icon-only" aria-label="Close" href={linkTo({})}><Icon name="close" /></a>
+        {!pastRecords.value && <div class="actions">{actions}</div>}
       </div>
-      {/* On a phone the panel covers the timeline, so it shows the selected time itself. */}
-      <p role="status" class="detail">{status}{shownTime.value && `, as of ${formatInstant(shownTime.value)}`}</p>
-      {!pastRecords.value && <div class="actions">{actions}</div>}
-      <nav class="tabs" aria-label={`Details of ${name}`}>
-        {Object.entries(tabs).map(([id, { label }]) => (
-          <a key={id} href={linkTo({ ...at, tab: id })} aria-current={id === tab ? "page" : undefined}>{label}</a>
-        ))}
-      </nav>
+      <Tabs label={`Details of ${name}`} tabs={Object.entries(tabs).map(([id, { label }]) => ({ label, href: linkTo({ ...at, tab: id }), isCurrent: id === tab }))} />
       <section aria-label={label}>
         <Content {...of} />
       </section>

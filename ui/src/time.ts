@@ -27,6 +27,8 @@ export const formatClockSeconds = formatter({ ...SECOND, ...ZONE });
 /** Format the date without a time. */
 export const formatDay = formatter(DAY);
 export const formatDayHeading = formatter({ dateStyle: "full" });
+/** Format the weekday, time and time zone, for moments within the next week. */
+export const formatWeekdayTime = formatter({ weekday: "short", ...MINUTE, ...ZONE });
 const formatShortDay = formatter({ month: "short", day: "numeric" });
 const formatMonth = formatter({ month: "short" });
 const formatTick = formatter(MINUTE);
@@ -44,7 +46,7 @@ const MONTH_S = 30 * DAY_S;
 export function formatAxis(ticksS: number[], stepS: number): string[] {
   const formatAt = (index: number) => {
     if (stepS >= DAY_S) return stepS < MONTH_S ? formatShortDay : formatMonth;
-    return index === ticksS.length >> 1 ? formatClock : formatTick;
+    return index === (ticksS.length - 1) >> 1 ? formatClock : formatTick;
   };
   return ticksS.map((seconds, index) => formatAt(index)(new Date(1_000 * seconds)));
 }

@@ -25,13 +25,15 @@ _CONTENT_TYPES: Final = {
     ".html": "text/html; charset=utf-8",
     ".css": "text/css; charset=utf-8",
     ".js": "text/javascript; charset=utf-8",
+    ".woff2": "font/woff2",
     ".txt": "text/plain; charset=utf-8",
 }
-# The content security policy allows scripts and styles only from this server, and connections only
-# to the pool's masters. No other site may embed the web UI in a frame.
+# The content security policy allows scripts, styles and fonts only from this server, and
+# connections only to the pool's masters. No other site may embed the web UI in a frame.
 _POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
-    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; connect-src 'self'"
+    "font-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+    "connect-src 'self'"
 )
 _HEADERS: Final = {
     "X-Content-Type-Options": "nosniff",
@@ -41,7 +43,7 @@ _HEADERS: Final = {
 # Files with a content hash in their name are cached forever. Browsers revalidate all other files on
 # each use, and get 304 if they are unchanged. Users therefore never see an outdated web UI after an
 # update.
-_HASHED_NAME: Final = re.compile(r"-[0-9A-Z]{8}\.js")
+_HASHED_NAME: Final = re.compile(r"-[0-9A-Z]{8}\.(js|woff2)")
 _CACHE_FOREVER: Final = "max-age=31536000, immutable"
 _CACHE_REVALIDATE: Final = "no-cache"
 

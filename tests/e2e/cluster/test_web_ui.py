@@ -8,7 +8,13 @@ import pytest
 from playwright.sync_api import Page
 
 from tests.e2e.cluster.checks import running_vm
-from tests.support.browser import CONNECTION_ERRORS, logged_in, needs_browser, running_browser
+from tests.support.browser import (
+    CONNECTION_ERRORS,
+    logged_in,
+    needs_browser,
+    open_form,
+    running_browser,
+)
 from tests.support.cluster import PASSWORD, USER, RunningCluster
 from tests.support.pool import until
 
@@ -138,7 +144,7 @@ def test_a_file_arrives_although_the_leader_that_relays_it_dies(cluster: Running
         network.send("Network.enable")
         throttle = "Network.emulateNetworkConditions"
         page.get_by_role("link", name="Storage", exact=True).click()
-        form = page.get_by_role("form", name="Import files")
+        form = open_form(page, "Import files")
         form.get_by_label("Destination").select_option(f"uploads · {its_host}")
         form.locator("input[type=file]").set_input_files(FILE)
         network.send(throttle, {**speeds, "uploadThroughput": TRICKLE})

@@ -186,6 +186,7 @@ def test_a_machine_is_removed_in_the_web_ui_although_the_leader_dies_and_returns
     ):
         hand = hand_of(page)
         hand.press(page.get_by_role("link", name=leaving.name, exact=True))
+        hand.press(page.get_by_role("button", name="More"))
         hand.press(page.get_by_role("button", name="Remove…"))
         plan = region(page, f"Remove {leaving.name}")
         plan.get_by_text("No other machine can take over").wait_for()

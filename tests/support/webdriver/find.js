@@ -10,6 +10,7 @@ const ROLES = {
   listitem: "li",
   navigation: "nav",
   region: "section[aria-label], section[aria-labelledby], [role=region]",
+  row: "tr",
   searchbox: "input[type=search]",
 };
 

@@ -31,6 +31,7 @@ const ERROR_MESSAGES: Record<string, string> = {
   PIF_BOND_NEEDS_MORE_MEMBERS: "A bond requires at least two interfaces.",
   PIF_CONFIGURATION_ERROR: "The host cannot connect the network: {1}.",
   PIF_VLAN_EXISTS: "A network with this VLAN ID already exists.",
+  POOL_AUTH_ENABLE_FAILED: "The LDAP directory cannot be used: {1}.",
   RBAC_PERMISSION_DENIED: "Your role does not allow this.",
   SESSION_AUTHENTICATION_FAILED: "Incorrect user name or password.",
   SR_BACKEND_FAILURE: "Storage error: {2}",

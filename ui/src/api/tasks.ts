@@ -11,6 +11,9 @@ export interface ErrorNotice {
   /** The action that was attempted. */
   title: string;
   text: string;
+  isError: boolean;
+  /** The form dialog that shows the notice. Without one, the notice is a toast. */
+  owner?: object;
 }
 
 /** The errors that have not been dismissed yet. */
@@ -23,28 +26,44 @@ export function dismiss(id: number): void {
   errorNotices.value = errorNotices.value.filter((notice) => notice.id !== id);
 }
 
-/**
- * Show an error banner for the failed action `title`. Cancellations are not shown. Only the latest
- * NOTICES_MAX banners are kept. An error other than ApiError or UnreachableError is rethrown.
- */
-export function reportError(title: string, error: unknown): void {
-  if (error instanceof ApiError && error.code === CANCELLED) return; // a cancellation is intentional, not an error
-  showNotice(title, errorMessage(error));
+/** The form dialog that is open, if any. */
+let openForm: object | undefined;
+
+/** Show the errors of actions that start from now on in the form dialog `owner`. Returns a function to call when it closes. */
+export function captureNotices(owner: object): () => void {
+  openForm = owner;
+  return () => {
+    if (openForm === owner) openForm = undefined;
+    errorNotices.value = errorNotices.value.filter((notice) => notice.owner !== owner);
+  };
 }
 
-/** Show a banner with a message about the action `title`. */
-export function showNotice(title: string, message: string): void {
-  const notice = { id: ++noticeCount, title, text: `${title}: ${message}` };
+/**
+ * Show an error banner for the failed action `title`: in the form dialog `owner` if that is still open, and otherwise
+ * as a toast. Cancellations are not shown. An error other than ApiError or UnreachableError is rethrown.
+ */
+export function reportError(title: string, error: unknown, owner?: object): void {
+  if (error instanceof ApiError && error.code === CANCELLED) return; // a cancellation is intentional, not an error
+  addNotice(title, errorMessage(error), { isError: true, owner: owner === openForm ? owner : undefined });
+}
+
+/** Show a toast with a remark about the action `title`. */
+export const showNotice = (title: string, message: string): void => addNotice(title, message, { isError: false });
+
+/** Add a notice. Only the latest NOTICES_MAX notices are kept. */
+function addNotice(title: string, message: string, options: Pick<ErrorNotice, "isError" | "owner">): void {
+  const notice = { id: ++noticeCount, title, text: `${title}: ${message}`, ...options };
   errorNotices.value = [...errorNotices.value, notice].slice(-NOTICES_MAX);
 }
 
 /**
  * Wait for an action, and show an error banner instead of rejecting if it fails. Banners from earlier attempts with the
- * same title are dismissed.
+ * same title, or in the same form dialog, are dismissed.
  */
 export async function reportFailure(title: string, action: Promise<unknown>): Promise<void> {
-  errorNotices.value = errorNotices.value.filter((notice) => notice.title !== title);
-  await action.catch((error) => reportError(title, error));
+  const owner = openForm;
+  errorNotices.value = errorNotices.value.filter((notice) => notice.title !== title && !(owner && notice.owner === owner));
+  await action.catch((error) => reportError(title, error, owner));
 }
 
 /**

@@ -1,13 +1,14 @@
 // Draws one chart with uPlot, in the colours of the web UI.
 
+import "../main"; // see lazy.tsx
 import uPlot from "uplot";
 import { formatAxis } from "../time";
 
 const HEIGHT_PX = 110;
-const AXIS_PX = 64;
+const AXIS_PX = 60;
 /** Axis steps are powers of two, which gives round labels for both byte counts and fractions. */
 const STEPS = Array.from({ length: 50 }, (_, power) => 2 ** (power - 1));
-const COLOURS = ["--accent", "--good"];
+const COLOURS = ["--mark", "--mark-second"];
 
 export type Values = (number | null)[];
 
@@ -41,11 +42,12 @@ export function drawChart(frame: HTMLElement, chart: Chart, times: number[]): Ch
   };
   let { seconds = 0 } = chart;
   const lines = { stroke: colour("--line"), width: 1 };
-  const axis = { stroke: colour("--muted"), grid: lines, ticks: { show: false }, font: "11px system-ui" };
+  const axis = { stroke: colour("--muted"), grid: lines, ticks: { show: false }, font: "10.5px Inter, system-ui" };
   const plot = new uPlot(
     {
       width: frame.clientWidth,
       height: HEIGHT_PX,
+      padding: [10, 22, 0, 0],
       legend: { show: false },
       cursor: { sync: { key: "load" }, points: { show: false }, drag: { x: false, y: false } },
       scales: {
@@ -53,7 +55,7 @@ export function drawChart(frame: HTMLElement, chart: Chart, times: number[]): Ch
         y: { range: (_, __, max) => [0, chart.max || nextPowerOfTwo(Math.max(chart.min ?? 1, max))] },
       },
       axes: [
-        { ...axis, size: 22, space: 85, values: (_, values, __, ___, step) => formatAxis(values, step) },
+        { ...axis, grid: { show: false }, size: 24, space: 85, values: (_, values, __, ___, step) => formatAxis(values, step) },
         { ...axis, size: AXIS_PX, space: 34, incrs: STEPS, values: (_, values) => values.map(chart.format) },
       ],
       series: [

@@ -29,10 +29,13 @@ export function Charts({ kind, uuid }: { kind: "vm" | "host"; uuid: string }) {
 
   return (
     <section aria-label="Performance">
-      <div class="time-ranges" role="group" aria-label="Time range">
-        {TIME_RANGES.map((each) => (
-          <button key={each.label} aria-pressed={each === range.value} onClick={() => (range.value = each)}>{each.label}</button>
-        ))}
+      <div class="section-heading">
+        <h3>Performance</h3>
+        <div class="segments" role="group" aria-label="Time range">
+          {TIME_RANGES.map((each) => (
+            <button key={each.label} aria-pressed={each === range.value} onClick={() => (range.value = each)}>{each.label}</button>
+          ))}
+        </div>
       </div>
       <div class="charts">
         {metrics && buildCharts(metrics, uuid, kind).filter(hasSamples).map((chart) => (

@@ -1,5 +1,6 @@
 // Shows the command that joins a new machine to the pool.
 
+import "../main"; // see lazy.tsx
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 

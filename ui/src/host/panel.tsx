@@ -1,5 +1,6 @@
 // The host panel: status, performance, actions, and the preview of a failure or evacuation.
 
+import "../main"; // see lazy.tsx
 import { useEffect } from "preact/hooks";
 import { pastRecords, records } from "../api/live";
 import { isPermitted, permissionError } from "../api/role";
@@ -15,6 +16,7 @@ import { Console } from "../vm/console";
 import { SystemTab } from "./system";
 import { confirmDeclareDead, plan, computePlan, EVACUATION_ACTIONS, type Plan } from "./plan";
 import { RemovalProgress, Removal } from "./removal";
+import { Menu } from "../menu";
 
 /** The maximum number of VM names listed per destination host. */
 const LISTED_NAMES_MAX = 20;
@@ -31,7 +33,7 @@ export function HostPanel({ host }: { host: HostView }) {
   return (
     <Panel
       name={host.name_label}
-      state={null}
+      icon="host"
       status={[statusOf(host) ? `Status: ${statusOf(host)}` : "Available", host.isLeader && "pool leader", pluralize(host.vms.length, "VM")].filter(Boolean).join(", ")}
       actions={<Actions host={host} />}
       tabs={TABS}
@@ -50,13 +52,9 @@ function Actions({ host }: { host: HostView }) {
     <>
       <button title="Preview where the VMs would restart if this host failed. Nothing is changed." onClick={() => showPlan("failure")}>Simulate failure</button>
       <RequirePermission method="host.disable">
-        {host.live && Object.entries(EVACUATION_ACTIONS).map(([kind, { label }]) => (
-          <button key={kind} onClick={() => showPlan(kind as Plan["kind"])}>{label}…</button>
-        ))}
-        {host.enabled ? (
-          <button title="Prevent new VMs from starting on this host. Running VMs keep running." onClick={() => void callAndReport(`Disable ${name}`, "host.disable", host.ref)}>Disable</button>
-        ) : (
+        {!host.enabled && (
           <button
+            class="primary"
             disabled={isEvacuating}
             title={isEvacuating ? "The host is still being evacuated." : ""}
             onClick={() => void callAndReport(`Enable ${name}`, "host.enable", host.ref)}
@@ -64,10 +62,15 @@ function Actions({ host }: { host: HostView }) {
             Enable
           </button>
         )}
+        {host.live && <button onClick={() => showPlan("evacuate")}>{EVACUATION_ACTIONS.evacuate.label}…</button>}
         {(!host.live || host.is_unresponsive) && (
           <button class="danger" onClick={() => reportFailure(`Declare ${name} dead`, confirmDeclareDead(host))}>Declare dead…</button>
         )}
-        <button class="danger" onClick={() => showPlan("removal")}>Remove…</button>
+        <Menu label="More">
+          {host.enabled && <button title="Prevent new VMs from starting on this host. Running VMs keep running." onClick={() => void callAndReport(`Disable ${name}`, "host.disable", host.ref)}>Disable</button>}
+          {host.live && (["reboot", "shutdown"] as const).map((kind) => <button key={kind} onClick={() => showPlan(kind)}>{EVACUATION_ACTIONS[kind].label}…</button>)}
+          <button class="danger" onClick={() => showPlan("removal")}>Remove…</button>
+        </Menu>
       </RequirePermission>
     </>
   );

@@ -1,18 +1,22 @@
-// The Networks view: each network with its hosts and VMs, and a form to add a network.
+// The Networks view: each network with its hosts and VMs, and a dialog to add a network.
 
+import "../main"; // see lazy.tsx
 import { computed, useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { watchDetails, pastRecords, records } from "../api/live";
 import type { Network, Pif, Ref } from "../api/records";
 import { isPermitted, permissionError } from "../api/role";
-import { reportFailure, reportError, runAndReport, runTask, completeOrUndo } from "../api/tasks";
+import { reportFailure, runAndReport, runTask, completeOrUndo } from "../api/tasks";
 import { call, ApiError, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { Checkbox, Field, Form, optionsOf, Select, type Option, type FormValues } from "../form";
 import { Connectivity } from "../pool/connectivity";
-import { matchesSearch, query } from "../pool/search";
 import { byName, hosts, formatNames } from "../pool/view";
 import { rename } from "../rename";
+import { EmptyState } from "../card";
+import { FormDialog, type FormControls } from "../form-dialog";
+import { IconButton } from "../icon";
+import { Table, type Column } from "../table";
 
 const LISTED_NAMES_MAX = 3;
 
@@ -37,59 +41,69 @@ const vlanParents = (): Network[] => networks().filter((network) => pifsOf(netwo
 
 const interfaces = computed(() => Map.groupBy(records.vif.value.values(), (vif) => vif.network));
 
-export function NetworkGrid() {
+const DEFAULT_MTU = 1500;
+
+/** Return the VMs and snapshots that have an interface on a network. */
+const usersOf = (network: Network) => [...new Set((interfaces.value.get(network.ref) ?? []).flatMap(({ VM }) => records.vm.value.get(VM) ?? []))];
+const vmsOf = (network: Network) => usersOf(network).filter((vm) => !vm.is_a_snapshot);
+
+function typeOf(network: Network): string {
+  const pifs = pifsOf(network);
+  const tag = pifs.find((pif) => pif.VLAN >= 0)?.VLAN;
+  if (tag !== undefined) return `VLAN ${tag}`;
+  return pifs.some((pif) => pif.bond_master_of.length > 0) ? "Bond" : pifs.length > 0 ? "Physical" : "Host-internal";
+}
+
+const COLUMNS: Column<Network>[] = [
+  { label: "Name", value: (network) => network.name_label },
+  { label: "Type", value: typeOf },
+  { label: "Hosts", cell: (network) => <Connections network={network} /> },
+  { label: "Used by", kind: "text", needs: "wide", cell: (network) => formatNames(vmsOf(network).sort(byName), LISTED_NAMES_MAX) || <span class="detail">No VMs</span> },
+  { label: "VMs", kind: "numeric", needs: "medium", value: (network) => vmsOf(network).length },
+  { label: "MTU", kind: "numeric", needs: "medium", value: (network) => Number(network.MTU) },
+];
+
+export function NetworksView() {
   useEffect(watchDetails, []);
-  const matches = networks().filter((network) => matchesSearch(network.name_label));
   return (
     <>
-      <div class="hosts">{matches.map((network) => <NetworkCard key={network.ref} network={network} />)}</div>
-      {matches.length === 0 && query.value && <p>No matches.</p>}
-      {!pastRecords.value && isPermitted("network.create") && <NewNetwork />}
+      <div class="toolbar">
+        <p>The networks to which VMs can connect.</p>
+        <FormDialog label="Add network" icon="add" method="network.create">{(close, cancel) => <NewNetwork close={close} cancel={cancel} />}</FormDialog>
+      </div>
+      <Table
+        label="Networks"
+        rows={networks()}
+        columns={COLUMNS}
+        keyOf={(network) => network.ref}
+        nameOf={(network) => `Network ${network.name_label}`}
+        actions={(network) => <Actions network={network} />}
+        empty={<EmptyState icon="network" title="No networks" />}
+      />
     </>
   );
 }
 
-const DEFAULT_MTU = 1500;
-
-function NetworkCard({ network }: { network: Network }) {
+function Connections({ network }: { network: Network }) {
   const pifs = pifsOf(network);
-  const tag = pifs.find((pif) => pif.VLAN >= 0)?.VLAN;
-  const vms = new Set((interfaces.value.get(network.ref) ?? []).flatMap(({ VM }) => records.vm.value.get(VM) ?? []));
-  const users = [...vms].filter((vm) => !vm.is_a_snapshot).sort(byName);
-  const isPoolManaged = pifs.every(isPoolCreated);
+  if (pifs.length === 0) return <span class="detail">Within each host</span>;
   return (
-    <section class="card host" aria-label={`Network ${network.name_label}`}>
-      <h2>
-        {network.name_label}
-        {tag !== undefined && <span class="badge">VLAN {tag}</span>}
-        {pifs.some((pif) => pif.bond_master_of.length > 0) && <span class="badge">bond</span>}
-        {network.MTU !== DEFAULT_MTU && <span class="badge">MTU {network.MTU}</span>}
-      </h2>
-      {pifs.length > 0 ? (
-        <Connectivity connectedHosts={new Set(pifs.filter((pif) => pif.currently_attached).map((pif) => pif.host))} isPoolWide of={network} />
-      ) : (
-        <p class="detail">Host-internal network</p>
-      )}
+    <>
+      <Connectivity connectedHosts={new Set(pifs.filter((pif) => pif.currently_attached).map((pif) => pif.host))} isPoolWide of={network} />
       <RetryButtons network={network} pifs={pifs} />
-      <p>{users.length ? `Used by ${formatNames(users, LISTED_NAMES_MAX)}` : "Not used by any VM"}</p>
-      <div class="actions">
-        <button
-          disabled={!!pastRecords.value || !isPermitted("network.set_name_label")}
-          aria-label={`Rename network ${network.name_label}`}
-          onClick={() => void rename("network", network)}
-        >
-          Rename
-        </button>
-        <button
-          disabled={!!pastRecords.value || !isPoolManaged || vms.size > 0 || !isPermitted("network.destroy")}
-          title={permissionError("network.destroy") || (isPoolManaged ? (vms.size > 0 ? "The network is used by VMs or snapshots." : "") : "The network is configured on the machines, not by the pool.")}
-          aria-label={`Delete network ${network.name_label}`}
-          onClick={() => reportFailure(`Delete ${network.name_label}`, remove(network, pifs))}
-        >
-          Delete
-        </button>
-      </div>
-    </section>
+    </>
+  );
+}
+
+function Actions({ network }: { network: Network }) {
+  const pifs = pifsOf(network);
+  const isUsed = usersOf(network).length > 0;
+  const blocker = permissionError("network.destroy") || (!pifs.every(isPoolCreated) ? "The network is configured on the machines, not by the pool." : isUsed ? "The network is used by VMs or snapshots." : "");
+  return (
+    <>
+      <IconButton icon="edit" label={`Rename network ${network.name_label}`} disabled={!!pastRecords.value || !isPermitted("network.set_name_label")} onClick={() => void rename("network", network)} />
+      <IconButton icon="delete" class="danger" label={`Delete network ${network.name_label}`} title={blocker} disabled={!!pastRecords.value || blocker !== ""} onClick={() => reportFailure(`Delete ${network.name_label}`, remove(network, pifs))} />
+    </>
   );
 }
 
@@ -189,20 +203,22 @@ async function introducePifs(names: string[]): Promise<Ref[]> {
 /** The network types. Each has its own form fields. */
 const KINDS = { vlan: "VLAN", bond: "Bond", host: "Host-internal" };
 
-function NewNetwork() {
+function NewNetwork({ close, cancel }: FormControls) {
+  const isBusy = useSignal(false);
   const selected = useSignal("");
   const kind = selected.value || (vlanParents().length > 0 ? "vlan" : "host");
   const kinds = Object.entries(KINDS).map(([value, label]): Option => [value, label, value === "vlan" && vlanParents().length === 0]);
 
-  function submit(values: FormValues, form: HTMLFormElement) {
+  function submit(values: FormValues) {
     const name = values.text("name");
     const spec = { name, mtu: Number(values.text("mtu") || DEFAULT_MTU), tag: values.text("tag"), carrier: values.text("carrier"), bond: values.text("bond"), lacp: values.has("lacp") };
-    createNetwork(spec).then(() => (form.reset(), (selected.value = "")), (error) => reportError(`Add ${name}`, error));
+    isBusy.value = true;
+    void reportFailure(`Add ${name}`, createNetwork(spec).then(close).finally(() => (isBusy.value = false)));
   }
 
   return (
-    <Form class="card fields new" aria-label="Add network" onValues={submit}>
-      <Field label="New network" name="name" required placeholder="Name" />
+    <Form aria-label="Add network" onValues={submit}>
+      <Field label="Name" name="name" required />
       <Select label="Type" value={kind} options={kinds} onPick={(value) => (selected.value = value)} />
       {kind === "vlan" && (
         <>
@@ -221,7 +237,10 @@ function NewNetwork() {
         </>
       )}
       <Field label="MTU" type="number" name="mtu" min="68" max="65535" placeholder={String(DEFAULT_MTU)} />
-      <button>Add</button>
+      <div class="buttons">
+        {cancel}
+        <button class="primary" disabled={isBusy.value}>Add</button>
+      </div>
     </Form>
   );
 }

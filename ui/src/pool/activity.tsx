@@ -1,25 +1,14 @@
-// The Activity view: alerts, and the audit log with filters for user and date.
+// The Activity view: the audit log with filters for user and date.
 
+import "../main"; // see lazy.tsx
 import { useSignal } from "@preact/signals";
 import { call } from "../api/xenapi";
 import { useQuery } from "../use-query";
 import type { Filter, LogEvent } from "../history/log";
 import { AuditLog } from "../history/audit-log";
-import { DismissAll, LatestAlerts } from "./alerts";
 
 export function Activity() {
-  return (
-    <div class="hosts settings-cards">
-      <section class="card" aria-label="Alerts">
-        <div class="row">
-          <h2 class="grow">Alerts</h2>
-          <DismissAll />
-        </div>
-        <LatestAlerts />
-      </section>
-      <AuditLogCard />
-    </div>
-  );
+  return <AuditLogCard />;
 }
 
 /**

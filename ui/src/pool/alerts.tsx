@@ -1,97 +1,66 @@
-// The pool's alerts, newest first, each with its remedy.
+// The rows of alert lists: the severity, a short text, and the remedy.
 
-import { pastRecords, records } from "../api/live";
+import type { ComponentChildren } from "preact";
+import { pastRecords } from "../api/live";
 import type { Alert } from "../api/records";
 import { isPermitted, permissionError } from "../api/role";
 import { runAndReport } from "../api/tasks";
+import { IconButton } from "../icon";
+import { SeverityIcon, type Tone } from "../severity";
 import { TextWithCode } from "../text-with-code";
 import { formatInstant, formatTimeOrDate } from "../time";
-import { isAlert, isActive, isResolved } from "./alert-state";
-import { remedyFor } from "./remedies";
+import { severityOf } from "./alert-state";
+import { remedyFor, type Remedy } from "./remedies";
 import { parseTime } from "./view";
 
-const SHOWN_MAX = 20;
+export const textOf = (alert: Alert): string => alert.body || alert.name;
 
-/** Return the matching alerts, newest first. The table is in creation order, which a wrong clock does not affect. */
-const findAlerts = (predicate: (message: Alert) => boolean): Alert[] => [...records.message.value.values()].filter(predicate).reverse();
+/** Group alerts with the same text. The groups keep the order of their first alerts. */
+export const groupAlerts = (alerts: Alert[]): Alert[][] => [...Map.groupBy(alerts, textOf).values()];
 
-const textOf = (message: Alert): string => message.body || message.name;
-
-/**
- * The active alerts, newest first, followed by the resolved alerts in a collapsed section. In each
- * list, alerts with the same text share a row, and only the first SHOWN_MAX rows are shown.
- */
-export function LatestAlerts() {
-  const resolved = findAlerts((message) => isAlert(message) && isResolved(message));
-  const active = findAlerts(isActive);
+/** A row of a list of problems. `actions` are shown at its end. */
+export function ProblemRow({ tone, actions, children }: { tone: Tone; actions: ComponentChildren; children: ComponentChildren }) {
   return (
-    <>
-      {active.length === 0 && <p class="detail">No active alerts.</p>}
-      <AlertList of={active} />
-      {resolved.length > 0 && (
-        <details>
-          <summary class="detail">Resolved: {resolved.length}</summary>
-          <AlertList of={resolved} />
-        </details>
-      )}
-    </>
-  );
-}
-
-/**
- * A list of alerts in which those with identical text are merged. At most SHOWN_MAX rows are shown.
- */
-function AlertList({ of }: { of: Alert[] }) {
-  const groups = [...Map.groupBy(of, textOf).values()].slice(0, SHOWN_MAX);
-  return <ul class="messages">{groups.map((messages) => <AlertRow key={messages[0]!.ref} messages={messages} />)}</ul>;
-}
-
-/**
- * A button that dismisses all alerts, including those that are not displayed. It is hidden if there
- * are fewer than two alerts, while the history is shown, and without permission.
- */
-export function DismissAll() {
-  const alerts = [...records.message.value.values()].filter(isAlert).map((message) => message.ref);
-  if (alerts.length < 2 || pastRecords.value || !isPermitted("message.destroy_many")) return null;
-  return <button onClick={() => void runAndReport("Dismiss all alerts", "message.destroy_many", alerts)}>Dismiss all {alerts.length}</button>;
-}
-
-/**
- * One row for a group of identical alerts, which are given newest first. It shows the latest time,
- * the text and the count. Unless the history is shown, it also offers a remedy and, with
- * permission, a button that dismisses the whole group.
- */
-function AlertRow({ messages }: { messages: Alert[] }) {
-  const message = messages[0]!;
-  const time = parseTime(message.timestamp);
-  return (
-    <li class={isAlert(message) ? "alert" : ""}>
-      <time dateTime={time.toISOString()} title={formatInstant(time)}>{formatTimeOrDate(time)}</time>
-      <span>
-        <TextWithCode text={textOf(message)} />
-        {messages.length > 1 && <span class="detail"> {messages.length} times</span>}
-        {isAlert(message) && !pastRecords.value && <RemedyLink message={message} />}
-      </span>
-      {isAlert(message) && !pastRecords.value && isPermitted("message.destroy_many") && (
-        <button
-          class="close"
-          title="Dismiss"
-          aria-label={`Dismiss: ${textOf(message)}`}
-          onClick={() => void runAndReport("Dismiss", "message.destroy_many", messages.map(({ ref }) => ref))}
-        >
-          ×
-        </button>
-      )}
+    <li>
+      <SeverityIcon tone={tone} />
+      <div class="grow">{children}</div>
+      <div class="actions">{actions}</div>
     </li>
   );
 }
 
-function RemedyLink({ message }: { message: Alert }) {
-  const { label, to, action, method = "" } = remedyFor(message);
+/** The first sentence of an alert, which says what happened. The advice and commands that follow it are collapsed. */
+function AlertText({ text, count }: { text: string; count: number }) {
+  const [, summary = text, rest] = /^(.+?\.)\s+([A-Z`].*)$/s.exec(text) ?? [];
+  const line = <><TextWithCode text={summary} />{count > 1 && <span class="detail"> {count} times</span>}</>;
+  if (!rest) return line;
   return (
+    <details>
+      <summary>{line} <span class="detail">Details</span></summary>
+      <p class="detail"><TextWithCode text={rest} /></p>
+    </details>
+  );
+}
+
+/**
+ * One row for a group of identical alerts, which are given newest first. Unless the history is shown, it offers a
+ * remedy and, with permission, a button that dismisses the whole group.
+ */
+export function AlertRow({ alerts, isResolved }: { alerts: Alert[]; isResolved?: boolean }) {
+  const alert = alerts[0]!;
+  const time = parseTime(alert.timestamp);
+  const actions = (
     <>
-      {" "}
-      {action ? <button disabled={!isPermitted(method)} title={permissionError(method)} onClick={action}>{label}</button> : <a href={to}>{label}</a>}
+      <time dateTime={time.toISOString()} title={formatInstant(time)}>{formatTimeOrDate(time)}</time>
+      {!pastRecords.value && <RemedyButton {...remedyFor(alert)} />}
+      {!pastRecords.value && isPermitted("message.destroy_many") && (
+        <IconButton icon="close" label={`Dismiss: ${textOf(alert)}`} title="Dismiss" onClick={() => void runAndReport("Dismiss", "message.destroy_many", alerts.map(({ ref }) => ref))} />
+      )}
     </>
   );
+  return <ProblemRow tone={isResolved ? "good" : severityOf(alert)} actions={actions}><AlertText text={textOf(alert)} count={alerts.length} /></ProblemRow>;
+}
+
+export function RemedyButton({ label, to, action, method = "" }: Remedy) {
+  return action ? <button disabled={!isPermitted(method)} title={permissionError(method)} onClick={action}>{label}</button> : <a class="button" href={to}>{label}</a>;
 }

@@ -71,7 +71,7 @@ export function BackupFiles({ backup, made, title, onClose }: Props) {
   const truncation = entries.value?.find((entry) => entry.kind === "truncated");
 
   return (
-    <dialog ref={dialog} class="files" aria-labelledby="files-title" onClose={onClose}>
+    <dialog ref={dialog} class="wide files" aria-labelledby="files-title" onClose={onClose}>
       <h2 id="files-title">{title}</h2>
       <nav class="path" aria-label="Directory">
         {["File systems", ...path.value].map((name, depth) => (

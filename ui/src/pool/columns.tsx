@@ -2,10 +2,12 @@
 
 import { computed, signal } from "@preact/signals";
 import { records } from "../api/live";
-import type { Vm, VmBackup } from "../api/records";
+import type { Vm } from "../api/records";
 import { Checkbox } from "../form";
 import { hasVmLoads, loadOfVm } from "./load";
 import { updateRoute, formatBytes, formatDuration, guests, memoryOf, nameOf, route, parseTime } from "./view";
+import { Menu } from "../menu";
+import { lastBackupDate } from "./restore-points";
 
 interface Column {
   label: string;
@@ -19,7 +21,7 @@ interface Column {
   isOptional?: boolean;
 }
 
-const NAME_PX_MIN = 230;
+const NAME_PX_MIN = 200;
 const ACTION_PX = 125;
 /** Below this width, as on a phone, the Action column is hidden to leave space for the names. */
 const WITH_ACTION_PX_MIN = 600;
@@ -31,13 +33,13 @@ const NAME_SHARE_MAX = 0.4;
 
 /** The columns, keyed by their names in the URL. If space is limited, earlier columns take precedence. */
 export const COLUMNS: Record<string, Column> = {
-  host: { label: "Host", px: 110, text: (vm) => nameOf(vm.resident_on), order: (vm) => nameOf(vm.resident_on) || "\uffff" },
-  cpu: { label: "CPU", px: 80, isNumeric: true, text: (vm) => formatLoad(loadOfVm(vm.uuid)), order: (vm) => -(loadOfVm(vm.uuid) ?? -1) },
-  memory: { label: "Memory", px: 100, isNumeric: true, text: (vm) => formatBytes(memoryOf(vm)), order: (vm) => -memoryOf(vm) },
+  host: { label: "Host", px: 90, text: (vm) => nameOf(vm.resident_on), order: (vm) => nameOf(vm.resident_on) || "\uffff" },
+  cpu: { label: "CPU", px: 70, isNumeric: true, text: (vm) => formatLoad(loadOfVm(vm.uuid)), order: (vm) => -(loadOfVm(vm.uuid) ?? -1) },
+  memory: { label: "Memory", px: 90, isNumeric: true, text: (vm) => formatBytes(memoryOf(vm)), order: (vm) => -memoryOf(vm) },
   address: { label: "IP address", px: 140, text: addressOf, order: (vm) => addressOf(vm) || "\uffff", isOptional: true },
   tags: { label: "Tags", px: 160, text: (vm) => vm.tags.join(", "), order: (vm) => vm.tags.join() || "\uffff", isOptional: true },
-  uptime: { label: "Uptime", px: 100, isNumeric: true, text: (vm) => formatDuration(uptimeOf(vm)), order: (vm) => -uptimeOf(vm) },
-  disk: { label: "Disk", px: 100, isNumeric: true, text: (vm) => (totalDiskSize(vm) ? formatBytes(totalDiskSize(vm)) : ""), order: (vm) => -totalDiskSize(vm) },
+  uptime: { label: "Uptime", px: 80, isNumeric: true, text: (vm) => formatDuration(uptimeOf(vm)), order: (vm) => -uptimeOf(vm) },
+  disk: { label: "Disk", px: 80, isNumeric: true, text: (vm) => (totalDiskSize(vm) ? formatBytes(totalDiskSize(vm)) : ""), order: (vm) => -totalDiskSize(vm) },
   backup: { label: "Backup", px: 140, text: ({ uuid }) => lastBackupDate(uuid) && `${lastBackupDate(uuid)} UTC`, order: ({ uuid }) => lastBackupDate(uuid), isOptional: true },
   cpus: { label: "CPUs", px: 80, isNumeric: true, text: (vm) => String(vm.VCPUs_at_startup), order: (vm) => -vm.VCPUs_at_startup },
 };
@@ -97,18 +99,28 @@ export function ColumnPicker() {
   const hidden = requested.filter((requested) => !layout.value.columns.some(({ id }) => id === requested));
   const toggle = (id: string) => updateRoute({ columns: (requested.includes(id) ? requested.filter((each) => each !== id) : [...requested, id]).join() });
   return (
-    <details>
-      <summary>Columns</summary>
+    <Menu label="Columns">
       {Object.entries(COLUMNS).map(([id, { label }]) => (
         <Checkbox key={id} checked={requested.includes(id)} onChange={() => toggle(id)}>{label}</Checkbox>
       ))}
       {hidden.length > 0 && <p class="detail">Not enough space for {hidden.map((id) => COLUMNS[id]!.label).join(", ")}</p>}
-    </details>
+    </Menu>
   );
 }
 
+/** Return the ID of the sort column ("name" by default), and whether its order is reversed ("-" in the URL). */
+export function sortOrder(): { id: string; isReversed: boolean } {
+  const { sort = "" } = route.value;
+  return { id: sort.replace(/^-/, "") || "name", isReversed: sort.startsWith("-") };
+}
+
 export function sortVms(vms: Vm[]): Vm[] {
-  const column = COLUMNS[route.value.sort ?? ""];
+  const { id, isReversed } = sortOrder();
+  const sorted = sortByColumn(vms, COLUMNS[id]);
+  return isReversed ? sorted.toReversed() : sorted;
+}
+
+function sortByColumn(vms: Vm[], column?: Column): Vm[] {
   if (!column) return vms; // already sorted by name
   const keyed = vms.map((vm) => [column.order(vm), vm] as const);
   return keyed.sort(([a], [b]) => (a < b ? -1 : a > b ? 1 : 0)).map(([, vm]) => vm);
@@ -138,33 +150,3 @@ function totalDiskSize(vm: Vm): number {
   const disks = vm.VBDs.map((ref) => records.vbd.value.get(ref)).filter((vbd) => vbd?.type === "Disk");
   return disks.reduce((sum, vbd) => sum + (records.vdi.value.get(vbd!.VDI)?.virtual_size ?? 0), 0);
 }
-
-/** The backup records keyed by VM UUID, one record per schedule. */
-export const backupsByVm = computed(() => Map.groupBy(records.vm_backup.value.values(), (backup) => backup.VM_uuid));
-
-/** One backup. Two schedules can create backups in the same second, so `made` alone does not identify it. */
-export interface RestorePoint {
-  /** The backup's name, which is its creation time (2026-12-24T02-00-00Z). */
-  made: string;
-  record: VmBackup;
-  sequence: number;
-  damage: string;
-  isPinned: boolean;
-  hasChecksums: boolean;
-}
-
-/** Return a VM's backups from all schedules, newest first. The order is by sequence number, not by date. */
-export const restorePointsOf = (uuid: string): RestorePoint[] =>
-  (backupsByVm.value.get(uuid) ?? [])
-    .flatMap((record) =>
-      Object.keys(record.backups).map((made) => {
-        const { sequence = "0", damage = "", pinned, checksums } = record.details?.[made] ?? {};
-        return { made, record, sequence: Number(sequence), damage, isPinned: !!pinned, hasChecksums: !!checksums };
-      }),
-    )
-    .sort((a, b) => b.sequence - a.sequence || (a.made < b.made ? 1 : a.made > b.made ? -1 : 0));
-
-const lastBackups = computed(() => new Map([...backupsByVm.value.keys()].map((uuid) => [uuid, restorePointsOf(uuid).find(({ damage }) => !damage)?.made])));
-
-/** Return the UTC date (YYYY-MM-DD) of a VM's last intact backup, or "" if there is none. */
-export const lastBackupDate = (uuid: string): string => lastBackups.value.get(uuid)?.slice(0, 10) ?? "";

@@ -3,6 +3,7 @@
 import type { Ref } from "../api/records";
 import { ExplainLink } from "../history/explanation";
 import { hosts, formatNames, type HostView } from "./view";
+import { Badge } from "../severity";
 
 interface Props {
   /** The connected hosts. */
@@ -16,7 +17,7 @@ export function Connectivity({ connectedHosts, isPoolWide, of }: Props) {
   const [connected, disconnected] = [true, false].map((isConnected) => hosts.value.filter((host) => connectedHosts.has(host.ref) === isConnected)) as [HostView[], HostView[]];
   return (
     <div class="detail">
-      {connected.length === 0 ? "Not connected to any host" : disconnected.length === 0 ? "On all hosts" : `On ${formatNames(connected)}`}
+      {connected.length === 0 ? <Badge tone="warning">Not connected to any host</Badge> : disconnected.length === 0 ? <Badge tone="good">On all hosts</Badge> : <span>On {formatNames(connected)}</span>}
       {isPoolWide && disconnected.length > 0 && (
         <>
           {connected.length > 0 && <span class="attention"> · not on {formatNames(disconnected)}</span>}

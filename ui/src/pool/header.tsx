@@ -1,101 +1,132 @@
-// The header: navigation, search, logout, and a one-line summary of the pool.
+// The header: the top bar with the search and global actions, and the sidebar with the navigation and a summary of the pool.
 
+import { useSignal } from "@preact/signals";
 import { useEffect, useRef } from "preact/hooks";
-import { watchDetails, pastRecords, records } from "../api/live";
+import { watchDetails, pastRecords } from "../api/live";
 import { isScoped, isPermitted, role } from "../api/role";
 import { connection, logOut } from "../api/xenapi";
-import { OtherMasterLinks } from "../other-master-links";
 import { returnToPresent, isTimelineOpen } from "../history/moment";
-import { isActive } from "./alert-state";
+import { Icon, IconButton, Logo } from "../icon";
+import { OtherMasterLinks } from "../other-master-links";
+import { toggleTheme } from "../theme";
+import { activeAlerts, severityOf } from "./alert-state";
+import { currentView, isPaletteOpen, NAVIGATION } from "./navigation";
 import { query } from "./search";
-import { stoppedVms, updateRoute, pluralize, formatBytes, guests, hosts, isCreating, linkTo, route, pool } from "./view";
+import { stoppedVms, updateRoute, pluralize, formatBytes, guests, hosts, isCreating, linkTo, pool } from "./view";
 
-const VIEWS = [
-  { label: "Hosts", view: "" },
-  { label: "VMs", view: "vms" },
-  { label: "Storage", view: "storage" },
-  { label: "Networks", view: "networks" },
-  { label: "Backups", view: "backups" },
-  { label: "Activity", view: "activity" },
-  { label: "Pool", view: "pool" },
-] as const;
+const PALETTE_KEYS = /^(Mac|iP)/.test(navigator.platform) ? "⌘ K" : "Ctrl K";
 
 export function Header() {
-  const search = useRef<HTMLInputElement>(null);
+  // On a narrow screen, the sidebar is hidden until the user opens it.
+  const isRailOpen = useSignal(false);
+  const closeRail = () => (isRailOpen.value = false);
   const name = pool.value?.name_label || "vmpool";
+  const { label } = currentView.value;
 
   useEffect(() => {
-    document.title = name;
-  }, [name]);
+    document.title = `${label} · ${name}`;
+  }, [name, label]);
+
+  return (
+    <header onKeyDown={(event) => event.key === "Escape" && closeRail()}>
+      <div class="top-bar">
+        <IconButton class="rail-toggle" icon="menu" label="Navigation" aria-expanded={isRailOpen.value} onClick={() => (isRailOpen.value = !isRailOpen.value)} />
+        <h1>{label}</h1>
+        <AlertCount />
+        <Search />
+        <button class="quiet optional" aria-keyshortcuts="Control+K Meta+K" onClick={() => (isPaletteOpen.value = true)}>Commands <kbd aria-hidden="true">{PALETTE_KEYS}</kbd></button>
+        <button aria-pressed={isTimelineOpen.value} disabled={!isPermitted("session.look_back")} onClick={() => (isTimelineOpen.value ? returnToPresent() : (isTimelineOpen.value = true))}>
+          <Icon name="history" /><span class="label">History</span>
+        </button>
+        <button class="primary" disabled={!!pastRecords.value || !isPermitted("VM.clone")} onClick={() => (isCreating.value = true)}><Icon name="add" /><span class="label">New VM</span></button>
+      </div>
+      {connection.value === "lost" && <ConnectionLost />}
+      {isRailOpen.value && <div class="rail-backdrop" onClick={closeRail} />}
+      <div class={isRailOpen.value ? "rail open" : "rail"}>
+        <div class="brand"><Logo /><span title={name}>{name}</span></div>
+        <Navigation onNavigate={closeRail} />
+        <Summary />
+        <div class="row">
+          <IconButton icon="theme" label="Switch between light and dark" onClick={toggleTheme} />
+          <button class="quiet" onClick={() => void logOut().then(() => location.reload())}><Icon name="logOut" />Log out</button>
+        </div>
+      </div>
+    </header>
+  );
+}
+
+function Navigation({ onNavigate }: { onNavigate: () => void }) {
+  return (
+    <nav aria-label="Views">
+      {NAVIGATION.flatMap(({ view, label, icon, startsGroup }) => [
+        startsGroup && <p key={startsGroup}>{startsGroup}</p>,
+        <a key={view} href={linkTo(view ? { view } : { view, search: "" })} aria-current={currentView.value.view === view ? "page" : undefined} onClick={onNavigate}><Icon name={icon} />{label}</a>,
+      ])}
+    </nav>
+  );
+}
+
+/** The search field. Also handles the keys that focus it and that open the command palette. A console keeps all keys. */
+function Search() {
+  const search = useRef<HTMLInputElement>(null);
+
   useEffect(() => {
-    const focusSearch = (event: KeyboardEvent) => {
-      const isTyping = (event.target as HTMLElement).matches("input, select, textarea, canvas");
-      if (event.key !== "/" || isTyping) return;
+    const handleKey = (event: KeyboardEvent) => {
+      const target = event.target as HTMLElement;
+      if (target.closest(".console") || document.querySelector("dialog[open]")) return;
+      if (event.key.toLowerCase() === "k" && (event.ctrlKey || event.metaKey)) isPaletteOpen.value = true;
+      else if (event.key === "/" && !target.matches("input, select, textarea")) search.current?.focus();
+      else return;
       event.preventDefault();
-      search.current?.focus();
     };
-    addEventListener("keydown", focusSearch);
-    return () => removeEventListener("keydown", focusSearch);
+    addEventListener("keydown", handleKey);
+    return () => removeEventListener("keydown", handleKey);
   }, []);
 
   return (
-    <header>
-      <h1>{name}</h1>
-      <nav aria-label="Views">
-        {VIEWS.map(({ label, view }) => (
-          <a key={view} href={linkTo({ view })} aria-current={(route.value.view ?? "") === view ? "page" : undefined}>
-            {label}
-          </a>
-        ))}
-      </nav>
+    <div class="search">
+      <Icon name="search" />
       <input
         ref={search}
         type="search"
         aria-label="Search VMs and hosts"
         onFocus={watchDetails}
-        placeholder={matchMedia("(hover: hover)").matches ? "Search  /" : "Search"}
+        placeholder="Search"
         value={query}
         onInput={(event) => updateRoute({ search: event.currentTarget.value })}
         onKeyDown={(event) => event.key === "Enter" && document.querySelector<HTMLElement>("main a.vm, main tbody a")?.focus()}
       />
-      <button aria-pressed={isTimelineOpen.value} disabled={!isPermitted("session.look_back")} onClick={() => (isTimelineOpen.value ? returnToPresent() : (isTimelineOpen.value = true))}>
-        History
-      </button>
-      <button class="primary" disabled={!!pastRecords.value || !isPermitted("VM.clone")} onClick={() => (isCreating.value = true)}>New VM</button>
-      <button onClick={() => void logOut().then(() => location.reload())}>Log out</button>
-      <p class="summary">
-        {summary().map((part) => <span key={part}>{part}</span>)}
-        <AlertCount />
-      </p>
-      {connection.value === "lost" && <ConnectionLost />}
-    </header>
+      <kbd aria-hidden="true">/</kbd>
+    </div>
   );
 }
 
 function AlertCount() {
-  const count = [...records.message.value.values()].filter(isActive).length;
-  return count > 0 && <a class="attention" href={linkTo({ view: "activity" })}>{pluralize(count, "alert")}</a>;
+  const [mostUrgent] = activeAlerts.value;
+  if (!mostUrgent) return null;
+  const severity = severityOf(mostUrgent);
+  return <a class={`button alert-count is-${severity}`} href={linkTo({ view: "alerts" })}><Icon name={severity} />{pluralize(activeAlerts.value.length, "alert")}</a>;
 }
 
 function ConnectionLost() {
   return (
     <p role="status" class="lost">
-      The pool is not responding. The last known state is shown; the web UI reconnects automatically.{" "}
-      <OtherMasterLinks />
+      <Icon name="spinner" />
+      <strong>Reconnecting…</strong> The pool is not responding. The last known state is shown, and your input is kept. <OtherMasterLinks />
     </p>
   );
 }
 
-
-function summary(): string[] {
+function Summary() {
   const live = hosts.value.filter((host) => host.live);
   const used = live.reduce((sum, host) => sum + host.memoryUsed, 0);
   const total = live.reduce((sum, host) => sum + host.memoryTotal, 0);
-  const running = guests.value.length - stoppedVms.value.length;
-  return [
-    `${live.filter((host) => !host.is_unresponsive).length} of ${pluralize(hosts.value.length, "host")} available`,
-    `${running} of ${pluralize(guests.value.length, "VM")} running`,
-    `${formatBytes(used)} of ${formatBytes(total)} memory in use`,
-    ...(role.value === "pool-admin" ? [] : [`role: ${role.value}${isScoped.value ? " (scoped)" : ""}`]),
-  ];
+  return (
+    <p class="summary">
+      <span>{live.filter((host) => !host.is_unresponsive).length} of {pluralize(hosts.value.length, "host")} available</span>
+      <span>{guests.value.length - stoppedVms.value.length} of {pluralize(guests.value.length, "VM")} running</span>
+      <span>{formatBytes(used)} of {formatBytes(total)} memory</span>
+      {role.value !== "pool-admin" && <span>role: {role.value}{isScoped.value && " (scoped)"}</span>}
+    </p>
+  );
 }

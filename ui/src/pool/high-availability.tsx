@@ -15,6 +15,8 @@ import { DataProtectionSummary } from "../vm/replicas";
 import { formatMoment } from "../time";
 import { AffectedVms } from "./affected-vms";
 import { guests, hosts, pool, parseTime } from "./view";
+import { Card } from "../card";
+import { Badge, Notice } from "../severity";
 
 const PAUSE_DURATION_S = 3_600;
 const QUORUM_POLL_INTERVAL_MS = 10_000;
@@ -42,15 +44,12 @@ export function HighAvailability() {
   }
 
   return (
-    <section class="card" aria-label="High availability">
-      <h2>
-        High availability <span class={isEnabled ? "badge" : "badge warning"}>{isEnabled ? "enabled" : "disabled"}</span>
-      </h2>
+    <Card title="High availability" icon="protection" aside={<Badge tone={isEnabled ? "good" : "warning"}>{isEnabled ? "enabled" : "disabled"}</Badge>}>
       <p>
         {isEnabled ? "Protected VMs are restarted on another host if their host fails." : "When enabled, protected VMs are restarted on another host if their host fails."}{" "}
         {guests.value.length - unprotected.length} of {guests.value.length} {guests.value.length === 1 ? "VM is" : "VMs are"} protected.
       </p>
-      {isEnabled && <p>The timeout is {timeout} s. VMs stay on their host during shorter outages and fail over only after a longer one.</p>}
+      {isEnabled && <p class="detail">The timeout is {timeout} s. VMs stay on their host during shorter outages and fail over only after a longer one.</p>}
       <p class="detail">{describeState(pool.value)}</p>
       {!isPast && hosts.value.length > 1 && <QuorumWarning failures={Math.max(1, tolerated)} />}
       <Explanation of={ref} stateKey={`${isEnabled} ${ha_overcommitted} ${ha_paused_until} ${hosts.value.map(({ live, enabled }) => live && enabled).join()}`} topics={["high_availability"]} />
@@ -66,8 +65,10 @@ export function HighAvailability() {
           )}
           {isEnabled && !isPaused && <button disabled={isPast} onClick={() => reportFailure("Pause high availability", pauseHa())}>Pause for 1 hour…</button>}
           {unprotected.length > 0 && <button disabled={isPast} onClick={() => reportFailure("Protect all VMs", protectAll(unprotected))}>Protect all VMs</button>}
+        </div>
+        <div class="fields">
           {hosts.value.length > 1 && (
-            <label class="row">
+            <label>
               Host failures to tolerate
               <select
                 {...openOnKey}
@@ -81,8 +82,8 @@ export function HighAvailability() {
               </select>
             </label>
           )}
-          <form class="row" onSubmit={(event) => (event.preventDefault(), isEnabled && applyTimeout())}>
-            <label class="row">
+          <form onSubmit={(event) => (event.preventDefault(), isEnabled && applyTimeout())}>
+            <label>
               Timeout (seconds)
               <input key={timeout} ref={timeoutInput} type="number" required min={TIMEOUT_S.min} max={TIMEOUT_S.max} defaultValue={String(timeout)} disabled={isPast} />
             </label>
@@ -91,7 +92,7 @@ export function HighAvailability() {
         </div>
       </RequirePermission>
       <DataProtectionSummary />
-    </section>
+    </Card>
   );
 }
 
@@ -99,7 +100,7 @@ export function HighAvailability() {
 function QuorumWarning({ failures }: { failures: number }) {
   const live = hosts.value.filter((host) => host.live).length;
   const impact = useQuery(() => call<{ warning: string }>("pool.ha_compute_quorum_loss", failures, []), [failures, live], QUORUM_POLL_INTERVAL_MS);
-  return impact?.warning ? <p class="attention" role="status">{impact.warning.replaceAll("`", "")}</p> : null;
+  return impact?.warning ? <Notice tone="warning" role="status">{impact.warning.replaceAll("`", "")}</Notice> : null;
 }
 
 /**

@@ -1,5 +1,6 @@
 // The Hosts view: each host with its load and VMs, and the VMs that are not running.
 
+import "../main"; // see lazy.tsx
 import { computed, signal, useSignal } from "@preact/signals";
 import type { RefObject } from "preact";
 import { useLayoutEffect, useRef } from "preact/hooks";
@@ -11,10 +12,8 @@ import { plan } from "../host/plan";
 import { performAction, shutdownActionFor, startActionFor, moveActionFor, type Action } from "../vm/actions";
 import { loadOf, loadOfVm } from "./load";
 import { filterBySearch, hostMatchesSearch, query } from "./search";
-import { statusOf } from "./unresponsive";
 import {
   activityOf,
-  hostProblemOf,
   stoppedVms,
   formatBytes,
   navigate,
@@ -27,6 +26,12 @@ import {
   pool,
   type HostView,
 } from "./view";
+import { EmptyState, NoMatches } from "../card";
+import { Icon } from "../icon";
+import { Badge } from "../severity";
+import { currentSection, SectionTabs } from "../tabs";
+import { PowerState } from "../vm/power-state";
+import { HostStatus, HostTable } from "./host-table";
 
 // With more VMs than this, the view becomes unreadable and slow. It then shows only a few VMs per host and links to the
 // VM table for the rest.
@@ -60,7 +65,21 @@ const dropHandlers = (action: Action | undefined) => ({
   },
 });
 
-export function HostGrid() {
+const SECTIONS = { "": "Placement", table: "Table" };
+
+export function HostsView() {
+  return (
+    <>
+      <div class="toolbar">
+        <SectionTabs sections={SECTIONS} />
+        <AddMachine />
+      </div>
+      {currentSection(SECTIONS) ? <HostTable rows={hosts.value} /> : <HostGrid />}
+    </>
+  );
+}
+
+function HostGrid() {
   const stopped = filterBySearch(stoppedVms.value);
   const stopAction = draggedVm.value ? shutdownActionFor(draggedVm.value) : undefined;
   const shown = query.value ? hosts.value.filter((host) => hostMatchesSearch(host) || filterBySearch(host.vms).length > 0) : hosts.value;
@@ -70,15 +89,13 @@ export function HostGrid() {
         {shown.map((host) => <HostCard key={host.ref} host={host} />)}
         {(stopped.length > 0 || stopAction) && (
           <section class={stopAction ? "card host target" : "card host"} aria-label="Not running" {...dropHandlers(stopAction)}>
-            <h2>Not running</h2>
+            <h2><Icon name="power" />Not running</h2>
             <VmTiles vms={stopped} searchTerm="halted" />
           </section>
         )}
-        {!query.value && <GettingStarted />}
-        {query.value && shown.length + stopped.length === 0 && <p>No matches.</p>}
-        {!query.value && hosts.value.length === 0 && <p>The pool has no hosts yet.</p>}
       </div>
-      {!query.value && <AddMachine />}
+      {query.value && shown.length + stopped.length === 0 && <NoMatches />}
+      {!query.value && hosts.value.length === 0 && <EmptyState icon="host" title="No hosts yet" />}
     </>
   );
 }
@@ -91,29 +108,11 @@ export function HostGrid() {
 function AddMachine() {
   if (pastRecords.value || !isPermitted("pool.create_join_token") || Object.keys(pool.value?.machines ?? {}).length === 0) return null;
   const add = () => void reportFailure("Add machine", import("../host/add-machine").then(({ addMachine }) => addMachine()));
-  return <button class="add-machine" onClick={add}>Add machine…</button>;
-}
-
-/**
- * Instructions for a pool without VMs. Renders nothing if it has VMs, or while the history is
- * shown.
- */
-export function GettingStarted() {
-  if (guests.value.length > 0 || pastRecords.value) return null;
-  return (
-    <section class="card" aria-label="Getting started">
-      <h2>No VMs yet</h2>
-      <p>
-        First, <a href={linkTo({ view: "storage" })}>import an ISO file or a disk image</a>. Then click “New VM” to create a VM from it.
-        Existing VMs can be imported in the same way, as OVA or XVA files.
-      </p>
-    </section>
-  );
+  return <button onClick={add}><Icon name="add" />Add machine…</button>;
 }
 
 function HostCard({ host }: { host: HostView }) {
   const action = draggedVm.value ? moveActionFor(draggedVm.value, host) : undefined;
-  const state = statusOf(host) || (host.enabled ? "" : "disabled");
   const card = useRef<HTMLElement>(null);
   const isRendered = useIsNearViewport(card) || guests.value.length <= SHOW_ALL_VMS_MAX;
   const classes = ["card", "host", !host.live && !isJoining(host) && "dead", draggedVm.value && (action ? "target" : "no-target")];
@@ -125,9 +124,10 @@ function HostCard({ host }: { host: HostView }) {
       {...dropHandlers(action)}
     >
       <h2>
+        <Icon name="host" />
         <a href={linkTo({ host: host.uuid })}>{host.name_label}</a>
-        {host.isLeader && <span class="badge" title="This host runs the leader">leader</span>}
-        {state && <span class="badge warning">{state}</span>}
+        {host.isLeader && <Badge tone="info" title="This host runs the leader">leader</Badge>}
+        {(!host.live || host.is_unresponsive || !host.enabled) && <HostStatus host={host} />}
       </h2>
       {host.memoryTotal > 0 && <Meters host={host} />}
       {/* If the host itself matches the search, all of its VMs are shown. */}
@@ -229,11 +229,5 @@ function Shortcut({ vm }: { vm: Vm }) {
   const isRunning = vm.power_state === "Running";
   const label = `${isRunning ? "Console" : action.label} ${vm.name_label}`;
   const onClick = isRunning ? () => navigate({ vm: vm.uuid, tab: "console" }) : () => void performAction(vm, action);
-  return <button class="shortcut" aria-label={label} title={label} onClick={onClick}>{isRunning ? ">_" : "▶"}</button>;
-}
-
-export function PowerState({ vm }: { vm: Vm }) {
-  const problem = hostProblemOf(vm);
-  const label = problem ? `${vm.power_state}? ${problem}` : vm.power_state;
-  return <span class={`state ${problem ? "unknown" : vm.power_state.toLowerCase()}`} role="img" aria-label={label} title={label} />;
+  return <button class="shortcut" aria-label={label} title={label} onClick={onClick}><Icon name={isRunning ? "console" : "start"} /></button>;
 }

@@ -5,6 +5,7 @@ import { useEffect, useRef } from "preact/hooks";
 import { adoptSession, callInSession, connection, EnrolmentRequired, originOf, server, session, logIn, UnreachableError } from "../api/xenapi";
 import { Field, Form, useFormAction, type FormValues } from "../form";
 import { readCode, EnrolSteps, useCodePrompt, type Secret } from "./enrol";
+import { Logo } from "../icon";
 
 /** The storage key of the route to return to after single sign-on. /sign-in/done reads it. */
 const ROUTE_STORAGE_KEY = "vmpool.place";
@@ -58,7 +59,7 @@ export function LoginDialog() {
     <dialog ref={dialog} class="sign-in" closedby="none" onCancel={(event) => event.preventDefault()} aria-labelledby={pending ? "enrol-title" : "sign-in-title"}>
       {pending && <EnrolSteps sessionRef={pending.ref} initialSecret={pending.secret} onDone={() => adoptSession(pending.ref)} onCancel={() => (enrolment.value = null)} />}
       {!pending && <Form onValues={(values) => runAction(submit(values))}>
-        <h1 id="sign-in-title">vmpool</h1>
+        <h1 id="sign-in-title" class="brand"><Logo />vmpool</h1>
         {connection.value !== "" && <p>Your session has expired. Log in again to continue.</p>}
         <Field label="User" name="user" autocomplete="username" required autofocus disabled={isRedirecting.value} />
         <Field label="Password" name="password" type="password" autocomplete="current-password" required disabled={isRedirecting.value} />

@@ -2,13 +2,14 @@
 
 import { useSignal } from "@preact/signals";
 import { pastRecords } from "../api/live";
-import { reportError } from "../api/tasks";
+import { reportFailure } from "../api/tasks";
 import { call } from "../api/xenapi";
-import { ExpandableForm } from "../expandable-form";
+import { FormDialog } from "../form-dialog";
 import { Field, Form, Select, type FormValues } from "../form";
 import { PropertyList } from "../panel";
 import { MAIL_SETTINGS, SettingField, saveSettings } from "./general-settings";
 import { pool } from "./view";
+import { Card } from "../card";
 
 /** The email settings that have dedicated fields. The others are under "Advanced". */
 const BASIC_KEYS = ["mail-destination", "ssmtp-mailhub", "mail-user", "mail-min-priority"];
@@ -32,7 +33,7 @@ export function Notifications() {
   function perform(title: string, action: () => Promise<void>) {
     isBusy.value = true;
     outcome.value = null;
-    action().catch((error) => reportError(title, error)).finally(() => (isBusy.value = false));
+    void reportFailure(title, action()).finally(() => (isBusy.value = false));
   }
 
   function submit(values: FormValues, form: HTMLFormElement, close: () => void) {
@@ -44,9 +45,49 @@ export function Notifications() {
     });
   }
 
+  const edit = (
+    <FormDialog label="Edit notifications" method="pool.set_alert_secrets" isWide>
+      {(close, cancel) => (
+        <Form onValues={(values, form) => submit(values, form, close)}>
+          <div class="fields">
+            <Field label="Email recipients" name="mail-destination" defaultValue={config["mail-destination"]} placeholder="a@example.org" />
+            <Field label="SMTP server" name="ssmtp-mailhub" defaultValue={config["ssmtp-mailhub"]} placeholder="server:587" />
+          </div>
+          <div class="fields">
+            <Field label="User" name="mail-user" defaultValue={config["mail-user"]} />
+            <SecretField name="mail-password" label="Password" isStored={storedSecrets.includes("mail-password")} />
+            <Select isWide label="Severity" name="mail-min-priority" initial={priority} options={Object.entries({ [priority]: `priority ${priority} and more urgent`, ...SEVERITIES })} />
+          </div>
+          <div class="fields">
+            <SecretField name="webhook-url" label="Webhook" isStored={hasWebhook} placeholder="https://" />
+          </div>
+          <details>
+            <summary>Advanced</summary>
+            <div class="fields setting-fields">
+              {MAIL_SETTINGS.filter(({ key }) => !BASIC_KEYS.includes(key)).map((setting) => <SettingField key={setting.key} setting={setting} />)}
+            </div>
+          </details>
+          {outcome.value && <TestResult outcome={outcome.value} />}
+          <div class="buttons reversed">
+            <button class="primary" disabled={!!pastRecords.value || isBusy.value}>Save</button>
+            <button name="test" disabled={!!pastRecords.value || isBusy.value}>Save and send test</button>
+            {hasWebhook && (
+              <button
+                type="button"
+                disabled={!!pastRecords.value || isBusy.value}
+                onClick={() => perform("Remove webhook", () => call("pool.set_alert_secrets", { "webhook-url": "" }))}
+              >
+                Remove webhook
+              </button>
+            )}
+            {cancel}
+          </div>
+        </Form>
+      )}
+    </FormDialog>
+  );
   return (
-    <section class="card" aria-label="Notifications">
-      <h2>Notifications</h2>
+    <Card title="Notifications" icon="alert" aside={edit}>
       <p class="detail">Alerts are sent by email or webhook. Alerts that occur together are combined into one notification.</p>
       {!config["mail-destination"] && !hasWebhook && <p>No notifications are configured.</p>}
       <PropertyList
@@ -57,46 +98,7 @@ export function Notifications() {
           Webhook: hasWebhook && "configured",
         }}
       />
-      <ExpandableForm label="Edit notifications" method="pool.set_alert_secrets">
-        {(close, cancel) => (
-          <Form onValues={(values, form) => submit(values, form, close)}>
-            <div class="fields">
-              <Field label="Email recipients" name="mail-destination" defaultValue={config["mail-destination"]} placeholder="a@example.org" />
-              <Field label="SMTP server" name="ssmtp-mailhub" defaultValue={config["ssmtp-mailhub"]} placeholder="server:587" />
-            </div>
-            <div class="fields">
-              <Field label="User" name="mail-user" defaultValue={config["mail-user"]} />
-              <SecretField name="mail-password" label="Password" isStored={storedSecrets.includes("mail-password")} />
-              <Select isWide label="Severity" name="mail-min-priority" value={priority} options={Object.entries({ [priority]: `priority ${priority} and more urgent`, ...SEVERITIES })} />
-            </div>
-            <div class="fields">
-              <SecretField name="webhook-url" label="Webhook" isStored={hasWebhook} placeholder="https://" />
-            </div>
-            <details>
-              <summary>Advanced</summary>
-              <div class="fields setting-fields">
-                {MAIL_SETTINGS.filter(({ key }) => !BASIC_KEYS.includes(key)).map((setting) => <SettingField key={setting.key} setting={setting} />)}
-              </div>
-            </details>
-            <div class="actions">
-              <button class="primary" disabled={!!pastRecords.value || isBusy.value}>Save</button>
-              <button name="test" disabled={!!pastRecords.value || isBusy.value}>Save and send test</button>
-              {hasWebhook && (
-                <button
-                  type="button"
-                  disabled={!!pastRecords.value || isBusy.value}
-                  onClick={() => perform("Remove webhook", () => call("pool.set_alert_secrets", { "webhook-url": "" }))}
-                >
-                  Remove webhook
-                </button>
-              )}
-              {cancel}
-            </div>
-          </Form>
-        )}
-      </ExpandableForm>
-      {outcome.value && <TestResult outcome={outcome.value} />}
-    </section>
+    </Card>
   );
 }
 

@@ -30,9 +30,9 @@ const VM_TABS: Record<string, string> = {
 
 /** The view to open for each pool-wide alert. */
 const VIEWS: Record<string, [label: string, view: Route["view"]]> = {
-  HA_RESTARTS_AWAIT_HOSTS: ["View hosts", ""],
+  HA_RESTARTS_AWAIT_HOSTS: ["View hosts", "hosts"],
   PIF_PLUG_FAILED: ["View networks", "networks"],
-  POOL_RESTORED: ["View hosts", ""],
+  POOL_RESTORED: ["View hosts", "hosts"],
   VM_BACKUP_FAILED: ["View backups", "backups"],
   VM_BACKUP_DAMAGED: ["View backups", "backups"],
   VM_BACKUP_ITEM_SKIPPED: ["View backups", "backups"],
@@ -61,7 +61,7 @@ export function remedyFor(alert: Alert): Remedy {
   if (host) return hostRemedyFor(host, alert);
   const vm = cls === "VM" && [...records.vm.value.values()].find((vm) => vm.uuid === uuid);
   if (vm) return { label: VM_TABS[name] === "output" ? "View serial log" : "View VM", to: linkTo({ vm: uuid, tab: VM_TABS[name] }) };
-  if (cls === "VMSS") return about ? { label: "View VM", to: linkTo({ vm: about }) } : { label: "View schedules", to: linkTo({ view: "vms" }) };
+  if (cls === "VMSS") return about ? { label: "View VM", to: linkTo({ vm: about }) } : { label: "View schedules", to: linkTo({ view: "vms", section: "schedules" }) };
   if (cls === "SR") return { label: "View storage", to: linkTo({ view: "storage", sr: uuid }) };
   return { label: "View pool", to: linkTo({ view: "pool" }) };
 }

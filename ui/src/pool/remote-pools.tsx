@@ -8,12 +8,13 @@ import { reportFailure } from "../api/tasks";
 import { call, originOf } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
-import { ExpandableForm } from "../expandable-form";
+import { FormDialog } from "../form-dialog";
 import { FailoverAllButton, SiteReplica } from "../vm/site-replica";
 import { REPLICA_OF, isRemoteReplica, remotePools } from "../vm/site-replication";
 import { NumberField } from "../number-field";
 import { issueToken } from "./users";
 import { pluralize, guests, linkTo } from "./view";
+import { Card } from "../card";
 
 const ACCOUNT_VALIDITY_DAYS = 3_650;
 const ROWS_MAX = 50;
@@ -56,7 +57,7 @@ async function invite(own: string, other: string, hours: number): Promise<void> 
     await call("subject.add_to_other_config", subject, MIN_RETENTION_KEY, String(hours));
   }
   const invitation: Invitation = { name: own, account };
-  const detail = `Copy this invitation and paste it into the web UI of ${other}, under Pool > Remote pools. It is shown only once. Anyone who has it can send replicas to this pool and request the VMs that are replicated to that pool. To revoke it, remove its token under Users.`;
+  const detail = `Copy this invitation and paste it into the web UI of ${other}, under Replicas > Remote pools. It is shown only once. Anyone who has it can send replicas to this pool and request the VMs that are replicated to that pool. To revoke it, remove its token under Users.`;
   await showDialog({ title: `Invitation for ${other}`, detail, confirmLabel: "Done", isNotice: true, text: { label: "Invitation", value: btoa(JSON.stringify(invitation)) } });
 }
 
@@ -69,7 +70,7 @@ async function accept(text: string): Promise<void> {
   try {
     invitation = JSON.parse(atob(text.trim()));
   } catch {
-    await showDialog({ title: "Invalid invitation", detail: "Create an invitation in the web UI of the other pool, under Pool > Remote pools > Invite pool.", confirmLabel: "Close", isNotice: true });
+    await showDialog({ title: "Invalid invitation", detail: "Create an invitation in the web UI of the other pool, under Replicas > Remote pools > Invite pool.", confirmLabel: "Close", isNotice: true });
     return;
   }
   await call("pool.set_site_account", invitation.name, invitation.account);
@@ -78,8 +79,7 @@ async function accept(text: string): Promise<void> {
 export function RemotePools() {
   const replicas = guests.value.filter(isRemoteReplica);
   return (
-    <section class="card" aria-label="Remote pools">
-      <h2>Remote pools</h2>
+    <Card title="Remote pools" icon="replica">
       <p class="detail">A remote pool holds VM replicas and can run them if this pool fails. To set up replication, select a VM.</p>
       <ul class="devices">{remotePools().map((name) => <Account key={name} name={name} />)}</ul>
       {[...Map.groupBy(replicas, (vm) => vm.other_config[REPLICA_OF]!)].map(([source, vms]) => (
@@ -97,7 +97,7 @@ export function RemotePools() {
         </section>
       ))}
       {!pastRecords.value && role.value === "pool-admin" && <PairingForms />}
-    </section>
+    </Card>
   );
 }
 
@@ -134,10 +134,9 @@ function PairingForms() {
   };
   return (
     <div class="actions">
-      <ExpandableForm label="Invite pool" method="subject.create_token">
+      <FormDialog label="Invite pool" method="subject.create_token">
         {(close, cancel) => (
           <form
-            class="fields"
             aria-label="Invite pool"
             onSubmit={submitHandler("Invite pool", close, (values) => invite(String(values.get("own")), String(values.get("other")), Number(values.get("hours"))))}
           >
@@ -150,23 +149,27 @@ function PairingForms() {
               <input name="own" required pattern={NAME_PATTERN} placeholder="rome" />
             </label>
             <NumberField label="Minimum replica retention (hours)" name="hours" value={MIN_RETENTION_HOURS_DEFAULT} min={0} step="1" />
-            <button class="primary">Invite</button>
-            {cancel}
+            <div class="buttons">
+              {cancel}
+              <button class="primary">Invite</button>
+            </div>
           </form>
         )}
-      </ExpandableForm>
-      <ExpandableForm label="Accept invitation" method="pool.set_site_account">
+      </FormDialog>
+      <FormDialog label="Accept invitation" method="pool.set_site_account">
         {(close, cancel) => (
-          <form class="fields" aria-label="Accept invitation" onSubmit={submitHandler("Accept invitation", close, (values) => accept(String(values.get("text"))))}>
+          <form aria-label="Accept invitation" onSubmit={submitHandler("Accept invitation", close, (values) => accept(String(values.get("text"))))}>
             <label class="wide">
               Invitation from the remote pool
               <input name="text" required type="password" autocomplete="off" placeholder="Paste the invitation" />
             </label>
-            <button class="primary">Connect</button>
-            {cancel}
+            <div class="buttons">
+              {cancel}
+              <button class="primary">Connect</button>
+            </div>
           </form>
         )}
-      </ExpandableForm>
+      </FormDialog>
     </div>
   );
 }

@@ -4,9 +4,10 @@ import { pastRecords, records } from "../api/live";
 import type { Task } from "../api/records";
 import { isInProgress, methodOf, callAndReport } from "../api/tasks";
 import { activityOf, guests, nameOf } from "./view";
+import { Icon } from "../icon";
 
 /** Labels for backup tasks, keyed by the API method that starts them. */
-export const BACKUP_TASK_LABELS: Record<string, string> = {
+const BACKUP_TASK_LABELS: Record<string, string> = {
   "VM_backup.run": "Backing up VMs",
   "VM_backup.restore": "Restoring a VM",
   "VM_backup.read_files": "Reading files from a backup",
@@ -19,6 +20,14 @@ export const BACKUP_TASK_LABELS: Record<string, string> = {
   "Scheduled scrub": "Scheduled scrub",
 };
 
+const CLASS_LABELS: Record<string, string> = { VDI: "Disk", VBD: "Disk attachment", VIF: "Network interface", SR: "Storage", PBD: "Storage connection", PIF: "NIC", VMSS: "Snapshot schedule", subject: "User" };
+
+/** Convert an API method such as "VDI.pool_migrate" to "Disk: pool migrate". Other task names are returned unchanged. */
+function describeMethod(method: string): string {
+  const [, kind, operation] = /^(\w+)\.(\w+)$/.exec(method) ?? [];
+  return kind ? `${CLASS_LABELS[kind] ?? kind[0]!.toUpperCase() + kind.slice(1)}: ${operation}`.replaceAll("_", " ") : method;
+}
+
 export function RunningTasks() {
   const running = [...records.task.value.values()].filter(isInProgress);
   if (running.length === 0) return null;
@@ -29,13 +38,19 @@ export function RunningTasks() {
   );
 }
 
-export function TaskRow({ task }: { task: Task }) {
-  const vm = guests.value.find((vm) => task.ref in vm.current_operations);
+/** Return a task's name for users, with the name of its VM while it is running. */
+export function describeTask(task: Task): string {
+  const vm = isInProgress(task) && guests.value.find((vm) => task.ref in vm.current_operations);
   const method = methodOf(task);
   const removal = method.startsWith("pool.eject") && `Removing ${nameOf(task.resident_on) || "a machine"}`;
-  const name = vm ? `${vm.name_label}: ${activityOf(vm)}` : removal || (BACKUP_TASK_LABELS[method] ?? method);
+  return vm ? `${vm.name_label}: ${activityOf(vm)}` : removal || (BACKUP_TASK_LABELS[method] ?? describeMethod(method));
+}
+
+export function TaskRow({ task }: { task: Task }) {
+  const name = describeTask(task);
   return (
     <li class="task">
+      <Icon name="spinner" />
       <span>{name}</span>
       <progress aria-label={name} value={task.progress || undefined} />
       <button

@@ -4,17 +4,21 @@ import { useSignal } from "@preact/signals";
 import type { ComponentChildren } from "preact";
 import { pastRecords, records } from "../api/live";
 import { byName, type Vmss } from "../api/records";
-import { isPermitted } from "../api/role";
 import { reportFailure, runAndReport, runTask } from "../api/tasks";
 import { call, NULL_REF } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
-import { ExpandableForm } from "../expandable-form";
+import { FormDialog } from "../form-dialog";
 import { confirmEdit } from "../confirm-edit";
 import { Checkbox, Field, Form, type FormValues } from "../form";
 import { NumberField } from "../number-field";
 import { TimeZoneField } from "./time-zone";
 import { guests, formatNames } from "./view";
+import { EmptyState } from "../card";
+import { IconButton } from "../icon";
+import { Table, type Column } from "../table";
+import { formatMoment } from "../time";
+import { nextSnapshot } from "./next-run";
 
 const DAYS = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
 const RETAINED_MAX = 10;
@@ -33,22 +37,35 @@ export function describeSchedule(vmss: Vmss): string {
   return `${when} ${vmss.time_zone}${vmss.type === "checkpoint" ? ", with memory" : ""}, keeps ${vmss.retained_snapshots}${vmss.enabled ? "" : "; disabled"}`;
 }
 
+const membersOf = (vmss: Vmss) => guests.value.filter((vm) => vm.snapshot_schedule === vmss.ref);
+
+const COLUMNS: Column<Vmss>[] = [
+  { label: "Name", value: (vmss) => vmss.name_label },
+  { label: "Runs", value: describeSchedule },
+  { label: "Members", kind: "text", needs: "medium", cell: (vmss) => formatNames(membersOf(vmss)) || <span class="detail">No VMs. To add a VM, select it and click Schedule.</span> },
+  { label: "Next run", kind: "numeric", needs: "wide", cell: (vmss) => formatMoment(nextSnapshot(vmss) ?? new Date(NaN)) },
+];
+
 export function Schedules() {
-  const schedules = [...records.vmss.value.values()].sort(byName);
-  if (schedules.length === 0 && (pastRecords.value || !isPermitted("VMSS.create"))) return null;
   return (
-    <section class="card" aria-label="Snapshot schedules">
-      <h2>Snapshot schedules</h2>
-      {schedules.length === 0 && <p class="detail">A schedule takes VM snapshots at fixed times and deletes old snapshots.</p>}
-      <ul class="devices">{schedules.map((vmss) => <Row key={vmss.ref} vmss={vmss} />)}</ul>
-      <ExpandableForm label="Add schedule" method="VMSS.create">{(close, cancel) => <ScheduleForm close={close}>{cancel}</ScheduleForm>}</ExpandableForm>
-    </section>
+    <Table
+      label="Schedules"
+      rows={[...records.vmss.value.values()].sort(byName)}
+      columns={COLUMNS}
+      keyOf={(vmss) => vmss.ref}
+      nameOf={(vmss) => vmss.name_label}
+      actions={(vmss) => <Actions vmss={vmss} />}
+      empty={<EmptyState icon="snapshot" title="No snapshot schedules">A schedule takes VM snapshots at fixed times and deletes old snapshots.</EmptyState>}
+    />
   );
 }
 
-function Row({ vmss }: { vmss: Vmss }) {
+export function AddSchedule() {
+  return <FormDialog label="Add schedule" icon="add" method="VMSS.create">{(close, cancel) => <ScheduleForm close={close}>{cancel}</ScheduleForm>}</FormDialog>;
+}
+
+function Actions({ vmss }: { vmss: Vmss }) {
   const name = vmss.name_label;
-  const vms = guests.value.filter((vm) => vm.snapshot_schedule === vmss.ref);
 
   async function remove() {
     if (!(await showDialog({ title: `Remove schedule ${name}`, detail: "Existing snapshots are kept.", confirmLabel: "Remove", isDestructive: true }))) return;
@@ -57,19 +74,11 @@ function Row({ vmss }: { vmss: Vmss }) {
   }
 
   return (
-    <li aria-label={name}>
-      <div>
-        {name} <span class="detail">{describeSchedule(vmss)}</span>
-        <div class="detail">{formatNames(vms) || "No VMs. To add a VM, select it and click Schedule."}</div>
-        <RequirePermission method="VMSS.destroy">
-          <div class="actions">
-            <button disabled={!!pastRecords.value || vms.length === 0} onClick={() => void runAndReport(`Run schedule ${name}`, "VMSS.snapshot_now", vmss.ref)}>Run now</button>
-            <button class="danger" disabled={!!pastRecords.value} onClick={() => void reportFailure(`Remove schedule ${name}`, remove())}>Remove</button>
-            <ExpandableForm label="Edit" method="VMSS.set_schedule">{(close, cancel) => <ScheduleForm saved={vmss} close={close}>{cancel}</ScheduleForm>}</ExpandableForm>
-          </div>
-        </RequirePermission>
-      </div>
-    </li>
+    <RequirePermission method="VMSS.destroy">
+      <button disabled={!!pastRecords.value || membersOf(vmss).length === 0} onClick={() => void runAndReport(`Run schedule ${name}`, "VMSS.snapshot_now", vmss.ref)}>Run now</button>
+      <FormDialog label={`Edit schedule ${name}`} icon="edit" isCompact method="VMSS.set_schedule">{(close, cancel) => <ScheduleForm saved={vmss} close={close}>{cancel}</ScheduleForm>}</FormDialog>
+      <IconButton icon="delete" class="danger" label={`Remove schedule ${name}`} disabled={!!pastRecords.value} onClick={() => void reportFailure(`Remove schedule ${name}`, remove())} />
+    </RequirePermission>
   );
 }
 
@@ -133,12 +142,14 @@ function ScheduleForm({ saved, close, children }: { saved?: Vmss; close: () => v
       <div class="fields">
         <Field label="Name" name="name" required defaultValue={saved?.name_label} />
         <Field label="Time" type="time" name="time" required defaultValue={saved ? timeOf(saved) : "02:00"} />
+      </div>
+      <div class="fields">
         <TimeZoneField zone={saved?.time_zone} />
         <NumberField label="Snapshots to keep" name="keep" value={Number(saved?.retained_snapshots ?? 7)} min={1} max={RETAINED_MAX} step="1" />
       </div>
       <Checkbox name="hourly" checked={isHourly.value} onChange={(event) => (isHourly.value = event.currentTarget.checked)}>Hourly, at the given minute</Checkbox>
       {!isHourly.value && (
-        <div class="actions" role="group" aria-label="Days">
+        <div class="row wrapping" role="group" aria-label="Days">
           {DAYS.map((day) => (
             <Checkbox key={day} name="day" value={day} defaultChecked={!saved || daysOf(saved).includes(day)}>{day.slice(0, 3)}</Checkbox>
           ))}
@@ -146,9 +157,9 @@ function ScheduleForm({ saved, close, children }: { saved?: Vmss; close: () => v
       )}
       <Checkbox name="memory" defaultChecked={saved?.type === "checkpoint"}>Include the memory of running VMs</Checkbox>
       <Checkbox name="enabled" defaultChecked={saved?.enabled ?? true}>Enabled</Checkbox>
-      <div class="actions">
-        <button class="primary">Save</button>
+      <div class="buttons">
         {children}
+        <button class="primary">Save</button>
       </div>
     </Form>
   );

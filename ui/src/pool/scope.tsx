@@ -3,6 +3,7 @@
 import { useSignal } from "@preact/signals";
 import { records } from "../api/live";
 import { Checkbox, Select, type Option } from "../form";
+import { Notice } from "../severity";
 
 /** The roles that can be scoped. */
 export const SCOPED_ROLES = ["read-only", "vm-operator", "vm-admin", "vm-power-admin"];
@@ -58,7 +59,7 @@ export function ScopeFields({ scope }: { scope: string[] }) {
         </label>
       )}
       {unusedTags.map((tag) => (
-        <p key={tag} role="status" class="detail wide"><span class="badge warning">Warning</span> No VM has the tag “{tag}”. Check the spelling, or add the tag to a VM.</p>
+        <Notice key={tag} role="status" tone="warning">No VM has the tag “{tag}”. Check the spelling, or add the tag to a VM.</Notice>
       ))}
     </>
   );

@@ -1,5 +1,6 @@
-// The Pool view: high availability, software, settings, masters, users, notifications and remote pools.
+// The Pool view: high availability, software, settings, masters and notifications.
 
+import "../main"; // see lazy.tsx
 import { useEffect } from "preact/hooks";
 import { watchDetails, pastRecords, records } from "../api/live";
 import type { Master } from "../api/records";
@@ -16,10 +17,9 @@ import { removeMasterOnlyMachine } from "../host/removal";
 import { rename } from "../rename";
 import { HighAvailability } from "./high-availability";
 import { Shutdown } from "./shutdown";
-import { RemotePools } from "./remote-pools";
 import { Software } from "./software";
-import { Users } from "./users";
 import { hosts, pool } from "./view";
+import { Card } from "../card";
 
 const POLL_INTERVAL_MS = 10_000;
 const MASTER_STATE_LABELS: Record<string, string> = { leads: "leader", follows: "standby" };
@@ -28,18 +28,16 @@ export function PoolSettings() {
   const masters = useQuery(() => call<Record<string, Master>>("pool.get_masters"), [], POLL_INTERVAL_MS) ?? {};
   useEffect(watchDetails, []);
   return (
-    <div class="hosts settings-cards">
+    <div class="card-grid">
       <div class="stack">
         <HighAvailability />
         <Software masters={masters} />
-        <TimeZone />
-        <GeneralSettings />
       </div>
       <div class="stack">
         <Masters masters={masters} />
-        <Users />
         {isPermitted("pool.set_alert_secrets") && <Notifications />}
-        <RemotePools />
+        <TimeZone />
+        <GeneralSettings />
       </div>
     </div>
   );
@@ -90,14 +88,13 @@ function Masters({ masters }: { masters: Record<string, Master> }) {
   const unreachable = Object.entries(masters).filter(([, { state }]) => state === "unreachable").map(([name]) => name);
   const machines = Object.values(pool.value?.machines ?? {});
   const removed = machines.length > 0 ? unreachable.filter((name) => !machines.some((machine) => machine.name === name)) : [];
+  const renameButton = (
+    <RequirePermission method="pool.set_name_label">
+      <button disabled={!!pastRecords.value} onClick={() => void rename("pool", pool.value!)}>Rename pool</button>
+    </RequirePermission>
+  );
   return (
-    <section class="card" aria-label="Masters">
-      <div class="row">
-        <h2 class="grow">Masters</h2>
-        <RequirePermission method="pool.set_name_label">
-          <button disabled={!!pastRecords.value} onClick={() => void rename("pool", pool.value!)}>Rename pool</button>
-        </RequirePermission>
-      </div>
+    <Card title="Masters" icon="host" aside={renameButton}>
       <p class={unreachable.length ? "attention" : "detail"} role="status">{describeQuorum(count, unreachable, removed)}</p>
       {pool.value && <Explanation of={pool.value.ref} stateKey={`${masterAlertCount()} ${hosts.value.map(({ live }) => live).join()}`} topics={["master", ...unreachable.map((name) => `host_unavailable:${name}`)]} />}
       <ul class="devices">
@@ -112,6 +109,6 @@ function Masters({ masters }: { masters: Record<string, Master> }) {
         ))}
       </ul>
       <Shutdown />
-    </section>
+    </Card>
   );
 }

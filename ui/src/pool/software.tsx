@@ -12,6 +12,7 @@ import { RequirePermission } from "../require-permission";
 import { ExplainLink } from "../history/explanation";
 import { fetchEvacuationPlan, type Placements } from "../host/plan";
 import { compareNames, hosts, linkTo, nameOf, formatNames, pool, type HostView } from "./view";
+import { Card } from "../card";
 
 /** The key that is set in a host's other_config while the host is evacuated for an update. */
 const EVACUATED_KEY = "moved-for-update";
@@ -59,8 +60,7 @@ export function Software({ masters }: { masters: Record<string, Master> }) {
   }
 
   return (
-    <section class="card" aria-label="Software">
-      <h2>Software</h2>
+    <Card title="Software" icon="upload">
       {remaining.length > 0 && (
         <p role="status">
           {machines.length - remaining.length} of {machines.length} machines run {target}.{" "}
@@ -89,7 +89,7 @@ export function Software({ masters }: { masters: Record<string, Master> }) {
       </ol>
       <button disabled={!!pastRecords.value} onClick={() => reportFailure("Preview migrations", preview())}>Preview migrations</button>
       {!pastRecords.value && !update.version && isPermitted("pool.set_software_update") && <UpdateForm onChoice={() => reportFailure("Preview migrations", preview())} />}
-    </section>
+    </Card>
   );
 }
 

@@ -49,7 +49,7 @@ export function Tags() {
   if (tree.value.branches.size === 0) return null;
   const selected = route.value.tag ?? "";
   return (
-    <details open={matchMedia("(min-width: 60rem)").matches}>
+    <details class="sidebar" open={matchMedia("(min-width: 70rem)").matches}>
       <summary>Tags{selected && `: ${selected}`}</summary>
       <nav aria-label="Tags">
         <a href={linkTo({ tag: "" })} aria-current={selected ? undefined : "true"}>All VMs <span>{guests.value.length}</span></a>

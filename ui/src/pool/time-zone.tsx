@@ -4,10 +4,11 @@ import { useId } from "preact/hooks";
 import { pastRecords, records } from "../api/live";
 import { reportFailure } from "../api/tasks";
 import { call } from "../api/xenapi";
-import { ExpandableForm } from "../expandable-form";
+import { FormDialog } from "../form-dialog";
 import { Field, Form } from "../form";
 import { zoneOf } from "../time";
 import { guests, formatNames, pool } from "./view";
+import { Card } from "../card";
 
 export const poolZone = (): string => pool.value?.time_zone ?? "UTC";
 
@@ -42,26 +43,27 @@ function schedulesInOtherZones(): { name_label: string }[] {
 
 export function TimeZone() {
   const others = schedulesInOtherZones();
+  const edit = (
+    <FormDialog label="Edit time zone" method="pool.set_time_zone">
+      {(close, cancel) => (
+        <Form onValues={(values) => reportFailure("Set the time zone", call("pool.set_time_zone", pool.value!.ref, values.text("time_zone")).then(close))}>
+          <div class="fields"><TimeZoneField /></div>
+          <div class="buttons">
+            {cancel}
+            <button class="primary" disabled={!!pastRecords.value}>Save</button>
+          </div>
+        </Form>
+      )}
+    </FormDialog>
+  );
   return (
-    <section class="card" aria-label="Pool time zone">
-      <h2>Time zone</h2>
+    <Card title="Time zone" label="Pool time zone" icon="clock" aside={edit}>
       <p>New schedules use {poolZone()}.</p>
       {others.length > 0 && (
         <p class="detail">
           These schedules keep their zones: {formatNames(others)}. To move a schedule, edit its time zone, or run <code>vmpool schedule move-all</code>.
         </p>
       )}
-      <ExpandableForm label="Edit time zone" method="pool.set_time_zone">
-        {(close, cancel) => (
-          <Form onValues={(values) => reportFailure("Set the time zone", call("pool.set_time_zone", pool.value!.ref, values.text("time_zone")).then(close))}>
-            <div class="fields"><TimeZoneField /></div>
-            <div class="actions">
-              <button class="primary" disabled={!!pastRecords.value}>Save</button>
-              {cancel}
-            </div>
-          </Form>
-        )}
-      </ExpandableForm>
-    </section>
+    </Card>
   );
 }

@@ -1,15 +1,15 @@
 // Users, groups and API tokens, and their roles.
 
+import "../main"; // see lazy.tsx
 import { useSignal } from "@preact/signals";
-import type { ComponentChildren } from "preact";
 import { useEffect } from "preact/hooks";
-import { pastRecords, records } from "../api/live";
+import { pastRecords, records, watchDetails } from "../api/live";
 import type { Ref, Subject } from "../api/records";
 import { isPermitted } from "../api/role";
 import { reportFailure, runTask, completeOrUndo } from "../api/tasks";
 import { call, changePassword } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
-import { ExpandableForm } from "../expandable-form";
+import { FormDialog, type FormControls } from "../form-dialog";
 import { showDialog } from "../dialog";
 import { Checkbox, Field, Form, Options, Select, type Option, type FormValues } from "../form";
 import { openOnKey } from "../open-on-key";
@@ -17,6 +17,10 @@ import { formatMoment } from "../time";
 import { EnrolDialog, isEnrolling, useCodePrompt, withCode } from "./enrol";
 import { SCOPED_ROLES, ScopeFields, readScope, describeScope } from "./scope";
 import { parseTime } from "./view";
+import { Card, EmptyState } from "../card";
+import { IconButton } from "../icon";
+import { Table, type Column } from "../table";
+import { Directory } from "./directory";
 
 /** XenServer's roles, each of which includes the previous ones, followed by vmpool's own role. */
 const ROLES: Record<string, string> = {
@@ -37,7 +41,8 @@ type Roles = Record<string, Ref>;
 
 const roleOptions = (roles: Roles): Option[] => Object.entries(roles).map(([role, ref]) => [ref, role]);
 
-export function Users() {
+export function UsersView() {
+  useEffect(watchDetails, []);
   const roles = useSignal<Roles>({});
   useEffect(() => {
     const lookups = Object.keys(ROLES).map(async (name) => [name, (await call<Ref[]>("role.get_by_name_label", name))[0]!] as const);
@@ -45,22 +50,41 @@ export function Users() {
   }, []);
   const subjects = [...records.subject.value.values()].sort((a, b) => a.subject_identifier.localeCompare(b.subject_identifier));
   return (
-    <section class="card" aria-label="Users">
-      <h2>Users, groups and tokens</h2>
-      <RequirePermission method="subject.create">
-        <ul class="devices">{subjects.map((subject) => <Row key={subject.ref} subject={subject} roles={roles.value} />)}</ul>
-      </RequirePermission>
-      {subjects.length === 0 && <p class="detail">Only users in the masters' password files can log in.</p>}
+    <>
+      <section class="stack" aria-label="Users">
+        <div class="toolbar">
+          <p>Users, groups and API tokens, and their roles.</p>
+          <FormDialog label="Add user, group or token" icon="add" method="subject.create">{(close, cancel) => <NewUser roles={roles.value} close={close} cancel={cancel} />}</FormDialog>
+        </div>
+        <Table
+          label="Users"
+          rows={subjects}
+          columns={columnsFor(roles.value)}
+          keyOf={(subject) => subject.ref}
+          nameOf={(subject) => subject.subject_identifier}
+          actions={(subject) => <Actions subject={subject} roles={roles.value} />}
+          empty={<EmptyState icon="user" title="No users yet">Only users in the masters' password files can log in.</EmptyState>}
+        />
+      </section>
+      <div class="card-grid">
+        <Authentication />
+        {isPermitted("pool.enable_external_auth") && <Directory />}
+      </div>
+    </>
+  );
+}
+
+function Authentication() {
+  return (
+    <Card title="Authentication" icon="key">
+      <p class="detail">Change your own password, or set up an authenticator app as a second factor.</p>
       <div class="actions">
-        {isPermitted("subject.create") && (
-          <ExpandableForm label="Add user, group or token" method="subject.create">{(close, cancel) => <NewUser roles={roles.value} close={close} cancel={cancel} />}</ExpandableForm>
-        )}
-        <ExpandableForm label="Change password" method="session.change_password">{(close, cancel) => <PasswordForm close={close} cancel={cancel} />}</ExpandableForm>
+        <FormDialog label="Change password" method="session.change_password">{(close, cancel) => <PasswordForm close={close} cancel={cancel} />}</FormDialog>
         <button disabled={!!pastRecords.value} onClick={() => (isEnrolling.value = true)}>Two-factor authentication…</button>
       </div>
       {isPermitted("pool.set_totp_required") && <TotpPolicy />}
       {isEnrolling.value && <EnrolDialog />}
-    </section>
+    </Card>
   );
 }
 
@@ -82,22 +106,49 @@ function TotpPolicy() {
 
 function kindOf(subject: Subject): string {
   if (subject.is_token) return `token, expires ${formatMoment(parseTime(subject.valid_until))}`;
-  return [subject.is_group && "group", subject.is_program && "service account", subject.has_totp && "two-factor"].filter(Boolean).join(", ");
+  return [subject.is_group ? "group" : "user", subject.is_program && "service account", subject.has_totp && "two-factor"].filter(Boolean).join(", ");
 }
 
-function Row({ subject, roles }: { subject: Subject; roles: Roles }) {
-  const name = subject.subject_identifier;
-  const isPast = !!pastRecords.value;
-  const isOpen = useSignal(false);
+const columnsFor = (roles: Roles): Column<Subject>[] => [
+  { label: "Name", value: (subject) => subject.subject_identifier },
+  { label: "Type", needs: "medium", value: kindOf },
+  { label: "Role", value: (subject) => Object.keys(roles).find((role) => subject.roles.includes(roles[role]!)) ?? "", cell: (subject) => <RoleSelect subject={subject} roles={roles} /> },
+  { label: "Scope", kind: "text", needs: "medium", value: (subject) => describeScope(subject.scope) || "entire pool" },
+];
 
-  function setScope(values: FormValues) {
-    reportFailure(`Set scope of ${name}`, call("subject.set_scope", subject.ref, readScope(values)).then(() => (isOpen.value = false)));
-  }
+function RoleSelect({ subject, roles }: { subject: Subject; roles: Roles }) {
+  const label = `Role of ${subject.subject_identifier}`;
 
   async function setRole(role: Ref) {
     if (!subject.roles.includes(role)) await runTask("subject.add_to_roles", subject.ref, role);
     for (const current of subject.roles) if (current !== role) await call("subject.remove_from_roles", subject.ref, current);
   }
+
+  const isDisabled = !!pastRecords.value || subject.is_token || !isPermitted("subject.create");
+  return (
+    <select {...openOnKey} aria-label={label} disabled={isDisabled} value={subject.roles[0]} onChange={(event) => reportFailure(label, setRole(event.currentTarget.value))}>
+      <Options of={roleOptions(roles)} />
+    </select>
+  );
+}
+
+function ScopeForm({ subject, close, cancel }: { subject: Subject } & FormControls) {
+  const name = subject.subject_identifier;
+  return (
+    <Form aria-label={`Scope of ${name}`} onValues={(values) => reportFailure(`Set scope of ${name}`, call("subject.set_scope", subject.ref, readScope(values)).then(close))}>
+      <p class="detail">With a scope, {name} sees only the matching VMs. Without one, the role applies to the entire pool.</p>
+      <ScopeFields scope={subject.scope} />
+      <div class="buttons">
+        {cancel}
+        <button class="primary">Save</button>
+      </div>
+    </Form>
+  );
+}
+
+function Actions({ subject, roles }: { subject: Subject; roles: Roles }) {
+  const name = subject.subject_identifier;
+  const isPast = !!pastRecords.value;
 
   async function setPassword() {
     const text = { label: "Password", value: "", isSecret: true };
@@ -115,50 +166,24 @@ function Row({ subject, roles }: { subject: Subject; roles: Roles }) {
   }
 
   return (
-    <li>
-      <span>
-        {name} <span class="detail">{[kindOf(subject), describeScope(subject.scope)].filter(Boolean).join(", ")}</span>
-      </span>
-      <div class="actions">
-        <select
-          {...openOnKey}
-          aria-label={`Role of ${name}`}
-          disabled={isPast || subject.is_token}
-          value={subject.roles[0]}
-          onChange={(event) => reportFailure(`Role of ${name}`, setRole(event.currentTarget.value))}
+    <RequirePermission method="subject.create">
+      {subject.has_password && !subject.has_totp && (
+        <Checkbox
+          checked={subject.is_program}
+          disabled={isPast}
+          aria-label={`Service account: ${name}`}
+          onClick={(event) => (event.preventDefault(), reportFailure(`Service account: ${name}`, call("subject.set_is_program", subject.ref, !subject.is_program)))}
         >
-          <Options of={roleOptions(roles)} />
-        </select>
-        {SCOPED_ROLES.some((role) => subject.roles.includes(roles[role]!)) && (
-          <button disabled={isPast} aria-label={`Edit scope of ${name}`} aria-expanded={isOpen.value} onClick={() => (isOpen.value = !isOpen.value)}>Scope…</button>
-        )}
-        {!subject.is_token && !subject.is_group && (
-          <button disabled={isPast} aria-label={`Set password for ${name}`} onClick={() => reportFailure(`Set password for ${name}`, setPassword())}>Set password</button>
-        )}
-        {subject.has_totp && (
-          <button disabled={isPast} aria-label={`Reset second factor of ${name}`} onClick={() => reportFailure(`Reset second factor of ${name}`, resetTotp())}>Reset second factor</button>
-        )}
-        {subject.has_password && !subject.has_totp && (
-          <Checkbox
-            checked={subject.is_program}
-            disabled={isPast}
-            aria-label={`Service account: ${name}`}
-            onClick={(event) => (event.preventDefault(), reportFailure(`Service account: ${name}`, call("subject.set_is_program", subject.ref, !subject.is_program)))}
-          >
-            Service account
-          </Checkbox>
-        )}
-        <button class="danger" disabled={isPast} aria-label={`Remove ${name}`} onClick={() => reportFailure(`Remove ${name}`, remove())}>Remove</button>
-      </div>
-      {isOpen.value && (
-        <Form class="fields" aria-label={`Scope of ${name}`} onValues={setScope}>
-          <ScopeFields scope={subject.scope} />
-          <button class="primary">Save</button>
-          <button type="button" onClick={() => (isOpen.value = false)}>Cancel</button>
-          <p class="detail wide">With a scope, {name} sees only the matching VMs. Without one, the role applies to the entire pool.</p>
-        </Form>
+          <span class="detail">Service account</span>
+        </Checkbox>
       )}
-    </li>
+      {subject.has_totp && <IconButton icon="reboot" label={`Reset second factor of ${name}`} disabled={isPast} onClick={() => reportFailure(`Reset second factor of ${name}`, resetTotp())} />}
+      {SCOPED_ROLES.some((role) => subject.roles.includes(roles[role]!)) && (
+        <FormDialog label={`Edit scope of ${name}`} icon="edit" isCompact method="subject.set_scope">{(close, cancel) => <ScopeForm subject={subject} close={close} cancel={cancel} />}</FormDialog>
+      )}
+      {!subject.is_token && !subject.is_group && <IconButton icon="key" label={`Set password for ${name}`} disabled={isPast} onClick={() => reportFailure(`Set password for ${name}`, setPassword())} />}
+      <IconButton icon="delete" class="danger" label={`Remove ${name}`} disabled={isPast} onClick={() => reportFailure(`Remove ${name}`, remove())} />
+    </RequirePermission>
   );
 }
 
@@ -192,21 +217,18 @@ async function createToken(name: string, role: Ref, days: number, scope: string[
   await showDialog({ title: `API token ${name}`, detail, confirmLabel: "Done", isNotice: true, text: { label: "Token", value: token } });
 }
 
-interface FormControls {
-  close: () => void;
-  cancel: ComponentChildren;
-}
-
 function PasswordForm({ close, cancel }: FormControls) {
   const prompt = useCodePrompt();
   const submit = (values: FormValues) => reportFailure("Change password", prompt.attempt(changePassword(withCode(values, "old"), values.text("next")).then(close)));
   return (
-    <Form class="fields" aria-label="Change password" onValues={submit}>
+    <Form aria-label="Change password" onValues={submit}>
       <Field label="Current password" name="old" type="password" required autocomplete="current-password" />
       <Field label="New password" name="next" type="password" required minLength={8} autocomplete="new-password" />
       {prompt.field}
-      <button class="primary">Change</button>
-      {cancel}
+      <div class="buttons">
+        {cancel}
+        <button class="primary">Change</button>
+      </div>
     </Form>
   );
 }
@@ -222,7 +244,7 @@ function NewUser({ roles, close, cancel }: { roles: Roles } & FormControls) {
   }
 
   return (
-    <Form class="fields" aria-label="Add user" onValues={submit}>
+    <Form aria-label="Add user" onValues={submit}>
       <Select label="Type" value={kind} options={Object.entries(KINDS)} onPick={(value) => (kind.value = value)} />
       <Field label="Name" name="name" required autocomplete="off" />
       {kind.value === "user" && <Field label="Password" name="password" type="password" required minLength={8} autocomplete="new-password" />}
@@ -230,10 +252,12 @@ function NewUser({ roles, close, cancel }: { roles: Roles } & FormControls) {
         <Field label="Validity (days)" name="days" type="number" min="1" max={TOKEN_DAYS_MAX} required defaultValue={String(TOKEN_DAYS)} />
       )}
       <Select label="Role" name="role" options={roleOptions(roles)} onPick={(ref) => (selectedRole.value = Object.keys(roles).find((role) => roles[role] === ref)!)} />
+      <p class="detail">{ROLES[selectedRole.value]}</p>
       {SCOPED_ROLES.includes(selectedRole.value) && <ScopeFields scope={[]} />}
-      <button class="primary">Add</button>
-      {cancel}
-      <p class="detail wide">{ROLES[selectedRole.value]}</p>
+      <div class="buttons">
+        {cancel}
+        <button class="primary">Add</button>
+      </div>
     </Form>
   );
 }

@@ -80,6 +80,9 @@ function viewOf(host: Host, metrics: HostMetrics | undefined, isLeader: boolean,
 /** Return whether a host's agent has not reported its resources yet. */
 export const isJoining = ({ live, memoryTotal }: HostView): boolean => !live && memoryTotal === 0;
 
+/** Return whether a host is down although no reboot or shutdown was requested. */
+export const hasFailed = (host: HostView): boolean => !host.live && !host.stops_for && !isJoining(host);
+
 /** Return "rebooting", "shut down", "joining" or "not available" for a host that is known to be unavailable. */
 export const unavailabilityReason = (host: HostView): string =>
   ({ reboot: "rebooting", shutdown: "shut down" })[host.stops_for] ?? (isJoining(host) ? "joining" : "not available");
@@ -92,14 +95,20 @@ export const isCreating = signal(false);
 
 // --- Routing. The URL fragment describes the current view, so that it survives a reload and can be shared.
 
+/** The name of a main view in the URL; "" is the dashboard. */
+export type ViewName = "" | "hosts" | "vms" | "storage" | "networks" | "backups" | "replicas" | "alerts" | "tasks" | "activity" | "pool" | "users";
+
 export interface Route {
-  /** The main view; "" is Hosts. */
-  view?: "" | "vms" | "storage" | "networks" | "backups" | "activity" | "pool";
+  view?: ViewName;
   vm?: string;
   host?: string;
   sr?: string;
   tab?: string;
   // The following parameters, like `view`, persist during navigation.
+  /** The tab of the main view. A link to a view resets it. */
+  section?: string;
+  /** The sort order of a table other than the VM table: "TABLE.COLUMN.DIRECTION". A link to a view resets it. */
+  order?: string;
   search?: string;
   tag?: string;
   sort?: string;
@@ -107,7 +116,7 @@ export interface Route {
   moment?: string;
 }
 
-const PERSISTENT_PARAMETERS = ["view", "search", "tag", "sort", "columns", "moment"] as const;
+const PERSISTENT_PARAMETERS = ["view", "section", "order", "search", "tag", "sort", "columns", "moment"] as const;
 
 export const route = signal(parseRoute());
 
@@ -132,7 +141,8 @@ const persistentQuery = computed(() => encodeRoute(persistentPart(route.value)))
  */
 export function linkTo(to: Route): string {
   const overridesPersistent = PERSISTENT_PARAMETERS.some((name) => name in to);
-  return `#${(overridesPersistent ? encodeRoute({ ...persistentPart(route.value), ...to }) : persistentQuery.value + encodeRoute(to)).slice(1)}`;
+  const reset = "view" in to ? { section: "", order: "" } : {};
+  return `#${(overridesPersistent ? encodeRoute({ ...persistentPart(route.value), ...reset, ...to }) : persistentQuery.value + encodeRoute(to)).slice(1)}`;
 }
 
 /** Go to a route and add a browser history entry. `navigate({})` closes the open panel. */

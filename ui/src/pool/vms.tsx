@@ -2,6 +2,7 @@
 //
 // The URL contains the search, tag, sort order and columns, so that a view can be bookmarked and shared.
 
+import "../main"; // see lazy.tsx
 import { useSignal } from "@preact/signals";
 import { useEffect, useLayoutEffect, useMemo, useRef } from "preact/hooks";
 import { watchDetails, pastRecords } from "../api/live";
@@ -10,14 +11,17 @@ import { isPermitted } from "../api/role";
 import { startActionFor, performAction, COMMON_ACTIONS } from "../vm/actions";
 import { isSelected, setSelected, BulkActions } from "../vm/bulk-actions";
 import { OperationButton } from "../vm/operation-button";
-import { ColumnPicker, COLUMNS, layout, sortVms, width } from "./columns";
-import { Groups } from "./groups";
-import { GettingStarted, PowerState } from "./hosts";
+import { ColumnPicker, COLUMNS, layout, sortOrder, sortVms, width } from "./columns";
+import { AddGroup, Groups } from "./groups";
 import { filterByTag, Tags } from "./tags";
-import { Schedules } from "./schedules";
+import { AddSchedule, Schedules } from "./schedules";
 import { Templates } from "./templates";
 import { filterBySearch } from "./search";
-import { activityOf, updateRoute, guests, hostProblemOf, linkTo, openVm, route } from "./view";
+import { activityOf, updateRoute, guests, hostProblemOf, linkTo, openVm } from "./view";
+import { EmptyState, NoMatches } from "../card";
+import { SortButton } from "../table";
+import { currentSection, SectionTabs } from "../tabs";
+import { PowerState } from "../vm/power-state";
 
 const ROW_PX = 40;
 /** The number of extra rows rendered above and below the viewport. */
@@ -25,27 +29,47 @@ const MARGIN_ROWS = 10;
 /** Rows are updated only after scrolling this far. Rendering on every frame would cause visible lag. */
 const STEP_PX = 5 * ROW_PX;
 
-export function VmTable() {
-  const isEmpty = guests.value.length === 0;
-  const vms = sortVms(filterByTag(filterBySearch(guests.value)));
+const SECTIONS = { "": "Inventory", groups: "Groups", schedules: "Snapshot schedules", templates: "Templates" };
+
+export function VmsView() {
+  const section = currentSection(SECTIONS);
+  const tabs = <SectionTabs sections={SECTIONS} />;
   useEffect(watchDetails, []);
+  if (section === "groups") return <section class="stack" aria-label="Groups"><div class="toolbar">{tabs}<AddGroup /></div><Groups /></section>;
+  if (section === "schedules") return <section class="stack" aria-label="Snapshot schedules"><div class="toolbar">{tabs}<AddSchedule /></div><Schedules /></section>;
+  if (section === "templates") return <section class="stack" aria-label="Templates"><div class="toolbar">{tabs}</div><Templates /></section>;
+  const isEmpty = guests.value.length === 0;
   return (
-    <div class="selectable">
-      <BulkActions />
+    <>
+      <div class="toolbar">{tabs}{!isEmpty && <ColumnPicker />}</div>
       <div class="with-sidebar">
-        <div class="sidebar">
-          <Tags />
-          {!isEmpty && <ColumnPicker />}
-        </div>
-        {isEmpty ? <GettingStarted /> : <Table vms={vms} />}
+        <Tags />
+        {isEmpty ? <NoVms /> : <Table vms={sortVms(filterByTag(filterBySearch(guests.value)))} />}
       </div>
-      <div class="hosts below-table">
-        <Groups />
-        <Schedules />
-        <Templates />
-      </div>
+      <BulkActions />
+    </>
+  );
+}
+
+function NoVms() {
+  return (
+    <div class="card">
+      <EmptyState icon="vm" title="No VMs yet">
+        First, <a href={linkTo({ view: "storage" })}>import an ISO file or a disk image</a>. Then click “New VM” to create a VM from it.
+        Existing VMs can be imported in the same way, as OVA or XVA files.
+      </EmptyState>
     </div>
   );
+}
+
+/** Return a column's sort direction if the table is sorted by it, and the handler that sorts by it or reverses the order. */
+function sortingOf(column: string) {
+  const { id, isReversed } = sortOrder();
+  const isDescending = !!COLUMNS[column]?.isNumeric !== isReversed;
+  return {
+    direction: id !== column ? undefined : isDescending ? ("descending" as const) : ("ascending" as const),
+    onClick: () => updateRoute({ sort: id === column && !isReversed ? `-${column}` : column }),
+  };
 }
 
 function Table({ vms }: { vms: Vm[] }) {
@@ -73,25 +97,25 @@ function Table({ vms }: { vms: Vm[] }) {
   const lastVisible = Math.ceil((top.value + height.value) / ROW_PX);
   const last = height.value ? Math.min(vms.length, lastVisible + MARGIN_ROWS) : first;
   return (
-    <div class="card vm-table" ref={frame} tabIndex={0} role="region" aria-label="VMs" onScroll={(event) => (top.value = STEP_PX * Math.floor(event.currentTarget.scrollTop / STEP_PX))}>
+    <div class="card table vm-table" ref={frame} tabIndex={0} role="region" aria-label="VMs" onScroll={(event) => (top.value = STEP_PX * Math.floor(event.currentTarget.scrollTop / STEP_PX))}>
       <table aria-rowcount={vms.length + 1}>
         <thead>
           <tr>
-            <th scope="col" style={{ width: `${namePx}px` }} aria-sort={route.value.sort ? undefined : "ascending"}>
+            <th scope="col" style={{ width: `${namePx}px` }} aria-sort={sortingOf("name").direction}>
               <input
                 type="checkbox"
                 aria-label="Select all listed VMs"
                 checked={vms.length > 0 && vms.every(isSelected)}
                 onChange={(event) => setSelected(vms, event.currentTarget.checked)}
               />
-              <button onClick={() => updateRoute({ sort: "" })}>Name</button>
+              <SortButton label="Name" {...sortingOf("name")} />
             </th>
             {columns.map(({ id, px }) => (
-              <th key={id} scope="col" class={cellClass(id)} style={{ width: `${px}px` }} aria-sort={route.value.sort === id ? (COLUMNS[id]!.isNumeric ? "descending" : "ascending") : undefined}>
-                <button onClick={() => updateRoute({ sort: id })}>{COLUMNS[id]!.label}</button>
+              <th key={id} scope="col" class={cellClass(id)} style={{ width: `${px}px` }} aria-sort={sortingOf(id).direction}>
+                <SortButton label={COLUMNS[id]!.label} {...sortingOf(id)} />
               </th>
             ))}
-            {hasAction && <th scope="col" class="action">Action</th>}
+            {hasAction && <th scope="col" class="action"><span class="visually-hidden">Action</span></th>}
           </tr>
         </thead>
         <tbody>
@@ -100,7 +124,7 @@ function Table({ vms }: { vms: Vm[] }) {
           <tr aria-hidden="true" style={{ height: `${(vms.length - last) * ROW_PX}px` }} />
         </tbody>
       </table>
-      {vms.length === 0 && <p>No VMs match the search or tag.</p>}
+      {vms.length === 0 && <NoMatches />}
     </div>
   );
 }

@@ -8,6 +8,7 @@ import { call, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { Field, Form, optionsOf, Select, type Option, type FormValues } from "../form";
 import { hosts, pool, type HostView } from "../pool/view";
+import type { FormControls } from "../form-dialog";
 
 /** The location of an SR: its XenAPI type and device configuration. */
 interface Location {
@@ -90,7 +91,7 @@ async function reattach(uuid: string, name: string, { type, config }: Location, 
   return sr;
 }
 
-export function NewSr() {
+export function NewSr({ close, cancel }: FormControls) {
   const isBusy = useSignal(false);
   const content = useSignal("user");
   const selectedHost = useSignal("");
@@ -99,21 +100,23 @@ export function NewSr() {
   const localHost = content.value === "rbd" ? undefined : (live.find((host) => host.ref === selectedHost.value) ?? (isLocalOnly ? live[0] : undefined));
   const hostOptions: Option[] = isLocalOnly ? optionsOf(live) : [["", "all hosts"], ...optionsOf(live)];
 
-  function submit(values: FormValues, form: HTMLFormElement) {
+  function submit(values: FormValues) {
     const name = values.text("name");
-    const clear = () => (form.reset(), (content.value = "user"), (selectedHost.value = ""));
     isBusy.value = true;
-    const created = create(name, locationOf(content.value, values), localHost).then((isDone) => isDone && clear());
+    const created = create(name, locationOf(content.value, values), localHost).then((isDone) => isDone && close());
     reportFailure(`Add ${name}`, created.finally(() => (isBusy.value = false)));
   }
 
   return (
-    <Form class="card fields new" aria-label="Add storage" onValues={submit}>
-      <Field label="New storage" name="name" required placeholder="Name" />
+    <Form aria-label="Add storage" onValues={submit}>
+      <Field label="Name" name="name" required />
       <Select label="Content" value={content} options={Object.entries(CONTENT_TYPES)} onPick={(value) => (content.value = value)} />
       {content.value === "rbd" ? <CephFields /> : <LocationField isLvm={isLocalOnly} localHost={localHost} />}
       {content.value !== "rbd" && <Select label="Available on" value={localHost?.ref ?? ""} options={hostOptions} onPick={(host) => (selectedHost.value = host)} />}
-      <button disabled={isBusy.value}>{isBusy.value ? "Connecting…" : "Add"}</button>
+      <div class="buttons">
+        {cancel}
+        <button class="primary" disabled={isBusy.value}>{isBusy.value ? "Connecting…" : "Add"}</button>
+      </div>
     </Form>
   );
 }

@@ -1,7 +1,8 @@
 // The storage panel: the disks, usage and actions of one SR.
 
-import { pastRecords, records } from "../api/live";
-import type { Pbd, Ref, Sr, Vdi, Vm } from "../api/records";
+import "../main"; // see lazy.tsx
+import { records } from "../api/live";
+import type { Pbd, Ref, Sr, Vm } from "../api/records";
 import { permissionError } from "../api/role";
 import { reportFailure, reportError, runAndReport, callAndReport, runTask } from "../api/tasks";
 import { call, callAt } from "../api/xenapi";
@@ -9,16 +10,15 @@ import { RequirePermission } from "../require-permission";
 import { useQuery } from "../use-query";
 import { showDialog } from "../dialog";
 import { AuditLog } from "../history/audit-log";
-import { ExplainLink } from "../history/explanation";
 import { Panel, type Tab } from "../panel";
-import { matchesSearch } from "../pool/search";
 import { byName, formatBytes, navigate, hosts, linkTo, formatNames, route, pool } from "../pool/view";
 import { rename } from "../rename";
-import { DiskActions, attachedVms, deleteDisk } from "./disk";
+import { attachedVms } from "./disk";
 import { isIsoLibrary, pbdsOf } from "./sr-options";
-import { UsageBar } from "./srs";
+import { DiskTable } from "./disk-table";
+import { Bar } from "../severity";
 
-/** The maximum number of rows. Further disks can be found with the search. */
+/** The maximum number of rows. */
 const SHOWN_MAX = 200;
 const LISTED_NAMES_MAX = 20;
 
@@ -30,7 +30,7 @@ const TABS: Record<string, Tab<{ sr: Sr }>> = {
 
 export function SrPanel({ sr }: { sr: Sr }) {
   const kind = `${sr.shared ? "Shared" : "Local"}, type ${sr.type}`;
-  return <Panel name={sr.name_label} state={null} status={kind} actions={<Actions sr={sr} />} tabs={TABS} of={{ sr }} at={{ sr: sr.uuid }} />;
+  return <Panel name={sr.name_label} icon="storage" status={kind} actions={<Actions sr={sr} />} tabs={TABS} of={{ sr }} at={{ sr: sr.uuid }} />;
 }
 
 function Actions({ sr }: { sr: Sr }) {
@@ -106,21 +106,18 @@ function DisconnectWarning({ vms }: { vms: Vm[] }) {
   );
 }
 
-function Disks({ sr }: { sr: Sr }) {
-  const disks = [...records.vdi.value.values()].filter((vdi) => vdi.SR === sr.ref && vdi.managed);
-  const matches = disks.filter((vdi) => matchesSearch(`${vdi.name_label} ${vdi.location} ${vdi.uuid}`));
-  // List regular disks before snapshots, of which there may be many.
-  matches.sort((a, b) => Number(a.is_a_snapshot) - Number(b.is_a_snapshot) || byName(a, b));
+function UsageBar({ sr }: { sr: Sr }) {
   return (
-    <>
-      <UsageBar sr={sr} />
-      <RequirePermission method="VDI.destroy">
-        <ul class="devices">{matches.slice(0, SHOWN_MAX).map((vdi) => <Disk key={vdi.ref} vdi={vdi} isIso={isIsoLibrary(sr)} />)}</ul>
-      </RequirePermission>
-      {matches.length === 0 && <p class="detail">{disks.length ? "No matches." : "This storage is empty."}</p>}
-      {matches.length > SHOWN_MAX && <p class="detail">{matches.length - SHOWN_MAX} more disks are not shown. Use the search to find them.</p>}
-    </>
+    <dl class="meters">
+      <dt>Used</dt>
+      <dd><Bar fraction={sr.physical_utilisation / (sr.physical_size || 1)} /></dd>
+      <dd>{formatBytes(sr.physical_utilisation)} of {formatBytes(sr.physical_size)}</dd>
+    </dl>
   );
+}
+
+function Disks({ sr }: { sr: Sr }) {
+  return <div class="stack"><UsageBar sr={sr} /><DiskTable sr={sr} /></div>;
 }
 
 type UsageEntry = { VM: Ref; name_label: string; disks: string; snapshots: string; is_shared?: string };
@@ -140,6 +137,7 @@ function Usage({ sr }: { sr: Sr }) {
   // For an SR that is less than a week old, this query fails and no change is shown.
   const before = useQuery(() => usageAt(new Date(Date.now() - WEEK_MS).toISOString()), []);
   if (!used) return <p class="detail">{reason || "…"}</p>;
+  const remainder = sr.physical_utilisation - used.slice(0, SHOWN_MAX).reduce((sum, each) => sum + total(each), 0);
   return (
     <>
       <UsageBar sr={sr} />
@@ -164,37 +162,10 @@ function Usage({ sr }: { sr: Sr }) {
             </li>
           );
         })}
+        {remainder > 0 && <li><span>Other <span class="detail">{used.length > SHOWN_MAX && "further VMs, "}metadata, and files that the pool does not manage</span></span><span>{formatBytes(remainder)}</span></li>}
+        {(used.length > 0 || remainder > 0) && <li><strong>Total</strong><strong>{formatBytes(sr.physical_utilisation - Math.min(0, remainder))}</strong></li>}
       </ul>
-      {used.length === 0 && <p class="detail">No space is in use.</p>}
+      {used.length === 0 && remainder <= 0 && <p class="detail">No space is in use.</p>}
     </>
-  );
-}
-
-function Disk({ vdi, isIso }: { vdi: Vdi; isIso: boolean }) {
-  const vms = attachedVms(vdi).flatMap((ref) => records.vm.value.get(ref) ?? []);
-  const needsExplanation = vdi.missing || (vdi.read_only && !isIso);
-  const state = vdi.missing ? "missing" : vdi.read_only && !isIso ? "read-only" : vdi.is_a_snapshot ? "snapshot" : vms.length || isIso ? "" : "unattached";
-  return (
-    <li>
-      <span>
-        {vdi.name_label || vdi.location} {vms.map((vm) => <a key={vm.ref} class="detail" href={linkTo({ vm: vm.uuid })}>{vm.name_label} </a>)}
-        <span class="detail">{state}</span>
-        {needsExplanation && <ExplainLink of={vdi.ref} about={vdi.name_label} />}
-      </span>
-      <div class="actions">
-        <span>{formatBytes(vdi.virtual_size)}</span>
-        {!isIso && !vdi.is_a_snapshot && <DiskActions vdi={vdi} />}
-        {vdi.VBDs.length === 0 && (
-          <button
-            class="danger"
-            disabled={!!pastRecords.value || !vdi.allowed_operations.includes("destroy")}
-            aria-label={`Delete ${vdi.name_label}`}
-            onClick={() => void deleteDisk(vdi)}
-          >
-            Delete
-          </button>
-        )}
-      </div>
-    </li>
   );
 }

@@ -1,53 +1,71 @@
-// The Storage view: each SR with its usage and connected hosts, and the forms to import files and add storage.
+// The Storage view: the SRs with their usage and connected hosts, all disks, and the dialogs to import files and add storage.
 
+import "../main"; // see lazy.tsx
 import { useEffect } from "preact/hooks";
-import { watchDetails, pastRecords, records } from "../api/live";
+import { watchDetails, records } from "../api/live";
 import type { Sr } from "../api/records";
-import { isPermitted } from "../api/role";
+import { runTask } from "../api/tasks";
+import { EmptyState } from "../card";
+import { FormDialog } from "../form-dialog";
 import { Connectivity } from "../pool/connectivity";
-import { matchesSearch, query } from "../pool/search";
-import { formatBytes, linkTo, pool } from "../pool/view";
-import { hostsOf, isIsoLibrary, srs } from "./sr-options";
+import { formatBytes, linkTo, pool, route } from "../pool/view";
+import { Badge, Meter } from "../severity";
+import { forEachRow, Table, type Column } from "../table";
+import { currentSection, SectionTabs } from "../tabs";
+import { DiskTable } from "./disk-table";
 import { NewSr } from "./new-sr";
-import { Import } from "./uploads";
+import { hostsOf, isIsoLibrary, srs } from "./sr-options";
+import { ImportForm, ImportStatus } from "./uploads";
 
-export function SrGrid() {
+const SECTIONS = { "": "Repositories", disks: "Disks" };
+
+const usageOf = (sr: Sr) => (sr.physical_size > 0 ? sr.physical_utilisation / sr.physical_size : undefined);
+const typeOf = (sr: Sr) => (isIsoLibrary(sr) ? "ISO library" : `${sr.shared ? "Shared" : "Local"} (${sr.type})`);
+const sizeColumn = (label: string, needs: Column<Sr>["needs"], value: (sr: Sr) => number): Column<Sr> => ({ label, needs, kind: "numeric", value, cell: (sr) => formatBytes(value(sr)) });
+
+const COLUMNS: Column<Sr>[] = [
+  {
+    label: "Name",
+    value: (sr) => sr.name_label,
+    cell: (sr) => <><a href={linkTo({ sr: sr.uuid })}>{sr.name_label}</a>{sr.ref === pool.value?.default_SR && <Badge tone="info" title="Default storage for new disks">default</Badge>}</>,
+  },
+  { label: "Type", needs: "medium", value: typeOf },
+  { label: "Hosts", needs: "medium", cell: (sr) => <Connectivity connectedHosts={new Set(hostsOf(sr.ref))} isPoolWide={sr.shared} of={sr} /> },
+  { label: "Usage", value: (sr) => usageOf(sr) ?? -1, cell: (sr) => <Meter fraction={usageOf(sr)} /> },
+  sizeColumn("Used", "wide", (sr) => sr.physical_utilisation),
+  sizeColumn("Free", "medium", (sr) => sr.physical_size - sr.physical_utilisation),
+  sizeColumn("Size", "wide", (sr) => sr.physical_size),
+];
+
+export function StorageView() {
   useEffect(watchDetails, []);
   // Networks are loaded together with SRs and every pool has one, so their presence means that loading has finished.
-  const isEmpty = srs().length === 0 && records.network.value.size > 0;
-  const matches = srs().filter((sr) => matchesSearch(sr.name_label));
+  const isLoaded = records.network.value.size > 0;
   return (
     <>
-      {isEmpty && <p class="card">The pool has no storage yet. Add storage below; VMs need it for their disks.</p>}
-      <div class="hosts">{matches.map((sr) => <SrCard key={sr.ref} sr={sr} />)}</div>
-      {matches.length === 0 && query.value && <p>No matches.</p>}
-      {!pastRecords.value && !isEmpty && isPermitted("http/put_import") && <Import />}
-      {!pastRecords.value && isPermitted("SR.create") && <NewSr />}
+      <div class="toolbar">
+        <SectionTabs sections={SECTIONS} />
+        {srs().length > 0 && <FormDialog label="Import files" icon="upload" method="http/put_import">{(close, cancel) => <ImportForm close={close} cancel={cancel} />}</FormDialog>}
+        <FormDialog label="Add storage" icon="add" method="SR.create">{(close, cancel) => <NewSr close={close} cancel={cancel} />}</FormDialog>
+      </div>
+      <ImportStatus />
+      {isLoaded && (currentSection(SECTIONS) ? <DiskTable /> : <SrTable />)}
     </>
   );
 }
 
-function SrCard({ sr }: { sr: Sr }) {
+function SrTable() {
   return (
-    <section class="card host" aria-label={`Storage ${sr.name_label}`}>
-      <h2>
-        <a href={linkTo({ sr: sr.uuid })}>{sr.name_label}</a>
-        {sr.ref === pool.value?.default_SR && <span class="badge" title="Default storage for new disks">default</span>}
-        {isIsoLibrary(sr) && <span class="badge">ISO library</span>}
-      </h2>
-      <UsageBar sr={sr} />
-      <Connectivity connectedHosts={new Set(hostsOf(sr.ref))} isPoolWide={sr.shared} of={sr} />
-    </section>
-  );
-}
-
-export function UsageBar({ sr }: { sr: Sr }) {
-  const fraction = sr.physical_utilisation / (sr.physical_size || 1);
-  return (
-    <dl class="meters">
-      <dt>Used</dt>
-      <dd class="bar"><span style={{ width: `${100 * fraction}%` }} /></dd>
-      <dd>{formatBytes(sr.physical_utilisation)} of {formatBytes(sr.physical_size)}</dd>
-    </dl>
+    <Table
+      label="Repositories"
+      rows={srs()}
+      columns={COLUMNS}
+      keyOf={(sr) => sr.uuid}
+      nameOf={(sr) => `Storage ${sr.name_label}`}
+      searchText={(sr) => `${sr.name_label} ${typeOf(sr)}`}
+      current={route.value.sr}
+      bulkActions={[{ label: "Rescan", method: "SR.scan", run: forEachRow((sr) => runTask("SR.scan", sr.ref)) }]}
+      empty={<EmptyState icon="storage" title="No storage yet">VMs need storage for their disks. Add an NFS share, a directory, a volume group or a Ceph pool.</EmptyState>}
+    />
   );
 }

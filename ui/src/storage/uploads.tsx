@@ -8,6 +8,9 @@ import { upload } from "../api/transfers";
 import { Field, Form, Select, type FormValues } from "../form";
 import { navigate, isCreating, pool } from "../pool/view";
 import { diskSrs, isIsoLibrary, srOptions, srs } from "./sr-options";
+import type { FormControls } from "../form-dialog";
+import { Icon } from "../icon";
+import { Notice } from "../severity";
 
 /** The names of the running imports. Closing the browser tab would interrupt them. */
 const importing = signal<readonly string[]>([]);
@@ -39,14 +42,14 @@ async function importAll(sources: (File | string)[], sr: Ref): Promise<void> {
 
 const fileNameOf = (url: string) => new URL(url).pathname.split("/").pop() || url;
 
-export function Import() {
+export function ImportForm({ close, cancel }: FormControls) {
   const isDragOver = useSignal(false);
 
-  function submit(values: FormValues, form: HTMLFormElement) {
+  function submit(values: FormValues) {
     const files = (values.getAll("files") as File[]).filter((file) => file.name !== "");
     const url = values.text("address");
     void importAll([...files, ...(url ? [url] : [])], values.text("sr"));
-    form.querySelectorAll("input").forEach((field) => (field.value = "")); // keep the selected storage for the next import
+    close();
   }
 
   function drop(event: DragEvent) {
@@ -55,27 +58,41 @@ export function Import() {
     // If the SRs have not been loaded yet, the pool uses its default SR.
     const sr = new FormData(event.currentTarget as HTMLFormElement).get("sr") ?? "";
     void importAll([...(event.dataTransfer?.files ?? [])], String(sr));
+    close();
   }
 
   return (
     <Form
-      class={isDragOver.value ? "card fields new host target" : "card fields new host"}
       aria-label="Import files"
       onValues={submit}
       onDragOver={(event) => (event.preventDefault(), (isDragOver.value = true))}
       onDragLeave={() => (isDragOver.value = false)}
       onDrop={drop}
     >
-      <Field isWide label="Drop ISOs, disk images, OVAs or XVAs here" type="file" name="files" multiple />
+      <div class={isDragOver.value ? "drop-zone target" : "drop-zone"}>
+        <Icon name="upload" />
+        <Field label="Drop ISOs, disk images, OVAs or XVAs here" type="file" name="files" multiple />
+      </div>
       <Field isWide label="Or import from URL" type="url" name="address" pattern="https?://.+" title="The URL must start with https:// or http://" placeholder="https://" />
       <Select label="Destination" name="sr" key={pool.value?.default_SR} options={srOptions([...diskSrs(), ...srs().filter(isIsoLibrary)])} />
-      <button>Import</button>
-      {importing.value.length > 0 && <p role="status" class="summary">Importing {importing.value.join(", ")}. Keep this browser tab open.</p>}
-      {imported.value.length > 0 && (
-        <p role="status" class="summary">
-          Imported: {imported.value.join(", ")}. <a href={location.hash} onClick={(event) => (event.preventDefault(), (isCreating.value = true))}>Create VM</a>
-        </p>
-      )}
+      <div class="buttons">
+        {cancel}
+        <button class="primary">Import</button>
+      </div>
     </Form>
+  );
+}
+
+/** The running imports, and the disks that the last import created. */
+export function ImportStatus() {
+  return (
+    <>
+      {importing.value.length > 0 && <Notice role="status" tone="info">Importing {importing.value.join(", ")}. Keep this browser tab open.</Notice>}
+      {imported.value.length > 0 && (
+        <Notice role="status" tone="good">
+          Imported: {imported.value.join(", ")}. <a href={location.hash} onClick={(event) => (event.preventDefault(), (isCreating.value = true))}>Create VM</a>
+        </Notice>
+      )}
+    </>
   );
 }

@@ -6,39 +6,45 @@ import { isFullyLoaded, type PowerState, type Vm } from "../api/records";
 import { runAndReport } from "../api/tasks";
 import { showDialog } from "../dialog";
 import { activityOf, type HostView } from "../pool/view";
+import type { IconName } from "../icon";
 
 export interface Action {
   label: string;
+  icon: IconName;
   /** The operation's name in XenAPI's allowed_operations. */
   operation: string;
   method: string;
   parameters: unknown[];
   /** The power states in which the action is offered. */
   states: PowerState[];
-  /** Whether the action requires confirmation, because the guest loses unsaved data. */
+  /** The effect on the guest's users. An action that has one requires confirmation. */
+  disruption?: string;
+  /** Whether the guest loses unsaved data. */
   isDestructive?: boolean;
 }
 
 export const START_ACTIONS: Action[] = [
-  { label: "Start", operation: "start", method: "VM.start", parameters: [false, false], states: ["Halted"] },
-  { label: "Resume", operation: "resume", method: "VM.resume", parameters: [false, false], states: ["Suspended"] },
-  { label: "Unpause", operation: "unpause", method: "VM.unpause", parameters: [], states: ["Paused"] },
+  { label: "Start", icon: "start", operation: "start", method: "VM.start", parameters: [false, false], states: ["Halted"] },
+  { label: "Resume", icon: "start", operation: "resume", method: "VM.resume", parameters: [false, false], states: ["Suspended"] },
+  { label: "Unpause", icon: "start", operation: "unpause", method: "VM.unpause", parameters: [], states: ["Paused"] },
 ];
 
 export const COMMON_ACTIONS: Action[] = [
-  { label: "Shut down", operation: "clean_shutdown", method: "VM.clean_shutdown", parameters: [], states: ["Running"] },
-  { label: "Reboot", operation: "clean_reboot", method: "VM.clean_reboot", parameters: [], states: ["Running"] },
+  { label: "Shut down", icon: "power", operation: "clean_shutdown", method: "VM.clean_shutdown", parameters: [], states: ["Running"], disruption: "The guest shuts down, and its services stop." },
+  { label: "Reboot", icon: "reboot", operation: "clean_reboot", method: "VM.clean_reboot", parameters: [], states: ["Running"], disruption: "The guest restarts, and its services are interrupted." },
 ];
 
 /** Less common actions, which are shown in the More menu. */
 export const MENU_ACTIONS: Action[] = [
-  { label: "Suspend", operation: "suspend", method: "VM.suspend", parameters: [], states: ["Running"] },
-  { label: "Pause", operation: "pause", method: "VM.pause", parameters: [], states: ["Running"] },
+  { label: "Suspend", icon: "pause", operation: "suspend", method: "VM.suspend", parameters: [], states: ["Running"], disruption: "The memory is saved to storage, and the guest stops until you resume it." },
+  { label: "Pause", icon: "pause", operation: "pause", method: "VM.pause", parameters: [], states: ["Running"], disruption: "The guest stops responding until you unpause it." },
 ];
 
+const DATA_LOSS = "Unsaved data in the guest will be lost.";
+
 export const FORCED_ACTIONS: Action[] = [
-  { label: "Power off", operation: "hard_shutdown", method: "VM.hard_shutdown", parameters: [], states: ["Running", "Paused", "Suspended"], isDestructive: true },
-  { label: "Reset", operation: "hard_reboot", method: "VM.hard_reboot", parameters: [], states: ["Running", "Paused"], isDestructive: true },
+  { label: "Power off", icon: "power", operation: "hard_shutdown", method: "VM.hard_shutdown", parameters: [], states: ["Running", "Paused", "Suspended"], disruption: DATA_LOSS, isDestructive: true },
+  { label: "Reset", icon: "reboot", operation: "hard_reboot", method: "VM.hard_reboot", parameters: [], states: ["Running", "Paused"], disruption: DATA_LOSS, isDestructive: true },
 ];
 
 export const appliesTo = (vm: Vm, action: Action): boolean => action.states.includes(vm.power_state);
@@ -51,11 +57,11 @@ export function startActionFor(vm: Vm): Action {
   return START_ACTIONS.find((action) => appliesTo(vm, action)) ?? START_ACTIONS[0]!;
 }
 
-/** Run a power action as a task, after confirmation if it is destructive. Errors are shown in a banner. */
+/** Run a power action as a task, after confirmation if it is disruptive. Errors are shown in a banner. */
 export async function performAction(vm: Vm, action: Action): Promise<void> {
   const title = `${action.label} ${vm.name_label}`;
-  const detail = "Unsaved data in the guest will be lost.";
-  if (action.isDestructive && !(await showDialog({ title, detail, confirmLabel: action.label, isDestructive: true }))) return;
+  const { disruption: detail, isDestructive } = action;
+  if (detail && !(await showDialog({ title, detail, confirmLabel: action.label, isDestructive }))) return;
   await runAndReport(`${action.label} ${vm.name_label}`, action.method, vm.ref, ...action.parameters);
 }
 
@@ -67,9 +73,9 @@ export async function performAction(vm: Vm, action: Action): Promise<void> {
 export function moveActionFor(vm: Vm, host: HostView): Action | undefined {
   if (pastRecords.value || !host.live || vm.resident_on === host.ref) return undefined;
   const candidates: Action[] = [
-    { label: "Migrate", operation: "pool_migrate", method: "VM.pool_migrate", parameters: [host.ref, {}], states: ["Running"] },
-    { label: "Start", operation: "start_on", method: "VM.start_on", parameters: [host.ref, false, false], states: ["Halted"] },
-    { label: "Resume", operation: "resume_on", method: "VM.resume_on", parameters: [host.ref, false, false], states: ["Suspended"] },
+    { label: "Migrate", icon: "replica", operation: "pool_migrate", method: "VM.pool_migrate", parameters: [host.ref, {}], states: ["Running"] },
+    { label: "Start", icon: "start", operation: "start_on", method: "VM.start_on", parameters: [host.ref, false, false], states: ["Halted"] },
+    { label: "Resume", icon: "start", operation: "resume_on", method: "VM.resume_on", parameters: [host.ref, false, false], states: ["Suspended"] },
   ];
   return candidates.find((action) => appliesTo(vm, action) && !whyUnavailable(vm, action.operation));
 }

@@ -6,6 +6,7 @@ import { isPermitted } from "../api/role";
 import { reportFailure } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
+import { Badge } from "../severity";
 
 const METHOD = "VM.update_secureboot_certificates_on_boot";
 
@@ -15,7 +16,7 @@ export function Certificates({ vm }: { vm: Vm }) {
   const isScheduled = vm.secureboot_certificates_state === "update_on_boot";
   return (
     <>
-      {isScheduled ? "Certificates will be updated at the next start" : <span class="badge warning">Certificates expired</span>}{" "}
+      {isScheduled ? "Certificates will be updated at the next start" : <Badge tone="warning">Certificates expired</Badge>}{" "}
       {!pastRecords.value && isPermitted(METHOD) && (
         <button onClick={() => reportFailure(`Update certificates of ${vm.name_label}`, isScheduled ? call(METHOD, vm.ref, false) : confirmUpdate(vm))}>
           {isScheduled ? "Cancel update" : "Update certificates…"}

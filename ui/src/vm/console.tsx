@@ -35,7 +35,7 @@ export function Console({ vm }: { vm: Vm }) {
   return (
     <>
       {consoles.length > 1 && (
-        <div class="actions" role="group" aria-label="Console type">
+        <div class="segments" role="group" aria-label="Console type">
           {consoles.map(({ protocol }) => (
             <button key={protocol} aria-pressed={protocol === shown.protocol} onClick={() => (preferred.value = protocol)}>
               {KINDS[protocol].label}

@@ -1,5 +1,6 @@
 // The New VM dialog.
 
+import "../main"; // see lazy.tsx
 import { useSignal, type Signal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { watchDetails, records } from "../api/live";

@@ -5,7 +5,7 @@ import type { Vbd, Vif, Vm } from "../api/records";
 import { reportFailure, runTask } from "../api/tasks";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
-import { ActionList, Form, optionsOf, Select, type FormValues } from "../form";
+import { ActionList, Form, optionsOf, Select, useFormAction } from "../form";
 import { ExplainLink } from "../history/explanation";
 import { NumberField } from "../number-field";
 import { formatBytes, nameOf } from "../pool/view";
@@ -14,6 +14,8 @@ import { diskSrs, srOptions } from "../storage/sr-options";
 import { addDisk, addNetwork, attachDisk, cdDriveRecord } from "./changes";
 import { images, isos } from "./create";
 import { Drive } from "./drive";
+import { FormDialog, type FormControls } from "../form-dialog";
+import { Badge } from "../severity";
 
 const DEFAULT_DISK_GIB = 10;
 
@@ -22,12 +24,23 @@ export function Devices({ vm }: { vm: Vm }) {
   const vifs = vm.VIFs.flatMap((ref) => records.vif.value.get(ref) ?? []);
   return (
     <RequirePermission method="VBD.create">
-      <h3>Disks</h3>
-      <ul class="devices">{vbds.map((vbd) => (vbd.type === "CD" ? <Drive key={vbd.ref} vbd={vbd} /> : <Disk key={vbd.ref} vbd={vbd} />))}</ul>
-      {!pastRecords.value && <NewDisk vm={vm} hasDrive={vbds.some((vbd) => vbd.type === "CD")} />}
-      <h3>Network interfaces</h3>
-      <ul class="devices">{vifs.map((vif) => <Interface key={vif.ref} vm={vm} vif={vif} />)}</ul>
-      {!pastRecords.value && <NewInterface vm={vm} />}
+      <div class="section-heading">
+        <h3>Disks</h3>
+        {!pastRecords.value && <AttachActions vm={vm} hasDrive={vbds.some((vbd) => vbd.type === "CD")} />}
+        <FormDialog label="Add disk" icon="add" method="VBD.create">{(close, cancel) => <NewDisk vm={vm} close={close} cancel={cancel} />}</FormDialog>
+      </div>
+      <ul class="devices boxed">
+        {vbds.map((vbd) => (vbd.type === "CD" ? <Drive key={vbd.ref} vbd={vbd} /> : <Disk key={vbd.ref} vbd={vbd} />))}
+        {vm.VBDs.length === 0 && <li><span class="detail">No disks</span></li>}
+      </ul>
+      <div class="section-heading">
+        <h3>Network interfaces</h3>
+        <FormDialog label="Add interface" icon="add" method="VIF.create">{(close, cancel) => <NewInterface vm={vm} close={close} cancel={cancel} />}</FormDialog>
+      </div>
+      <ul class="devices boxed">
+        {vifs.map((vif) => <Interface key={vif.ref} vm={vm} vif={vif} />)}
+        {vm.VIFs.length === 0 && <li><span class="detail">No interfaces</span></li>}
+      </ul>
     </RequirePermission>
   );
 }
@@ -59,10 +72,11 @@ function Disk({ vbd }: { vbd: Vbd }) {
 
   return (
     <li>
-      <span>
-        {name} <span class="detail">{[vbd.device, vdi && `${formatBytes(vdi.virtual_size)} in ${nameOf(vdi.SR)}`].filter(Boolean).join(" · ")}</span> {fault && <span class="attention">{fault}</span>}
+      <div>
+        <strong>{name}</strong> {fault && <Badge tone="warning">{fault}</Badge>}
         {fault && <ExplainLink of={vbd.VDI} about={name} />}
-      </span>
+        <div class="detail">{[vbd.device, vdi && `${formatBytes(vdi.virtual_size)} in ${nameOf(vdi.SR)}`].filter(Boolean).join(" · ")}</div>
+      </div>
       <div class="actions">
         {vdi && <DiskActions vdi={vdi} />}
         <button disabled={!!disabledReason} title={disabledReason} aria-label={`Remove ${name}`} onClick={() => reportFailure(`Remove ${name}`, remove())}>
@@ -73,25 +87,32 @@ function Disk({ vbd }: { vbd: Vbd }) {
   );
 }
 
-function NewDisk({ vm, hasDrive }: { vm: Vm; hasDrive: boolean }) {
-  const submit = (values: FormValues) => reportFailure(`Add a disk to ${vm.name_label}`, addDisk(vm, Number(values.get("size")), values.text("sr")));
+function NewDisk({ vm, close, cancel }: { vm: Vm } & FormControls) {
+  const { runAction, isBusy, errorAlert } = useFormAction();
   return (
-    <Form class="fields" onValues={submit}>
-      <NumberField label="New disk (GiB)" name="size" value={DEFAULT_DISK_GIB} min={0.1} />
+    <Form aria-label="Add disk" onValues={(values) => runAction(addDisk(vm, Number(values.get("size")), values.text("sr")).then(close))}>
+      <NumberField label="Size (GiB)" name="size" value={DEFAULT_DISK_GIB} min={0.1} />
       <Select label="Storage" name="sr" options={srOptions(diskSrs())} />
-      <button>Add disk</button>
-      {images().length > 0 && (
-        <label>
-          Existing disk
-          <ActionList label="Attach" aria-label="Attach disk" options={optionsOf(images())} onPick={(vdi) => reportFailure(`Attach ${nameOf(vdi)}`, attachDisk(vm, vdi))} />
-        </label>
-      )}
+      <div class="buttons">
+        {errorAlert}
+        {cancel}
+        <button class="primary" disabled={isBusy}>Add</button>
+      </div>
+    </Form>
+  );
+}
+
+/** The controls that attach an existing disk or add a CD drive, where that is possible. */
+function AttachActions({ vm, hasDrive }: { vm: Vm; hasDrive: boolean }) {
+  return (
+    <>
+      {images().length > 0 && <ActionList label="Attach" aria-label="Attach disk" options={optionsOf(images())} onPick={(vdi) => reportFailure(`Attach ${nameOf(vdi)}`, attachDisk(vm, vdi))} />}
       {!hasDrive && isos()[0] && vm.power_state === "Halted" && (
         <button type="button" onClick={() => reportFailure("Add CD drive", runTask("VBD.create", cdDriveRecord(vm.ref, isos()[0]!.ref)))}>
           Add CD drive
         </button>
       )}
-    </Form>
+    </>
   );
 }
 
@@ -108,11 +129,11 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
 
   return (
     <li>
-      <span>
-        {nameOf(vif.network)} <span class="detail">{vif.MAC}</span> {vif.disconnected && <span class="attention">disconnected</span>}
-      </span>
+      <div>
+        <strong>{nameOf(vif.network)}</strong> {vif.disconnected && <Badge tone="warning">disconnected</Badge>}
+        <div class="detail">{[vif.MAC, ...new Set(addresses)].join(" · ")}</div>
+      </div>
       <div class="actions">
-        <span>{[...new Set(addresses)].join(", ")}</span>
         <button
           disabled={!!pastRecords.value}
           aria-label={`${toggle} interface ${vif.device}`}
@@ -133,12 +154,16 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
   );
 }
 
-function NewInterface({ vm }: { vm: Vm }) {
-  const submit = (values: FormValues) => reportFailure(`Connect ${vm.name_label}`, addNetwork(vm.ref, values.text("network"), vm.power_state === "Running"));
+function NewInterface({ vm, close, cancel }: { vm: Vm } & FormControls) {
+  const { runAction, isBusy, errorAlert } = useFormAction();
   return (
-    <Form class="fields" onValues={submit}>
-      <Select label="Network for new interface" name="network" options={optionsOf(records.network.value.values())} />
-      <button>Add interface</button>
+    <Form aria-label="Add interface" onValues={(values) => runAction(addNetwork(vm.ref, values.text("network"), vm.power_state === "Running").then(close))}>
+      <Select label="Network" name="network" options={optionsOf(records.network.value.values())} />
+      <div class="buttons">
+        {errorAlert}
+        {cancel}
+        <button class="primary" disabled={isBusy}>Add</button>
+      </div>
     </Form>
   );
 }

@@ -8,7 +8,7 @@ import { call, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { NumberField } from "../number-field";
 import { hosts } from "../pool/view";
-import { isReplicatedToHost } from "./replicas";
+import { isReplicatedToHost } from "./protection";
 
 const MINUTE_S = 60;
 const INTERVAL_MINUTES_MAX = 7 * 24 * 60;

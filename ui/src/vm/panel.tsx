@@ -1,5 +1,6 @@
 // The VM panel: status, actions and tabs.
 
+import "../main"; // see lazy.tsx
 import type { Vm } from "../api/records";
 import { reportError, runAndReport } from "../api/tasks";
 import { showDialog } from "../dialog";
@@ -7,7 +8,6 @@ import { ActionList } from "../form";
 import { AuditLog } from "../history/audit-log";
 import { Menu } from "../menu";
 import { Panel, type Tab } from "../panel";
-import { PowerState } from "../pool/hosts";
 import { activityOf, navigate, hostProblemOf, hosts, nameOf } from "../pool/view";
 import { performAction, COMMON_ACTIONS, appliesTo, FORCED_ACTIONS, whyUnavailable, MENU_ACTIONS, START_ACTIONS, moveActionFor, type Action } from "./actions";
 import { deleteVm } from "./changes";
@@ -16,6 +16,8 @@ import { Devices } from "./devices";
 import { OperationButton } from "./operation-button";
 import { Overview } from "./overview";
 import { Snapshots, takeSnapshot } from "./snapshots";
+import { Icon } from "../icon";
+import { PowerState } from "./power-state";
 
 const TABS: Record<string, Tab<{ vm: Vm }>> = {
   "": { label: "Overview", Content: Overview },
@@ -30,6 +32,7 @@ export function VmPanel({ vm }: { vm: Vm }) {
   return (
     <Panel
       name={vm.name_label}
+      icon="vm"
       state={<PowerState vm={vm} />}
       status={statusOf(vm)}
       actions={<Actions vm={vm} />}
@@ -50,21 +53,22 @@ function Actions({ vm }: { vm: Vm }) {
   const renderButtons = (actions: Action[], style?: string) =>
     actions.filter((action) => appliesTo(vm, action)).map((action) => (
       <OperationButton key={action.label} vm={vm} operation={action.operation} class={style} onClick={() => void performAction(vm, action)}>
-        {action.label}
+        <Icon name={action.icon} />{action.label}
       </OperationButton>
     ));
   return (
     <>
       {renderButtons(START_ACTIONS, "primary")}
-      {renderButtons(COMMON_ACTIONS)}
+      {renderButtons(COMMON_ACTIONS.slice(0, 1))}
       <HostSelect vm={vm} />
       <Menu label="More">
-        {renderButtons(MENU_ACTIONS)}
-        <OperationButton vm={vm} operation="snapshot" onClick={() => void takeSnapshot(vm)}>Snapshot</OperationButton>
-        <OperationButton vm={vm} operation="clone" onClick={() => void clone(vm)}>Clone</OperationButton>
-        <OperationButton vm={vm} operation="make_into_template" onClick={() => void convertToTemplate(vm)}>Convert to template</OperationButton>
+        {renderButtons([...COMMON_ACTIONS.slice(1), ...MENU_ACTIONS])}
+        <OperationButton vm={vm} operation="snapshot" onClick={() => void takeSnapshot(vm)}><Icon name="snapshot" />Snapshot</OperationButton>
+        <OperationButton vm={vm} operation="clone" onClick={() => void clone(vm)}><Icon name="clone" />Clone</OperationButton>
+        <OperationButton vm={vm} operation="make_into_template" onClick={() => void convertToTemplate(vm)}><Icon name="template" />Convert to template</OperationButton>
+        <hr />
         {renderButtons(FORCED_ACTIONS, "danger")}
-        <OperationButton vm={vm} operation="destroy" class="danger" onClick={() => void remove(vm)}>Delete</OperationButton>
+        <OperationButton vm={vm} operation="destroy" class="danger" onClick={() => void remove(vm)}><Icon name="delete" />Delete</OperationButton>
       </Menu>
     </>
   );

@@ -10,8 +10,9 @@ import { showDialog } from "../dialog";
 import { pluralize, formatBytes, formatDuration, linkTo, route } from "../pool/view";
 import { formatClock, formatInstant } from "../time";
 import { isRemoteReplica } from "./site-replication";
+import { isReplicatedToHost } from "./protection";
 
-interface ReplicaStatus {
+export interface ReplicaStatus {
   /** The location as it is displayed, for example "on host2" or "in pool rome". */
   place: string;
   /** The point in time that the replica represents. Undefined until the first replica exists. */
@@ -32,9 +33,6 @@ const now = signal(Date.now());
 setInterval(() => (now.value = Date.now()), CLOCK_INTERVAL_MS);
 
 const dateOf = (text?: string) => (text ? new Date(text) : undefined);
-
-/** Return whether a VM is replicated to another host. False as soon as the replication has been stopped. */
-export const isReplicatedToHost = ({ replication }: Vm) => !["", "off", "ending"].includes(replication.state ?? "");
 
 /**
  * Return the status of a VM's replication to another host and to another pool. Only active

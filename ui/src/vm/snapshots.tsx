@@ -9,6 +9,7 @@ import { parseTime } from "../pool/view";
 import { formatDay, formatInstant, formatMoment } from "../time";
 import { deleteVm } from "./changes";
 import { OperationButton } from "./operation-button";
+import { EmptyState } from "../card";
 
 /** Take a snapshot. The default name is the current time. Errors are shown in a banner. */
 export const takeSnapshot = (vm: Vm, name = formatInstant(new Date())) => runAndReport(`Snapshot of ${vm.name_label}`, "VM.snapshot", vm.ref, name);
@@ -34,13 +35,18 @@ export function Snapshots({ vm }: { vm: Vm }) {
 
   return (
     <>
-      {snapshots.length === 0 && <p class="detail">A snapshot preserves the current state of the VM's disks, so that you can revert to it later.</p>}
-      <ul class="devices">
+      <Form class="move" onValues={take}>
+        <input name="name" aria-label="Name of the new snapshot" placeholder="Name (default: current time)" />
+        <OperationButton vm={vm} operation="snapshot">Take snapshot</OperationButton>
+      </Form>
+      {snapshots.length === 0 && <EmptyState icon="snapshot" title="No snapshots">A snapshot preserves the current state of the VM's disks, so that you can revert to it later.</EmptyState>}
+      <ul class="devices boxed">
         {snapshots.map((snapshot) => (
           <li key={snapshot.ref}>
-            <span>
-              {displayName(snapshot)} <span class="detail">{formatSnapshotTime(snapshot)}</span>
-            </span>
+            <div>
+              <strong>{displayName(snapshot)}</strong>
+              <div class="detail">{formatSnapshotTime(snapshot)}</div>
+            </div>
             <div class="actions">
               <OperationButton
                 vm={snapshot}
@@ -62,10 +68,6 @@ export function Snapshots({ vm }: { vm: Vm }) {
           </li>
         ))}
       </ul>
-      <Form class="move" onValues={take}>
-        <input name="name" aria-label="Name of the new snapshot" placeholder="Name (default: current time)" />
-        <OperationButton vm={vm} operation="snapshot">Take snapshot</OperationButton>
-      </Form>
     </>
   );
 }

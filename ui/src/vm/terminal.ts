@@ -9,7 +9,7 @@ const SCROLLBACK_LINES = 5_000;
 patchXtermStyles();
 
 export const open: OpenViewer = (frame, url, onState) => {
-  const terminal = new Terminal({ scrollback: SCROLLBACK_LINES, fontSize: 13, theme: { background: "#14171c" } });
+  const terminal = new Terminal({ scrollback: SCROLLBACK_LINES, fontSize: 13, theme: { background: "#0b0e14" } });
   const fit = new FitAddon();
   terminal.loadAddon(fit);
   terminal.open(frame);

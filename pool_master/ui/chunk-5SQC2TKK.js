@@ -1,1 +1,0 @@
-import{X as a}from"./chunk-BHEZXDQM.js";import{L as n}from"./chunk-MWEVAUAV.js";async function l(i,{ref:r,name_label:e}){let t=await n({title:e?`Rename ${e}`:"Set name",confirmLabel:"Rename",text:{label:"Name",value:e}});t&&await a(`Rename ${e}`,`${i}.set_name_label`,r,t.text)}export{l as a};

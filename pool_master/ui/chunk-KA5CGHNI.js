@@ -1,1 +1,0 @@
-import{d as r}from"./chunk-XYSDOP2D.js";import{K as i}from"./chunk-MWEVAUAV.js";function s({method:n,children:o}){let e=r(n);return i("fieldset",{class:"permission",disabled:e!=="",title:e||void 0,children:o})}export{s as a};

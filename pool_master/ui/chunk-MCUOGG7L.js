@@ -1,1 +1,0 @@
-import{d as n,m as s}from"./chunk-MWEVAUAV.js";function c(i,l,e){let t=s();return n(()=>{let r=!0,u=()=>{i().then(f=>r&&(t.value=f),()=>{})};u();let o=e&&setInterval(()=>document.visibilityState==="visible"&&u(),e);return()=>{r=!1,clearInterval(o)}},l),t.value}export{c as a};

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-3I3C6EIF.js";import"./chunk-XEVF3JMT.js";import"./chunk-2AFLZKFH.js";import"./chunk-O2L6U2R7.js";import"./chunk-5UBGWLW7.js";import"./chunk-OZT2DOYN.js";import"./chunk-XYSDOP2D.js";import"./chunk-BHEZXDQM.js";import"./chunk-MWEVAUAV.js";export{a as CreateVm,c as images,b as isos};

@@ -1,0 +1,91 @@
+// The lower part of the dashboard: hosts, busiest VMs, protection and tasks.
+
+import "../main"; // see lazy.tsx
+import { pastRecords, records } from "../api/live";
+import { isInProgress } from "../api/tasks";
+import { Card, EmptyState } from "../card";
+import { Icon } from "../icon";
+import { HostTable } from "../pool/host-table";
+import { hasVmLoads, loadOfVm } from "../pool/load";
+import { nextBackup, nextSnapshot } from "../pool/next-run";
+import { TaskRow } from "../pool/running-tasks";
+import { formatBytes, guests, hosts, linkTo, memoryOf, pool } from "../pool/view";
+import { Meter } from "../severity";
+import { formatMoment, formatWeekdayTime } from "../time";
+import { isReplicatedToHost } from "../vm/protection";
+import { Protection } from "./protection";
+
+const ROWS_MAX = 5;
+
+export function Cards() {
+  return (
+    <div class="dashboard-grid">
+      <Hosts />
+      <BusiestVms />
+      <Protection />
+      <Tasks />
+    </div>
+  );
+}
+
+/** The first hosts, beginning with those that are not available. */
+function Hosts() {
+  const rows = hosts.value.toSorted((a, b) => Number(a.live && !a.is_unresponsive) - Number(b.live && !b.is_unresponsive));
+  return (
+    <Card title="Hosts" icon="host" class="double" aside={<a href={linkTo({ view: "hosts" })}>{rows.length > ROWS_MAX ? `All ${rows.length} hosts` : "VM placement"}</a>}>
+      <HostTable rows={rows.slice(0, ROWS_MAX)} isSummary />
+    </Card>
+  );
+}
+
+/** The running VMs with the highest CPU usage, or with the most memory where their usage is not polled. */
+function BusiestVms() {
+  const isByLoad = hasVmLoads.value && !pastRecords.value;
+  const running = guests.value.filter((vm) => vm.power_state === "Running").map((vm) => ({ vm, value: isByLoad ? loadOfVm(vm.uuid) : memoryOf(vm) }));
+  const top = running.sort((a, b) => (b.value ?? 0) - (a.value ?? 0)).slice(0, ROWS_MAX);
+  return (
+    <Card title={isByLoad ? "Busiest VMs" : "Largest VMs"} icon="load" aside={<a href={linkTo({ view: "vms", sort: isByLoad ? "cpu" : "memory" })}>All VMs</a>}>
+      {top.length === 0 && <EmptyState icon="vm" title="No running VMs" />}
+      <ol class="ranking">
+        {top.map(({ vm, value }) => (
+          <li key={vm.ref}>
+            <a href={linkTo({ vm: vm.uuid })} title={vm.name_label}>{vm.name_label}</a>
+            {isByLoad ? <Meter fraction={value} /> : <Meter fraction={value! / (top[0]!.value || 1)} tone="info" text={formatBytes(value!)} />}
+          </li>
+        ))}
+      </ol>
+    </Card>
+  );
+}
+
+/** Return the next runs of backup schedules, snapshot schedules and replications, earliest first. */
+function scheduledJobs(): { name: string; time: Date }[] {
+  const replications = guests.value.flatMap((vm) => {
+    const next = (isReplicatedToHost(vm) && vm.replication.next) || vm.site_replication.next;
+    return next ? [{ name: `Replication of ${vm.name_label}`, time: new Date(next) }] : [];
+  });
+  const jobs = [
+    ...Object.entries(pool.value?.backup_schedules ?? {}).map(([name, schedule]) => ({ name: name ? `Backups: ${name}` : "Backups", time: nextBackup(schedule) })),
+    ...[...records.vmss.value.values()].map((vmss) => ({ name: `Snapshots: ${vmss.name_label}`, time: nextSnapshot(vmss) })),
+    ...replications,
+  ];
+  return jobs.flatMap(({ name, time }) => (time ? [{ name, time }] : [])).sort((a, b) => a.time.getTime() - b.time.getTime());
+}
+
+function Tasks() {
+  const running = [...records.task.value.values()].filter(isInProgress);
+  const scheduled = pastRecords.value ? [] : scheduledJobs().slice(0, Math.max(1, ROWS_MAX - 1 - running.length));
+  return (
+    <Card title="Tasks and next jobs" icon="task" aside={<a href={linkTo({ view: "tasks" })}>All tasks</a>}>
+      <ul>{running.slice(0, ROWS_MAX).map((task) => <TaskRow key={task.ref} task={task} />)}</ul>
+      <ul class="facts">
+        {running.length === 0 && <li class="detail"><Icon name="check" />No tasks are running</li>}
+        {running.length > ROWS_MAX && <li class="detail">{running.length - ROWS_MAX} more tasks are running</li>}
+        {scheduled.map(({ name, time }, index) => (
+          <li key={index}><Icon name="clock" /><span class="grow">{name}</span><time dateTime={time.toISOString()} title={formatMoment(time)}>{formatWeekdayTime(time)}</time></li>
+        ))}
+        {scheduled.length === 0 && !pastRecords.value && <li class="detail"><Icon name="clock" />No jobs are scheduled</li>}
+      </ul>
+    </Card>
+  );
+}

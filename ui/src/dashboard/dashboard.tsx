@@ -1,0 +1,32 @@
+// The dashboard: whether the pool is healthy, what needs attention, its capacity, and how its VMs are protected.
+
+import { useEffect } from "preact/hooks";
+import { pastRecords, watchDetails } from "../api/live";
+import type { Master } from "../api/records";
+import { isScoped } from "../api/role";
+import { call } from "../api/xenapi";
+import { lazy } from "../lazy";
+import { guests } from "../pool/view";
+import { useQuery } from "../use-query";
+import { Capacity } from "./capacity";
+import { Status } from "./status";
+
+const Cards = lazy(async () => (await import("./cards")).Cards);
+const Checklist = lazy(async () => (await import("./checklist")).Checklist);
+
+const POLL_INTERVAL_MS = 10_000;
+
+export function Dashboard() {
+  const polled = useQuery(() => call<Record<string, Master>>("pool.get_masters"), [], POLL_INTERVAL_MS);
+  const masters = pastRecords.value ? {} : (polled ?? {});
+  const isNew = guests.value.length === 0 && !pastRecords.value && !isScoped.value;
+  useEffect(watchDetails, []);
+  return (
+    <>
+      <Status masters={masters} />
+      {isNew && <Checklist />}
+      <Capacity masters={masters} />
+      {!isNew && <Cards />}
+    </>
+  );
+}

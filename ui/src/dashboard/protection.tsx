@@ -1,0 +1,56 @@
+// The Protection card: how many VMs have HA, a replica or a recent backup, which have none, and the failover capacity.
+
+import type { ComponentChildren } from "preact";
+import { records } from "../api/live";
+import { isFullyLoaded, type Pool } from "../api/records";
+import { Card } from "../card";
+import { guests, linkTo, parseTime, pluralize, pool } from "../pool/view";
+import { Meter, SeverityIcon, type Tone } from "../severity";
+import { protectionOf, RECENT_BACKUP_HOURS } from "../vm/protection";
+
+const LISTED_NAMES_MAX = 4;
+const KINDS = { hasHa: "High availability", hasReplica: "Replica", hasRecentBackup: `Backup (${RECENT_BACKUP_HOURS} h)` } as const;
+
+export function Protection() {
+  // Networks are loaded together with backups and every pool has one, so their presence means that loading has begun.
+  const isLoaded = records.network.value.size > 0 && guests.value.every(isFullyLoaded);
+  return (
+    <Card title="Protection" icon="protection" class="double" aside={<a href={linkTo({ view: "backups" })}>View backups</a>}>
+      {isLoaded ? <Coverage /> : <p class="detail">Loading…</p>}
+    </Card>
+  );
+}
+
+function Coverage() {
+  const vms = guests.value.map((vm) => ({ vm, ...protectionOf(vm) }));
+  const unprotected = vms.filter(({ hasHa, hasReplica, hasRecentBackup }) => !(hasHa || hasReplica || hasRecentBackup));
+  const links = unprotected.slice(0, LISTED_NAMES_MAX).flatMap(({ vm }, index) => [index > 0 && ", ", <a key={vm.ref} href={linkTo({ vm: vm.uuid })}>{vm.name_label}</a>]);
+  return (
+    <div class="protection">
+      <ul class="ranking">
+        {Object.entries(KINDS).map(([kind, label]) => {
+          const count = vms.filter((each) => each[kind as keyof typeof KINDS]).length;
+          return <li key={kind}><span>{label}</span><Meter fraction={count / (vms.length || 1)} tone="good" text={`${count} of ${vms.length}`} /></li>;
+        })}
+      </ul>
+      <ul class="facts">
+        {pool.value && <FailoverCapacity pool={pool.value} />}
+        {unprotected.length === 0 ? (
+          <Fact tone="good">Every VM has HA, a replica or a recent backup.</Fact>
+        ) : (
+          <Fact tone="info">{pluralize(unprotected.length, "VM")} without protection: {links}{unprotected.length > LISTED_NAMES_MAX && ` and ${unprotected.length - LISTED_NAMES_MAX} more`}</Fact>
+        )}
+      </ul>
+    </div>
+  );
+}
+
+const Fact = ({ tone, children }: { tone: Tone; children: ComponentChildren }) => <li><SeverityIcon tone={tone} /><span class="grow">{children}</span></li>;
+
+function FailoverCapacity({ pool: { ha_enabled, ha_plan_exists_for, ha_overcommitted, ha_paused_until } }: { pool: Pool }) {
+  const link = <a href={linkTo({ view: "pool" })}>High availability</a>;
+  if (!ha_enabled) return <Fact tone="info">{link} is disabled.</Fact>;
+  if (parseTime(ha_paused_until).getTime() > Date.now()) return <Fact tone="warning">{link} is paused.</Fact>;
+  const failures = Number(ha_plan_exists_for);
+  return <Fact tone={ha_overcommitted || failures === 0 ? "warning" : "good"}>The pool has capacity for {pluralize(failures, "host failure")}.</Fact>;
+}

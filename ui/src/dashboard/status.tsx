@@ -1,0 +1,77 @@
+// The pool's overall status, and the problems that need attention, most urgent first.
+//
+// Problems come from the active alerts and from the pool's current state, so dismissing an alert does not hide a failed host.
+
+import { records } from "../api/live";
+import type { Master } from "../api/records";
+import { connection } from "../api/xenapi";
+import { activeAlerts, severityOf } from "../pool/alert-state";
+import { AlertRow, groupAlerts, ProblemRow, RemedyButton } from "../pool/alerts";
+import type { Remedy } from "../pool/remedies";
+import { statusOf } from "../pool/unresponsive";
+import { guests, hasFailed, hosts, linkTo, pluralize, pool, stoppedVms } from "../pool/view";
+import { formatPercent, SEVERITIES, SeverityIcon, usageSeverity, type Severity } from "../severity";
+
+const SHOWN_MAX = 4;
+
+interface Problem {
+  severity: Severity;
+  text: string;
+  remedy: Remedy;
+  /** The name and the object's UUID of the alert that reports the same problem. That alert is not listed separately. */
+  alert?: string;
+}
+
+function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
+  for (const host of hosts.value) {
+    if (!hasFailed(host) && !(host.is_unresponsive && !host.stops_for)) continue;
+    const remedy = { label: "View host", to: linkTo({ host: host.uuid }) };
+    yield { severity: hasFailed(host) ? "critical" : "warning", text: `Host ${host.name_label} is ${statusOf(host)}.`, remedy, alert: `HA_HOST_FAILED ${host.uuid}` };
+  }
+  const remedy = { label: "View pool", to: linkTo({ view: "pool" }) };
+  for (const [name, { state, trouble }] of Object.entries(masters)) {
+    if (state === "unreachable" || trouble) yield { severity: "warning", text: `Master ${name}: ${trouble || state}`, remedy, alert: `MASTER_FAILS ${pool.value?.uuid}` };
+  }
+  if (pool.value?.ha_enabled && pool.value.ha_overcommitted) {
+    yield { severity: "warning", text: "The pool tolerates fewer host failures than configured.", remedy, alert: `HA_POOL_OVERCOMMITTED ${pool.value.uuid}` };
+  }
+  for (const sr of records.sr.value.values()) {
+    const fraction = sr.physical_size > 0 ? sr.physical_utilisation / sr.physical_size : 0;
+    const severity = usageSeverity(fraction);
+    if (severity !== "info" && sr.content_type !== "iso") yield { severity, text: `Storage ${sr.name_label} is ${formatPercent(fraction)} full.`, remedy: { label: "View storage", to: linkTo({ view: "storage", sr: sr.uuid, tab: "usage" }) } };
+  }
+}
+
+/** Return the rows of all problems and active alerts, most urgent first. */
+function problemRows(masters: Record<string, Master>) {
+  const problems = [...currentProblems(masters)];
+  const covered = new Set(problems.map(({ alert }) => alert));
+  const alerts = groupAlerts(activeAlerts.value.filter(({ name, obj_uuid }) => !covered.has(`${name} ${obj_uuid}`)));
+  const rows = [
+    ...problems.map(({ severity, text, remedy }) => ({ severity, row: <ProblemRow key={`${remedy.to} ${text.replace(/\d+ s/, "")}`} tone={severity} actions={<RemedyButton {...remedy} />}>{text}</ProblemRow> })),
+    ...alerts.map((group) => ({ severity: severityOf(group[0]!), row: <AlertRow key={group[0]!.ref} alerts={group} /> })),
+  ];
+  return SEVERITIES.flatMap((severity) => rows.filter((row) => row.severity === severity));
+}
+
+export function Status({ masters }: { masters: Record<string, Master> }) {
+  const rows = problemRows(masters);
+  const urgent = rows.filter(({ severity }) => severity !== "info");
+  const isStale = connection.value === "lost";
+  const tone = urgent[0]?.severity ?? (isStale ? "warning" : "good");
+  const headline = urgent.length === 0 ? "The pool is healthy" : `${pluralize(urgent.length, "problem")} ${urgent.length === 1 ? "needs" : "need"} attention`;
+  const available = hosts.value.filter((host) => host.live && !host.is_unresponsive).length;
+  return (
+    <section class="card status-card" aria-label="Pool status">
+      <div class="overall">
+        <SeverityIcon tone={tone} />
+        <div class="grow">
+          <h2 aria-live="polite">{isStale ? "The status is unknown" : headline}</h2>
+          <p class="detail">{pluralize(guests.value.length - stoppedVms.value.length, "VM")} running on {pluralize(available, "host")}, {stoppedVms.value.length} stopped</p>
+        </div>
+        {rows.length > SHOWN_MAX && <a class="button" href={linkTo({ view: "alerts" })}>View all alerts</a>}
+      </div>
+      {rows.length > 0 && <ul class="messages">{rows.slice(0, SHOWN_MAX).map(({ row }) => row)}</ul>}
+    </section>
+  );
+}

@@ -1,0 +1,58 @@
+// A button that opens a form in a dialog. If an action of the form fails, the dialog shows the reason and keeps the input.
+
+import { useSignal } from "@preact/signals";
+import type { ComponentChildren } from "preact";
+import { useLayoutEffect, useRef } from "preact/hooks";
+import { pastRecords } from "./api/live";
+import { captureNotices } from "./api/tasks";
+import { useDialog } from "./dialog";
+import { Icon, IconButton, type IconName } from "./icon";
+import { RequirePermission } from "./require-permission";
+import { Notices } from "./toasts";
+
+interface Props {
+  /** The label of the button, and by default the title of the dialog. */
+  label: string;
+  title?: string;
+  /** The API method that the form calls. */
+  method: string;
+  icon?: IconName;
+  /** Whether the button shows only its icon. */
+  isCompact?: boolean;
+  isWide?: boolean;
+  /** Renders the form. Receives a function that closes the dialog, and a Cancel button. */
+  children: (close: () => void, cancel: ComponentChildren) => ComponentChildren;
+}
+
+/** The props of a form in a dialog. */
+export interface FormControls {
+  close: () => void;
+  cancel: ComponentChildren;
+}
+
+export function FormDialog({ label, title = label, method, icon, isCompact, isWide, children }: Props) {
+  const isOpen = useSignal(false);
+  const close = () => void (isOpen.value = false);
+  const button = { disabled: !!pastRecords.value, onClick: () => (isOpen.value = true) };
+  return (
+    <>
+      <RequirePermission method={method}>
+        {icon && isCompact ? <IconButton icon={icon} label={label} {...button} /> : <button {...button}>{icon && <Icon name={icon} />}{label}…</button>}
+      </RequirePermission>
+      {isOpen.value && !pastRecords.value && <Modal title={title} isWide={isWide} onClose={close}>{children(close, <button type="button" onClick={close}>Cancel</button>)}</Modal>}
+    </>
+  );
+}
+
+function Modal({ title, isWide, onClose, children }: { title: string; isWide?: boolean; onClose: () => void; children: ComponentChildren }) {
+  const dialog = useDialog(onClose);
+  const owner = useRef(null);
+  useLayoutEffect(() => captureNotices(owner), []);
+  return (
+    <dialog ref={dialog} class={isWide ? "wide" : undefined} aria-label={title} onClose={onClose}>
+      <h2>{title}</h2>
+      <Notices owner={owner} />
+      {children}
+    </dialog>
+  );
+}

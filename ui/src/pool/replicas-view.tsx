@@ -1,0 +1,45 @@
+// The Replicas view: the replication of this pool's VMs, and the remote pools with the replicas that they have sent.
+
+import "../main"; // see lazy.tsx
+import { useEffect } from "preact/hooks";
+import { watchDetails } from "../api/live";
+import type { Vm } from "../api/records";
+import { EmptyState } from "../card";
+import { Badge } from "../severity";
+import { Table, type Column } from "../table";
+import { formatMoment } from "../time";
+import { replicaStatuses, type ReplicaStatus } from "../vm/replicas";
+import { RemotePools } from "./remote-pools";
+import { guests, linkTo } from "./view";
+
+type Row = ReplicaStatus & { vm: Vm };
+
+const stateOf = ({ problem, isLate, progress, moment }: Row) => (problem ? "failing" : isLate ? "overdue" : progress ? "syncing" : moment ? "up to date" : "no replica yet");
+const TONES = { failing: "critical", overdue: "warning", syncing: "info", "up to date": "good", "no replica yet": "warning" } as const;
+
+const COLUMNS: Column<Row>[] = [
+  { label: "VM", value: ({ vm }) => vm.name_label, cell: ({ vm }) => <a href={linkTo({ vm: vm.uuid })}>{vm.name_label}</a> },
+  { label: "Replica", value: (row) => row.place },
+  { label: "Status", kind: "text", value: stateOf, cell: (row) => <><Badge tone={TONES[stateOf(row)]}>{stateOf(row)}</Badge> <span class="detail">{row.problem || row.progress}</span></> },
+  { label: "Size", kind: "numeric", needs: "wide", cell: (row) => row.size },
+  { label: "Last sync", kind: "numeric", needs: "medium", value: (row) => row.moment?.getTime() ?? 0, cell: (row) => row.moment && formatMoment(row.moment) },
+  { label: "Next sync", kind: "numeric", needs: "wide", value: (row) => row.next?.getTime() ?? 0, cell: (row) => row.next && formatMoment(row.next) },
+];
+
+export function ReplicasView() {
+  useEffect(watchDetails, []);
+  return (
+    <>
+      <div class="toolbar"><p>A replica is a standing copy of a VM on another host or in another pool.</p></div>
+      <Table
+        label="Replicas"
+        rows={guests.value.flatMap((vm) => replicaStatuses(vm).map((status) => ({ ...status, vm })))}
+        columns={COLUMNS}
+        keyOf={({ vm, place }) => `${vm.ref} ${place}`}
+        nameOf={({ vm, place }) => `${vm.name_label} ${place}`}
+        empty={<EmptyState icon="replica" title="No replicated VMs">Select a VM, and replicate it to another host or to a remote pool.</EmptyState>}
+      />
+      <RemotePools />
+    </>
+  );
+}

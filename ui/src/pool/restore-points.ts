@@ -1,0 +1,44 @@
+// The restore points of each VM, from the pool's backup records.
+
+import { computed } from "@preact/signals";
+import { records } from "../api/live";
+import type { VmBackup } from "../api/records";
+
+/** The backup records keyed by VM UUID, one record per schedule. */
+export const backupsByVm = computed(() => Map.groupBy(records.vm_backup.value.values(), (backup) => backup.VM_uuid));
+
+/** One backup. Two schedules can create backups in the same second, so `made` alone does not identify it. */
+export interface RestorePoint {
+  /** The backup's name, which is its creation time (2026-12-24T02-00-00Z). */
+  made: string;
+  record: VmBackup;
+  sequence: number;
+  damage: string;
+  isPinned: boolean;
+  hasChecksums: boolean;
+}
+
+/** Return a VM's backups from all schedules, newest first. The order is by sequence number, not by date. */
+export const restorePointsOf = (uuid: string): RestorePoint[] =>
+  (backupsByVm.value.get(uuid) ?? [])
+    .flatMap((record) =>
+      Object.keys(record.backups).map((made) => {
+        const { sequence = "0", damage = "", pinned, checksums } = record.details?.[made] ?? {};
+        return { made, record, sequence: Number(sequence), damage, isPinned: !!pinned, hasChecksums: !!checksums };
+      }),
+    )
+    .sort((a, b) => b.sequence - a.sequence || (a.made < b.made ? 1 : a.made > b.made ? -1 : 0));
+
+const lastBackups = computed(() => new Map([...backupsByVm.value.keys()].map((uuid) => [uuid, restorePointsOf(uuid).find(({ damage }) => !damage)?.made])));
+
+/** Return the UTC date (YYYY-MM-DD) of a VM's last intact backup, or "" if there is none. */
+export const lastBackupDate = (uuid: string): string => lastBackups.value.get(uuid)?.slice(0, 10) ?? "";
+
+/** Return the creation time of the backup named `made`. */
+export const backupTime = (made: string): Date => new Date(made.replace(/T(\d\d)-(\d\d)-/, "T$1:$2:"));
+
+/** Return the creation time of a VM's last intact backup, or undefined if there is none. */
+export function lastBackupTime(uuid: string): Date | undefined {
+  const made = lastBackups.value.get(uuid);
+  return made ? backupTime(made) : undefined;
+}
