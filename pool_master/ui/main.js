@@ -1,1 +1,1 @@
-import"./chunk-TRPEXR6V.js";
+import"./chunk-TL7ATMED.js";

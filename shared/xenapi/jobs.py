@@ -157,7 +157,18 @@ class RemovalJob(QueuedJob, frozen=True, kw_only=True, tag="removal"):
     is_cancelling: bool
 
 
-AnyJob = BackupTargetJob | SiteReplicationJob | FailoverJob | UpdateJob | RemovalJob
+class ForecastJob(QueuedJob, frozen=True, kw_only=True, tag="forecast"):
+    """The daily failover forecast. Its result is a `ForecastReport` as JSON.
+
+    `needs_pairs` means that the pool is configured to tolerate the failure of two machines.
+    `sequence` is the number of the last event that the simulated state must include.
+    """
+
+    sequence: int
+    needs_pairs: bool = False
+
+
+AnyJob = BackupTargetJob | SiteReplicationJob | FailoverJob | UpdateJob | RemovalJob | ForecastJob
 
 
 def encode_job(job: QueuedJob) -> dict[str, str]:

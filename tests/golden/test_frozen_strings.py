@@ -49,7 +49,7 @@ FROZEN: Final = (
     # Inputs of derived IDs.
     *("control domain", "control domain metrics", "without memory", "Scheduled snapshots"),
     *("failover {}", "failover task", "update to {}", "replica in {}", "scan {}"),
-    *("until {}", " since {}"),
+    *("until {}", " since {}", "failover forecast {:.6f} {:.6f}"),
     # Keys in the agent's command journal.
     *("leased boot", "no watchdog"),
     # Responses that clients recognise.

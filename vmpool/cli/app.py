@@ -100,8 +100,12 @@ SUBCOMMANDS: Final = {
         "import": "vm.vm_import:import_vm",
         "export": "vm.vm_export:export_vm",
     },
+    "ha": {
+        "forecast": "commands.forecast:forecast",
+        "daily-forecast": "commands.ha_report:daily_forecast",
+        "report": "commands.ha_report:report",
+    },
     "network": {"bridge": "pool.bridge:bridge", "set": "commands.settings:set_network"},
-    "ha": {"forecast": "commands.forecast:forecast"},
     "host": {
         "adopt": "commands.adoption:adopt",
         "revoke": "pool.membership:revoke",

@@ -1,4 +1,4 @@
-"""The job queue for backups, cross-pool replication, failovers, updates and removals.
+"""The job queue for backups, cross-pool replication, failovers, updates, removals and forecasts.
 
 The machine service on the leader's machine runs these jobs. The queue is derived from the pool
 state, so a new leader's machine finds the jobs that the previous one left unfinished.
@@ -16,6 +16,7 @@ from typing import Final, assert_never
 
 from pool_master.core.api.failover_queue import failover_entries
 from pool_master.core.apply.backup import settings_of, target_of
+from pool_master.core.ha.daily_forecast import end_forecast, forecast_jobs
 from pool_master.core.hosts.ejection import fail_ejection
 from pool_master.core.hosts.software import end_update
 from pool_master.core.log import events as ev
@@ -43,6 +44,7 @@ from shared.xenapi.jobs import (
     AnyJob,
     BackupTargetJob,
     FailoverJob,
+    ForecastJob,
     JobStatus,
     RemovalJob,
     SiteReplicationJob,
@@ -95,6 +97,7 @@ def current_jobs(pool: Pool, now: datetime) -> list[AnyJob]:
         failover_entries(pool, now),
         _site_replication_jobs(pool, now),
         _backup_jobs(pool),
+        forecast_jobs(pool, now),
     )
     for job, running_max in (each for kind in kinds for each in kind):
         runnable[job.lane] += job.status is JobStatus.RUNNING
@@ -137,6 +140,8 @@ def end_work(  # noqa: PLR0911 - one return per kind of job
             return fail_ejection(pool, TaskRef(ended.task), error)
         case UpdateJob():
             return [end_update(pool.record, problem)]
+        case ForecastJob():
+            return end_forecast(pool, context, problem=problem, result=result)
         case FailoverJob():
             return end_failover_request(context, pool.vms[VmRef(ended.vm)], ended.action, problem)
         case SiteReplicationJob():

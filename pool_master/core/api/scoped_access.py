@@ -37,7 +37,7 @@ _SCOPED_METHODS: Final = {
     "session": """login_with_password logout change_password begin_totp_enrolment confirm_totp_enrolment
         disable_totp""",
     "event": "from get_tables get_log inject register unregister next get_current_id",
-    "pool": "get_masters has_extension get_license_state get_guest_secureboot_readiness",
+    "pool": "ha_get_forecast get_masters has_extension get_license_state get_guest_secureboot_readiness",
     "host": """compute_free_memory get_server_certificate get_data_sources query_data_source get_servertime
         get_server_localtime has_extension get_rejected_hosts get_unresponsive_hosts""",
     "SR": "get_supported_types",

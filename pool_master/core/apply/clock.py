@@ -26,6 +26,7 @@ from pool_master.core.state.clock import ClockStatus, ClockSteps
 from pool_master.core.state.downtime import Downtime
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import EvacuatedGuest, Evacuation, MigrationFailures
+from pool_master.core.state.forecast import ForecastState
 from pool_master.core.state.guest_alerts import GuestAlerts
 from pool_master.core.state.host import Host, HostMetrics
 from pool_master.core.state.pool import TABLE_OF_CLASS, TABLE_TYPES, Pool, Touched
@@ -44,6 +45,7 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
     Downtime: ("since", "alerted_at"),
     Ejection: ("accepted_us",),
     FailoverRequest: ("requested_at",),
+    ForecastState: ("attempted_at", "requested_at"),
     GuestAlerts: ("filesystem_bucket_full_at", "address_bucket_full_at"),
     Host: ("well_since_us", "lost_by_silence_at", "returns_until"),
     MergeRetry: ("ended_at",),
@@ -207,7 +209,7 @@ class _Step:
 _NESTED: Final[dict[type, tuple[str, ...]]] = {
     Evacuation: ("setbacks",),
     Host: ("away",),
-    PoolRecord: ("schedules",),
+    PoolRecord: ("schedules", "forecast"),
     Vdi: ("merge_retry",),
     Vm: ("replication", "site_replication", "downtime", "guest_alerts", "failover_request"),
 }

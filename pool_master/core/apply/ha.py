@@ -1,6 +1,6 @@
 """Applies events about high availability, stale domains, and the restore of a whole pool.
 
-The HA events cover its settings, the failover plan, fence devices and pending restarts.
+The HA events cover its settings, the failover plan and forecast, fence devices and pending restarts.
 """
 
 from typing import Final
@@ -14,6 +14,9 @@ from pool_master.core.apply.applies import applies, applies_placement_neutral
 from pool_master.core.apply.host import mark_host_confirmed, touched_by_liveness
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import (
+    FailoverForecastFailed,
+    FailoverForecastMade,
+    FailoverForecastRequested,
     FenceDeviceFailed,
     FenceDeviceVerified,
     HaPaused,
@@ -24,6 +27,7 @@ from pool_master.core.log.ha_events import (
     VmRestartWaitLimited,
 )
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap
+from pool_master.core.state.forecast import NO_FORECAST, ForecastState
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool, StaleDomain, Touched, stale_key
 from pool_master.core.state.pool_record import PoolRecord
@@ -82,6 +86,7 @@ def _(pool: Pool, event: ev.HaDisabled, _recorded: ev.RecordedEvent) -> Touched:
         ha_restarts_held_until=EPOCH,
         ha_paused_until=EPOCH,
         ha_awaited_hosts=(),
+        forecast=NO_FORECAST,
     )
 
 
@@ -112,6 +117,33 @@ def _(pool: Pool, event: ev.FailoverPlanned, _recorded: ev.RecordedEvent) -> Tou
     return _update_pool_record(
         pool, event.pool, ha_plan_exists_for=plan_exists_for, ha_overcommitted=is_overcommitted
     )
+
+
+@applies_placement_neutral
+def _(
+    pool: Pool, _event: FailoverForecastRequested, recorded: ev.RecordedEvent, record: PoolRecord
+) -> Touched:
+    state = with_changes(record.forecast, requested_at=datetime_from_us(recorded.time_us))
+    pool.put(with_changes(record, forecast=state))
+    return []
+
+
+@applies_placement_neutral
+def _(
+    pool: Pool,
+    event: FailoverForecastMade | FailoverForecastFailed,
+    recorded: ev.RecordedEvent,
+    record: PoolRecord,
+) -> Touched:
+    now, before = datetime_from_us(recorded.time_us), record.forecast
+    state = ForecastState(
+        summary=before.summary if event.summary is None else event.summary,
+        made_at=before.made_at if event.summary is None else now,
+        attempted_at=now,
+        failures=before.failures + 1 if isinstance(event, FailoverForecastFailed) else 0,
+    )
+    pool.put(with_changes(record, forecast=state))
+    return []
 
 
 def _update_pool_record(pool: Pool, ref: PoolRef, **values: object) -> Touched:

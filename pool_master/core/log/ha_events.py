@@ -5,6 +5,7 @@ from msgspec import field
 from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.schema.event import Event
 from pool_master.core.state.downtime import Downtime
+from shared.protocol.forecast_summary import ForecastSummary
 from shared.protocol.machine import MachineIdentity
 from shared.xenapi.refs import NULL_HOST, HostRef, PoolRef, TaskRef, VmRef
 
@@ -57,6 +58,30 @@ class FailoverPlanned(Event, frozen=True, kw_only=True):
     pool: PoolRef
     plan_exists_for: int
     is_overcommitted: bool = False
+
+
+class FailoverForecastRequested(Event, frozen=True, kw_only=True):
+    """An operator requested a run of the daily failover forecast before it was due."""
+
+    pool: PoolRef
+
+
+class FailoverForecastMade(Event, frozen=True, kw_only=True):
+    """A run of the daily failover forecast succeeded, with this result."""
+
+    pool: PoolRef
+    summary: ForecastSummary
+
+
+class FailoverForecastFailed(Event, frozen=True, kw_only=True):
+    """A run of the daily failover forecast failed, or is overdue.
+
+    If `problem` is an invariant that a simulated case violated, `summary` has the other cases.
+    """
+
+    pool: PoolRef
+    problem: str
+    summary: ForecastSummary | None = None
 
 
 class HostUnresponsive(Event, frozen=True, kw_only=True):

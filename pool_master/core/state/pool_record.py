@@ -17,6 +17,7 @@ from pool_master.core.schema.datamodel import (
 from pool_master.core.state.backup import BackupScheduleState
 from pool_master.core.state.clock import ClockStatus
 from pool_master.core.state.directory import DirectoryConfig
+from pool_master.core.state.forecast import NO_FORECAST, ForecastState
 from shared.protocol.codec import EPOCH
 from shared.protocol.ranges import HOST_FAILURES_RANGE
 from shared.protocol.time_zones import UTC_NAME
@@ -65,6 +66,7 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     summaries_sent: dict[str, str] = field(default_factory=dict)
     archived_record: int = 0
     clock: ClockStatus = ClockStatus()
+    forecast: ForecastState = NO_FORECAST
     schedules: dict[str, BackupScheduleState] = field(default_factory=dict)
     directory: DirectoryConfig | None = None
     uuid: Annotated[str, runtime("unique identifier/object reference")]

@@ -62,6 +62,7 @@ _TYPES_BY_CATEGORY: Final = {
         VmRestartEnded VmRestartGivenUp AlertRaised TaskUpdated StorageOperationAdvanced
         BackupsScanned BackupStoreIdentified VmBackupsSeen VmBackupsScrubbed
         SrMeasured SrPromised VdiMeasured VdiChainMeasured VdiRebased
+        FailoverForecastMade FailoverForecastFailed
     """,
 }
 _TYPES_BY_OUTCOME: Final = {
@@ -69,6 +70,7 @@ _TYPES_BY_OUTCOME: Final = {
     Outcome.FAILURE: """
         SignInRefused TaskFailed HostLost HostSilent HostUnresponsive FenceDeviceFailed
         StaleDomainKept CrashdumpFailed VmWatchdogExpired VmGuestAgentSilent VmRestartGivenUp
+        FailoverForecastFailed
     """,
     Outcome.REQUESTED: """
         OperationAccepted DeviceOperationAccepted StorageOperationAccepted BackupWorkAccepted

@@ -16,7 +16,7 @@ Safety:
 import asyncio
 import json
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -154,6 +154,15 @@ class AuditRow:
 
     position: int
     sequence: int
+
+
+class RecordMatch(NamedTuple):
+    """The first event of one type in a log record."""
+
+    position: int
+    type: str
+    sequence: int
+    time_us: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -424,6 +433,20 @@ class LogReplica:
             (AuditRow(position, sequence) for position, sequence in rows),
             key=lambda row: row.sequence,
         )
+
+    async def find_records(self, causes: Mapping[str, str], *, limit: int) -> list[RecordMatch]:
+        """Return the last `limit` matches for several event types, oldest first, in one scan.
+
+        `causes` maps each event type to the cause that its events must have, or to "" for any.
+        """
+        matches = " OR ".join(["(type = ? AND ? IN ('', cause))"] * len(causes))
+        with _translate_errors():
+            rows = await self._reader.execute_fetchall(
+                f"SELECT position, type, min(sequence), time_us FROM events WHERE {matches}"  # noqa: S608 - constant fragments
+                " GROUP BY position, type ORDER BY 3 DESC LIMIT ?",
+                (*(value for pair in causes.items() for value in pair), limit),
+            )
+        return [RecordMatch._make(row) for row in reversed([*rows])]
 
     async def first_mismatched_event(self, rows: Sequence[IndexRow]) -> int:
         """Return the sequence number of the first row that the index lacks or stores differently.

@@ -18,7 +18,7 @@ SERVER = "unix:/run/master.socket"
 @pytest.fixture
 def jobs(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Target, str]]:
     started: list[tuple[Target, str]] = []
-    monkeypatch.setattr(worker, "run_job", lambda target, job: started.append((target, job)))
+    monkeypatch.setattr(worker, "run_job", lambda target, job, _data: started.append((target, job)))
     return started
 
 

@@ -13,6 +13,7 @@ import { PropertyList, Panel, type Tab } from "../panel";
 import { statusOf } from "../pool/unresponsive";
 import { updateRoute, pluralize, formatBytes, nameOf, formatNames, pool, type HostView } from "../pool/view";
 import { Console } from "../vm/console";
+import { ForecastTimes } from "./forecast";
 import { SystemTab } from "./system";
 import { confirmDeclareDead, plan, computePlan, EVACUATION_ACTIONS, type Plan } from "./plan";
 import { RemovalProgress, Removal } from "./removal";
@@ -149,6 +150,7 @@ function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
             : "High availability is disabled, so the VMs would have to be started manually."}
         </p>
       )}
+      {kind === "failure" && <ForecastTimes host={host} />}
       {action && <p class="detail">{action.description}</p>}
       {action && (
         <button

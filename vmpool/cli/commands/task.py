@@ -63,7 +63,8 @@ def task_table(rows: tuple[view.TaskRow, ...], terminal: Terminal) -> object:
 def queue(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     """List the running and waiting jobs, which the leader's machine executes.
 
-    Jobs are backups, replication to other pools, failovers, updates and machine removals.
+    Jobs are backups, replication to other pools, failovers, updates, machine removals and the
+    daily failover forecast.
     """
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
@@ -114,4 +115,5 @@ def work(
     """
     from vmpool.machine.jobs.worker import run_job
 
-    run_job(resolve_target(options_of(context)), job_id)
+    options = options_of(context)
+    run_job(resolve_target(options), job_id, options.data)

@@ -30,7 +30,7 @@ from shared.process.package_signature import EXTRA_KEYS_DIRECTORY
 from shared.process.periodic_jobs import PeriodicJobs
 from shared.process.supervision import Child, ChildFailed
 from shared.protocol.machine_login import MachineLogin
-from shared.xenapi.jobs import BackupTargetJob
+from shared.xenapi.jobs import BackupTargetJob, ForecastJob
 from vmpool.cli.up.options import (
     UpError,
     UpOptions,
@@ -133,17 +133,17 @@ async def _up(options: UpOptions) -> int:
             ) from None
         if address:
             _announce(options, data, address, password_file, Path(pool.plan.shared_folder) / "iso")
-            tasks.append(asyncio.create_task(_backup_dispatcher(data).run(PeriodicJobs())))
+            tasks.append(asyncio.create_task(_job_dispatcher(data).run(PeriodicJobs())))
             await _unless_master_fails(master, stop.wait())
         console.print("stopping…")
     return 0
 
 
-def _backup_dispatcher(data: Path) -> JobDispatcher:
-    """Return a dispatcher for the pool's backup jobs, in place of the machine service."""
+def _job_dispatcher(data: Path) -> JobDispatcher:
+    """Return a dispatcher for the pool's backups and forecasts, in place of the machine service."""
     machine = MachineLogin((data / MASTER_MACHINE / MACHINE_SECRET).read_text())
     target = replace(resolve_target(options_from_directory(data)), machine=machine)
-    return JobDispatcher(target, worker_command(data), kind=BackupTargetJob)
+    return JobDispatcher(target, worker_command(data), kinds=(BackupTargetJob, ForecastJob))
 
 
 def _host_names(options: UpOptions) -> list[str]:

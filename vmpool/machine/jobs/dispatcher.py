@@ -60,14 +60,14 @@ class JobDispatcher:
     Attributes:
         target: the API of this machine's own master.
         command: the command that starts a job worker; see `worker_command`.
-        kind: only jobs of this type are run.
+        kinds: only jobs of these types are run.
         secrets: an environment file with the credentials that restic needs for off-site backups.
             They are not stored in the event log.
     """
 
     target: Target
     command: Sequence[str]
-    kind: type[QueuedJob] = QueuedJob
+    kinds: tuple[type[QueuedJob], ...] = (QueuedJob,)
     secrets: Path | None = None
     # By job ID: the queued jobs, the lane of each job that has a worker here, and the number of
     # consecutive interrupted attempts.
@@ -108,7 +108,7 @@ class JobDispatcher:
             if self._helper_vms:
                 stop_helper_vms(self._helper_vms)
             return None if self._running else IDLE_POLL_INTERVAL_S
-        self._queued = {job.id: job for job in queue if isinstance(job, self.kind)}
+        self._queued = {job.id: job for job in queue if isinstance(job, self.kinds)}
         self._attempts = {
             key: tries for key, tries in self._attempts.items() if key in self._queued
         }

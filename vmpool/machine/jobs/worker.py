@@ -10,6 +10,7 @@ import sys
 from argparse import ArgumentParser
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import assert_never
 
 from shared.protocol.machine_login import MACHINE_SECRET_VARIABLE, MachineLogin
@@ -17,6 +18,7 @@ from shared.xenapi.jobs import (
     AnyJob,
     BackupTargetJob,
     FailoverJob,
+    ForecastJob,
     JobStatus,
     RemovalJob,
     SiteReplicationJob,
@@ -45,7 +47,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     secret = os.environ.pop(MACHINE_SECRET_VARIABLE, "")
     machine = MachineLogin(secret, parsed.job_id) if secret else None
     try:
-        run_job(replace(resolve_target(options, may_prompt=False), machine=machine), parsed.job_id)
+        target = replace(resolve_target(options, may_prompt=False), machine=machine)
+        run_job(target, parsed.job_id, parsed.data)
     except ClientError as error:
         reason = explain(error) if isinstance(error, ApiError) else error
         BackgroundProgress().notify(f"job {parsed.job_id}: {reason}")
@@ -55,13 +58,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def run_job(target: Target, job_id: str) -> None:
+def run_job(target: Target, job_id: str, data: str) -> None:
     """Run a job, and report its result or its error to the pool.
 
     A job that has left the queue, or is neither running nor waiting, is skipped with a log message.
 
     The worker never follows a redirection to another master: after a change of leader, the new
     leader's machine runs the job.
+
+    Args:
+        data: The data directory, through which a forecast finds the master's log replica.
 
     Raises:
         Interrupted: The process received SIGINT or SIGTERM.
@@ -74,16 +80,16 @@ def run_job(target: Target, job_id: str) -> None:
             job = find_job(client, job_id)
         # The job may have finished since it was dispatched.
         if job is not None and job.status in {JobStatus.RUNNING, JobStatus.WAITING}:
-            run_and_report(local_master, job, _run)
+            run_and_report(local_master, job, partial(_run, data=data))
         else:
             BackgroundProgress().notify(f"job {job_id} is not due to run: see `vmpool task queue`")
 
 
-def _run(target: Target, job: AnyJob) -> str | None:
+def _run(target: Target, job: AnyJob, *, data: str) -> str | None:
     """Run a job of any kind, importing only the code for that kind.
 
     Returns:
-        The result of a job on a backup target, or None for all other jobs.
+        The result of a job on a backup target or of a forecast, or None for all other jobs.
     """
     match job:
         case BackupTargetJob():
@@ -94,6 +100,10 @@ def _run(target: Target, job: AnyJob) -> str | None:
             from vmpool.backup.jobs.site import run_site_job
 
             run_site_job(target, job)
+        case ForecastJob():
+            from vmpool.machine.jobs.forecast import run_forecast_job
+
+            return run_forecast_job(job, data)
         case UpdateJob():
             from vmpool.machine.jobs.pool_update import run_update
             from vmpool.machine.joining.plan_store import PlanStore

@@ -44,6 +44,7 @@ DATES: Final = {
     "ClockSteps.arrived_at",
     "ClockSteps.left_at",
     "ClockSteps.lowest_us",
+    "ForecastState.made_at",
     "ClockSteps.net_us",
     "PifMetrics.last_updated",
     "Subject.valid_until_us",

@@ -4,10 +4,18 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Final
 
+import msgspec
 import pytest
 
 from pool_master.core.rules.rights import effective_scoped_grants
 from pool_master.core.state.subject import Grant
+from shared.protocol.forecast_summary import (
+    CaseSummary,
+    ForecastReport,
+    ForecastSummary,
+    VmPrediction,
+    vm_key,
+)
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import NULL, role_ref
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
@@ -246,3 +254,18 @@ def test_the_log_is_read_in_full_pages_of_visible_entries(teams: Teams) -> None:
     assert [event["refs"] for event in last] == [teams.web] * 3
     assert anna.call("event.get_log", {"after": last[0]["sequence"]}) == last[1:]
     assert anna.call("event.get_log", {"ref": teams.db}) == []
+
+
+def test_the_daily_forecast_shows_only_the_vms_in_the_scope(teams: Teams) -> None:
+    vms = tuple(VmPrediction(vm_key(vm), 30, 60) for vm in (teams.web, teams.db))
+    summary = ForecastSummary(machines=(CaseSummary("host1", vms),))
+    pool = teams.pool.call("pool.get_all")[0]
+    teams.pool.call("pool.enable_ha", [], {})
+    teams.pool.call("pool.ha_request_forecast")
+    (job,) = teams.pool.call("task.get_work")
+    result = msgspec.json.encode(ForecastReport(summary=summary)).decode()
+    teams.pool.call("task.end_work", job["id"], "", [], result)
+    anna = teams.user("anna", Role.VM_OPERATOR, WEB)
+    assert teams.pool.call("pool.ha_get_forecast").keys() == {pool, teams.web, teams.db}
+    assert anna.call("pool.ha_get_forecast").keys() == {pool, teams.web}
+    assert anna.refusal("pool.ha_request_forecast")[0] == DENIED

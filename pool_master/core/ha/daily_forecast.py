@@ -1,0 +1,350 @@
+"""The daily failover forecast: when it is due, and which alerts its result causes (ADR 90).
+
+The forecast is an entry of the job queue, and its result is one `FailoverForecastMade` event. The
+leader compares the VMs at risk with those of the previous result, and raises at most one alert
+about the difference. That alert concerns the pool, so scoped roles cannot read its names (I32).
+
+Safety: only a result can end a risk. A run that fails, skips the VM's case, or never starts leaves
+the known risks as they are. A run that fails or never starts also raises an alert.
+"""
+
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+from typing import Final, NamedTuple
+
+import msgspec
+
+from pool_master.core.ha.planner import ALIVE, RESTART, is_protected
+from pool_master.core.log.context import Context
+from pool_master.core.log.events import Event
+from pool_master.core.log.ha_events import (
+    FailoverForecastFailed,
+    FailoverForecastMade,
+    FailoverForecastRequested,
+)
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.formatting import join_truncated
+from pool_master.core.schema.datamodel import STRING, command, map_of, query
+from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.selection import vms_where
+from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
+from shared.protocol.codec import EPOCH
+from shared.protocol.forecast_summary import (
+    PREDICTIONS_MAX,
+    PROBLEM_CHARACTERS_MAX,
+    RISKS_MAX,
+    CaseSummary,
+    ForecastReport,
+    VmPrediction,
+    case_checksum,
+    truncate_cases,
+    vm_key,
+)
+from shared.xenapi.enums import MessageClass, Role
+from shared.xenapi.errors import OperationNotAllowed
+from shared.xenapi.jobs import ForecastJob
+from shared.xenapi.refs import derive
+
+AT_RISK: Final = "HA_FORECAST_AT_RISK"
+IMPROVED: Final = "HA_FORECAST_IMPROVED"
+NO_RISK: Final = "HA_FORECAST_OK"
+FAILED: Final = "HA_FORECAST_FAILED"
+WORKS: Final = "HA_FORECAST_WORKS"
+PRIORITIES: Final = {AT_RISK: 3, IMPROVED: 4, NO_RISK: 4, FAILED: 3, WORKS: 4}
+
+INTERVAL: Final = timedelta(days=1)
+# Only the first of several consecutive failures is retried this early.
+RETRY_DELAY: Final = timedelta(hours=1)
+# No scheduled run starts until some protected VM has run for this long, so that the forecast does
+# not compete with the start of a pool.
+STARTUP_DELAY: Final = timedelta(minutes=15)
+# A run that has not ended this long after it became due counts as failed.
+OVERDUE_AFTER: Final = timedelta(hours=12)
+LISTED_VMS_MAX: Final = 10
+# Stored format: do not reword.
+_JOB_PURPOSE: Final = "failover forecast {:.6f} {:.6f}"
+
+
+class CaseOutcome(NamedTuple):
+    """A VM's outcome, and the name of the case that has it."""
+
+    case: str
+    outcome: VmPrediction
+
+    @property
+    def stays_down(self) -> bool:
+        """Whether the VM is not restarted. Otherwise it misses its objective."""
+        return self.outcome.downtime_s is None
+
+
+# --- scheduling
+
+
+def forecast_jobs(pool: Pool, now: datetime) -> Iterator[tuple[ForecastJob, int]]:
+    """Yield (job, concurrency limit) if a forecast is due and nothing postpones it.
+
+    The job leaves the queue when a failover begins, which stops its worker.
+    """
+    due_at = _due_at(pool)
+    if due_at is not None and due_at <= now and not _postponement(pool):
+        state = pool.record.forecast
+        times = state.attempted_at.timestamp(), state.requested_at.timestamp()
+        job_id = derive(pool.record.uuid, _JOB_PURPOSE.format(*times))
+        needs_pairs = pool.record.ha_host_failures_to_tolerate > 1
+        job = ForecastJob(
+            id=job_id,
+            name="Failover forecast",
+            lane="forecast",
+            needs_pairs=needs_pairs,
+            sequence=pool.sequence,
+        )
+        yield job, 1
+
+
+def _due_at(pool: Pool) -> datetime | None:
+    """Return when the next forecast is due, or None if the pool needs none."""
+    state = pool.record.forecast
+    if not pool.record.ha_enabled:
+        return None
+    if state.requested_at != EPOCH:
+        return state.requested_at
+    boots = [vm.booted_at for vm in _protected_vms(pool) if vm.power_state in ALIVE]
+    if not (boots or state.summary.machines or state.summary.risks or state.failures):
+        return None
+    due_at = state.attempted_at + (RETRY_DELAY if state.failures == 1 else INTERVAL)
+    return max(due_at, min(boots, default=EPOCH) + STARTUP_DELAY)
+
+
+def _protected_vms(pool: Pool) -> list[Vm]:
+    return [vm for vm in vms_where(pool, _has_restart_priority) if is_protected(vm)]
+
+
+def _has_restart_priority(vm: Vm) -> bool:
+    return vm.config.ha_restart_priority == RESTART
+
+
+def _postponement(pool: Pool) -> str:
+    """Return why a forecast must not run now, or "" if it may."""
+    if _has_mixed_versions(pool):
+        return "the machines are not all updated to the same version"
+    if down := [x.name_label for x in pool.hosts.values() if not pool.is_reachable(x.ref)]:
+        return f"these hosts are not live: {join_truncated(down, LISTED_VMS_MAX)}"
+    if not pool.record.is_ha_active:
+        return "high availability is paused"
+    return "" if len(pool.hosts) > 1 else "the pool has only one host"
+
+
+def _has_mixed_versions(pool: Pool) -> bool:
+    """Return whether an older service may be running, which knows neither the job nor its events."""
+    live = (host for host in pool.hosts.values() if pool.is_reachable(host.ref))
+    versions = {host.software_version.get("vmpool") for host in live}
+    return bool(pool.record.software_update) or len(versions) > 1
+
+
+def decide_overdue_forecast(pool: Pool, context: Context) -> list[Event]:
+    """Return the events that record a failure if a forecast has been due for OVERDUE_AFTER.
+
+    The result is empty before the first run or request, because a pool that was set up without the
+    machine service runs no jobs. It is also empty while the clock or the versions are in doubt.
+    """
+    state = pool.record.forecast
+    if state.attempted_at == state.requested_at == EPOCH or pool.record.retention_hold:
+        return []
+    due_at = _due_at(pool)
+    if due_at is None or context.now < due_at + OVERDUE_AFTER or _has_mixed_versions(pool):
+        return []
+    reason = _postponement(pool) or "vmpool-machine on the leader's machine has not run the job"
+    return end_forecast(pool, context, problem=f"it is overdue, because {reason}")
+
+
+@call(command, role=Role.POOL_OPERATOR, errors=(OperationNotAllowed.code,))
+def ha_request_forecast(pool: Pool) -> list[Event]:
+    """vmpool extension: queue the daily failover forecast now.
+
+    The call returns immediately. `ha_get_forecast` returns the result. The call fails if high
+    availability is off or paused, a host is not live, the pool has only one host, or the machines
+    have different versions.
+    """
+    reason = _postponement(pool) if pool.record.ha_enabled else "high availability is off"
+    if reason:
+        raise OperationNotAllowed(f"no failover forecast can be made now, because {reason}")
+    is_requested = pool.record.forecast.requested_at != EPOCH
+    return [] if is_requested else [FailoverForecastRequested(pool=pool.record.ref)]
+
+
+# --- the result
+
+
+def end_forecast(pool: Pool, context: Context, *, problem: str, result: str = "") -> list[Event]:
+    """Return the event that records the end of a forecast, and the alerts about any change.
+
+    Args:
+        problem: why the forecast failed, or "" if it has a result.
+        result: a `ForecastReport` as JSON. An invalid one counts as a failure.
+    """
+    summary, events = None, list[Event]()
+    if not problem:
+        try:
+            report = msgspec.json.decode(result, type=ForecastReport)
+        except msgspec.DecodeError as error:
+            problem = f"its result is invalid ({error}); report this as a bug in vmpool"
+        else:
+            known = outcomes_by_vm(pool.record.forecast.summary.risks)
+            risks = _current_risks(pool, report, known)
+            machines = truncate_cases(report.summary.machines, PREDICTIONS_MAX)
+            summary = with_changes(report.summary, machines=machines, risks=_by_case(risks))
+            events += _risk_alert(pool, context, known, outcomes_by_vm(summary.risks))
+            problem = report.problem
+    ref, has_failed = pool.record.ref, pool.record.forecast.failures > 0
+    if summary is not None and not problem:
+        if has_failed:
+            events.append(_alert(pool, context, WORKS, "The daily failover forecast works again."))
+        return [FailoverForecastMade(pool=ref, summary=summary), *events]
+    problem = problem[:PROBLEM_CHARACTERS_MAX]
+    if not has_failed:
+        text = (
+            f"The daily failover forecast has failed: {problem.rstrip('.')}. Until it works again, "
+            "a change that puts a protected VM at risk may go unnoticed."
+        )
+        events.append(_alert(pool, context, FAILED, text))
+    return [FailoverForecastFailed(pool=ref, problem=problem, summary=summary), *events]
+
+
+def outcomes_by_vm(cases: tuple[CaseSummary, ...]) -> dict[str, CaseOutcome]:
+    """Return the first entry of each VM in the cases, by `vm_key`."""
+    return {vm.key: CaseOutcome(case.name, vm) for case in reversed(cases) for vm in case.vms}
+
+
+def _current_risks(
+    pool: Pool, report: ForecastReport, known: dict[str, CaseOutcome]
+) -> dict[str, CaseOutcome]:
+    """Return the risks of protected VMs after this report, by `vm_key`.
+
+    A VM that has missed its objective stays at risk until it meets the objective by a margin, so
+    that a downtime near the limit does not cause an alert every day. A known risk is also retained
+    if its case was left out, and that case still involves the VM's host.
+    """
+    found, risks = outcomes_by_vm(report.summary.risks), {}
+    checked = None if report.checked_cases is None else frozenset(report.checked_cases)
+    for vm in _protected_vms(pool):
+        key = vm_key(vm.ref)
+        old, new = known.get(key), found.get(key)
+        if new is not None and _is_at_risk(new.outcome, old):
+            risks[key] = new
+        if old is None or checked is None or case_checksum(old.case) in checked:
+            continue
+        host = pool.hosts.get(vm.resident_on)
+        if (
+            host is not None
+            and host.name_label in old.case
+            and (old.stays_down or key not in risks)
+        ):
+            risks[key] = old
+    return risks
+
+
+def _is_at_risk(outcome: VmPrediction, old: CaseOutcome | None) -> bool:
+    if outcome.downtime_s is None or outcome.downtime_s > outcome.rto_s:
+        return True
+    return old is not None and not old.stays_down and old.outcome.rto_s == outcome.rto_s
+
+
+def _by_case(risks: dict[str, CaseOutcome]) -> tuple[CaseSummary, ...]:
+    cases: dict[str, list[VmPrediction]] = {}
+    for risk in risks.values():
+        cases.setdefault(risk.case, []).append(risk.outcome)
+    return truncate_cases((CaseSummary(name, tuple(x)) for name, x in cases.items()), RISKS_MAX)
+
+
+def _risk_alert(
+    pool: Pool, context: Context, before: dict[str, CaseOutcome], after: dict[str, CaseOutcome]
+) -> list[Event]:
+    """Return the alert about new or worse risks, or else about ended ones; none without a change."""
+    worse = {
+        key: risk
+        for key, risk in after.items()
+        if key not in before or (risk.stays_down and not before[key].stays_down)
+    }
+    ended = [key for key in before if key not in after]
+    if not (worse or ended):
+        return []
+    names = {vm_key(vm.ref): vm.config.name_label or vm.uuid for vm in pool.vms.values()}
+    sentences = [*_describe_risks(worse, names)]
+    if ended:
+        listed = join_truncated([names.get(key, "a destroyed VM") for key in ended], LISTED_VMS_MAX)
+        sentences.append(f"These VMs are no longer at risk: {listed}.")
+    if remaining := [names[key] for key in after if key not in worse]:
+        sentences.append(f"Still at risk: {join_truncated(remaining, LISTED_VMS_MAX)}.")
+    if after:
+        sentences.append("`vmpool ha forecast` gives the reasons.")
+    name = AT_RISK if worse else IMPROVED if after else NO_RISK
+    return [_alert(pool, context, name, f"Failover forecast: {' '.join(sentences)}")]
+
+
+def _describe_risks(risks: dict[str, CaseOutcome], names: dict[str, str]) -> Iterator[str]:
+    down = [f"{names[key]} (case {x.case})" for key, x in risks.items() if x.stays_down]
+    late = [
+        f"{names[key]} ({x.outcome.downtime_s} s instead of {x.outcome.rto_s} s, case {x.case})"
+        for key, x in risks.items()
+        if not x.stays_down
+    ]
+    for listed, outcome in ((down, "stay down"), (late, "miss their recovery time objective")):
+        if listed:
+            yield f"These protected VMs would {outcome}: {join_truncated(listed, LISTED_VMS_MAX)}."
+
+
+def _alert(pool: Pool, context: Context, name: str, text: str) -> Event:
+    return new_alert_event(
+        f"{context.command_id}/{name}",
+        name,
+        text,
+        priority=PRIORITIES[name],
+        cls=MessageClass.POOL,
+        obj_uuid=pool.record.uuid,
+    )
+
+
+@call(query, returns=map_of(STRING, map_of(STRING, STRING)))
+def ha_get_forecast(pool: Pool) -> dict[str, dict[str, str]]:
+    """vmpool extension: return the last daily failover forecast, by pool and VM reference.
+
+    The pool's entry has `status` (none, ok, at-risk, or failed if the last run failed), `time`
+    (ISO 8601, of the last result), `is_requested`, `cases` and `cases_left_out`.
+
+    The entry of a protected or best-effort VM describes the failure of the machine `host`:
+    `restart_s` and `downtime_s`, which are empty if the VM stays down, and `is_boot_assumed`. If the
+    VM is at risk within the tolerated failures, `risk` is stays-down or misses-objective, and
+    `risk_case` names the failure.
+    """
+    state = pool.record.forecast
+    has_result, summary = state.made_at != EPOCH, state.summary
+    status = "at-risk" if summary.risks else "ok" if summary.cases else "none"
+    entries: dict[str, dict[str, str]] = {
+        pool.record.ref: {
+            "status": "failed" if state.failures else status,
+            "time": state.made_at.isoformat(timespec="seconds") if has_result else "",
+            "is_requested": str(state.requested_at != EPOCH).lower(),
+            "cases": str(summary.cases),
+            "cases_left_out": str(summary.cases_left_out),
+        }
+    }
+    times, risks = outcomes_by_vm(summary.machines), outcomes_by_vm(summary.risks)
+    for ref in pool.vms:
+        if entry := _vm_entry(times.get(vm_key(ref)), risks.get(vm_key(ref))):
+            entries[ref] = entry
+    return entries
+
+
+def _vm_entry(single: CaseOutcome | None, risk: CaseOutcome | None) -> dict[str, str]:
+    entry = {}
+    if single is not None:
+        entry["host"] = single.case
+        entry["restart_s"] = "" if single.stays_down else str(single.outcome.restart_s)
+        entry["downtime_s"] = "" if single.stays_down else str(single.outcome.downtime_s)
+        entry["is_boot_assumed"] = str(single.outcome.is_boot_assumed).lower()
+    if risk is not None:
+        entry["risk"] = "stays-down" if risk.stays_down else "misses-objective"
+        entry["risk_case"] = risk.case
+    return entry

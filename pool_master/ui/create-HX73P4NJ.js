@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-SGUGWYKF.js";import"./chunk-HD4MVEJ2.js";import"./chunk-7FE5OQKE.js";import"./chunk-77M7ODIJ.js";import"./chunk-2FT6X3QJ.js";import"./chunk-TRPEXR6V.js";export{a as CreateVm,c as images,b as isos};

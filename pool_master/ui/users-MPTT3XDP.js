@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-AVKKFBBP.js";import"./chunk-HENI55OR.js";import"./chunk-MLHNURXY.js";import"./chunk-3RTZEB66.js";import"./chunk-2K75O6FD.js";import"./chunk-XCG4LULQ.js";import"./chunk-57GHVVX3.js";import"./chunk-TRPEXR6V.js";export{a as UsersView,b as issueToken};

@@ -1,0 +1,222 @@
+"""The daily forecast alerts only when a risk begins or ends, and never hides its own failure."""
+
+from typing import Any, Final
+
+import msgspec
+import pytest
+
+from pool_master.core.ha import daily_forecast as daily
+from pool_master.core.log import events as ev
+from pool_master.core.log.clock_events import ClockStepped
+from pool_master.core.log.ha_events import FailoverForecastFailed, FailoverForecastMade, HostSilent
+from pool_master.core.schema.sizes import VALUE_BYTES_MAX
+from pool_master.core.state.with_changes import with_changes
+from shared.protocol.codec import encode
+from shared.protocol.forecast import CaseForecast, CaseKind, Forecast, VmForecast
+from shared.protocol.forecast_summary import summarize
+from shared.xenapi.errors import OperationNotAllowed
+from shared.xenapi.jobs import ForecastJob
+from tests.support.controllers import context_of
+from tests.support.facts import HOST_2, POOL, a_pool, host_described
+from tests.support.jobs import end_first_job, queued_jobs
+from tests.support.spec import Example, given
+from tests.unit.pool_master.core.ha.test_restart import ENABLED, guest, vm_ref
+
+HOUR_S: Final = 3_600
+DAY_S: Final = 24 * HOUR_S
+NAMES: Final = ("db", "web")
+
+
+def a_protected_pool() -> Example:
+    vms = (event for name in NAMES for event in guest(name, name_label=name))
+    return given(*a_pool(3), ENABLED, *vms)
+
+
+def outcome(name: str, downtime_s: float | None, rto_s: int = 0, **values: Any) -> VmForecast:
+    values = {"priority": "restart", "host": "host-1", "restart_s": downtime_s} | values
+    return VmForecast(vm=vm_ref(name), name=name, downtime_s=downtime_s, rto_s=rto_s, **values)
+
+
+def case(name: str, *vms: VmForecast, **values: Any) -> CaseForecast:
+    machines = tuple(name.split("+"))
+    kind = CaseKind.TOGETHER if len(machines) > 1 else CaseKind.MACHINE
+    values = {"is_tolerated": True} | values
+    return CaseForecast(name=name, kind=kind, machines=machines, vms=vms, **values)
+
+
+def report_of(*cases: CaseForecast, problem: str = "", **values: Any) -> str:
+    forecast = Forecast(pool=POOL, sequence=1, time_us=1, cases=cases, **values)
+    return msgspec.json.encode(summarize(forecast, problem)).decode()
+
+
+def next_day(example: Example, *cases: CaseForecast, **values: Any) -> list[str]:
+    """End tomorrow's forecast with this result, and return the names of the new alerts."""
+    (job,) = queued_jobs(example.after(DAY_S), ForecastJob)
+    known = len(example.log)
+    example.when_called("task.end_work", job.id, "", [], report_of(*cases, **values)).then_apply()
+    summary, *alerts = (x.event for x in example.log[known:])
+    assert isinstance(
+        summary, FailoverForecastFailed if "problem" in values else FailoverForecastMade
+    )
+    assert queued_jobs(example, ForecastJob) == []
+    return [getattr(alert, "name", "") for alert in alerts]
+
+
+def alerts(example: Example) -> list[str]:
+    return [x.name for x in example.pool.alerts.values() if x.name.startswith("HA_FORECAST")]
+
+
+def last_text(example: Example) -> str:
+    return [*example.pool.alerts.values()][-1].body
+
+
+def status(example: Example) -> str:
+    return str(example.answer("pool.ha_get_forecast")[POOL]["status"])
+
+
+def test_a_week_without_changes_is_quiet_and_a_harmful_change_raises_one_alert() -> None:
+    example = a_protected_pool()
+    for day in range(7):
+        assert next_day(example, case("host-1", outcome("db", 60 + day, 90))) == []
+    harmed = case("host-1", outcome("db", 120, 90), outcome("web", None))
+    assert next_day(example, harmed) == [daily.AT_RISK]
+    assert "stay down: web (case host-1)" in last_text(example)
+    assert "db (120 s instead of 90 s, case host-1)" in last_text(example)
+    example.pool.alerts.clear()
+    for _ in range(7):
+        assert next_day(example, harmed) == []
+    assert status(example) == "at-risk"
+    assert next_day(example, case("host-1", outcome("web", None))) == [daily.IMPROVED]
+    assert next_day(example, case("host-1", outcome("web", 40))) == [daily.NO_RISK]
+    assert status(example) == "ok"
+
+
+def test_a_downtime_that_varies_around_the_objective_raises_one_alert() -> None:
+    example = a_protected_pool()
+    raised = [
+        next_day(example, case("host-1", outcome("db", downtime_s, 60)))
+        for downtime_s in (59, 60.2, 59, 61, 58, 50)
+    ]
+    assert raised == [[], [daily.AT_RISK], [], [], [], [daily.NO_RISK]]
+
+
+def test_a_vm_that_missed_its_objective_and_now_stays_down_raises_another_alert() -> None:
+    example = a_protected_pool()
+    assert next_day(example, case("host-1", outcome("db", 70, 60))) == [daily.AT_RISK]
+    assert next_day(example, case("host-1", outcome("db", None, 60))) == [daily.AT_RISK]
+
+
+def test_only_protected_vms_within_the_tolerated_failures_are_at_risk() -> None:
+    best_effort = case("host-1", outcome("web", None, priority="best-effort"))
+    untolerated = case("host-1+host-2", outcome("db", None), is_tolerated=False)
+    assert next_day(a_protected_pool(), best_effort, untolerated) == []
+
+
+def test_a_case_that_was_left_out_does_not_end_its_risk() -> None:
+    example, single = a_protected_pool(), case("host-1", outcome("db", 40))
+    assert next_day(example, single, case("host-1+host-2", outcome("db", None))) == [daily.AT_RISK]
+    assert next_day(example, single, tolerated_left_out=2) == []
+    assert example.answer("pool.ha_get_forecast")[vm_ref("db")]["risk"] == "stays-down"
+    repaired = case("host-1+host-2", outcome("db", 50))
+    assert next_day(example, single, repaired, tolerated_left_out=1) == [daily.NO_RISK]
+
+
+def test_a_failed_forecast_raises_one_alert_and_keeps_the_known_risks() -> None:
+    example, harmed = a_protected_pool(), case("host-1", outcome("db", None))
+    next_day(example, harmed)
+    made = example.answer("pool.ha_get_forecast")[POOL]["time"]
+    end_first_job(example.after(DAY_S), ForecastJob, "out of memory")
+    end_first_job(example.after(HOUR_S), ForecastJob)  # The retry has no result.
+    assert queued_jobs(example.after(HOUR_S), ForecastJob) == []
+    assert alerts(example) == [daily.AT_RISK, daily.FAILED]
+    assert "out of memory" in last_text(example)
+    assert (status(example), example.answer("pool.ha_get_forecast")[POOL]["time"]) == (
+        "failed",
+        made,
+    )
+    assert next_day(example, harmed) == [daily.WORKS]
+
+
+def test_a_violated_invariant_is_a_failure_that_does_not_end_a_risk() -> None:
+    example = a_protected_pool()
+    next_day(example, case("host-1", outcome("db", None)))
+    assert next_day(example, case("host-1", defects=("I1",)), problem="a bug") == [daily.FAILED]
+    assert example.pool.record.forecast.summary.risks
+
+
+@pytest.mark.parametrize(
+    ("facts", "reason"),
+    [([], "vmpool-machine"), ([HostSilent(host=HOST_2, evidence="")], "not live: host-2")],
+)
+def test_a_forecast_that_never_runs_is_reported_as_failed(
+    facts: list[ev.Event], reason: str
+) -> None:
+    example = a_protected_pool()
+    next_day(example)
+    example.record(facts)
+    for _ in range(4 * 24):
+        example.record(
+            daily.decide_overdue_forecast(example.pool, context_of(example.after(HOUR_S)))
+        )
+    assert (alerts(example), status(example)) == ([daily.FAILED], "failed")
+    assert reason in last_text(example)
+
+
+@pytest.mark.parametrize(
+    "fact",
+    [
+        with_changes(host_described(2), software_version={"vmpool": "0.1.0"}),
+        ev.FieldSet(object_class="pool", ref=POOL, field="software_update", value={"problem": "x"}),
+    ],
+)
+def test_a_pool_with_mixed_versions_gets_no_forecast_job_and_no_new_events(fact: ev.Event) -> None:
+    example = a_protected_pool()
+    next_day(example)
+    example.and_given(fact).after(3 * DAY_S)
+    assert queued_jobs(example, ForecastJob) == []
+    assert daily.decide_overdue_forecast(example.pool, context_of(example)) == []
+    with pytest.raises(OperationNotAllowed, match="same version"):
+        daily.ha_request_forecast(example.pool)
+
+
+def test_the_job_is_queued_only_with_high_availability_and_after_the_startup() -> None:
+    example = a_protected_pool()
+    assert queued_jobs(example.after(60), ForecastJob) == []
+    example.when_called("pool.ha_request_forecast").then_apply()
+    (job,) = queued_jobs(example, ForecastJob)
+    example.when_called("task.end_work", job.id, "", [], report_of()).then_apply()
+    example.when_called("task.end_work", job.id, "a late duplicate", []).then()
+    assert queued_jobs(example.after(DAY_S - 1), ForecastJob) == []
+    assert queued_jobs(example.after(1), ForecastJob)
+    assert queued_jobs(example.and_given(ev.HaDisabled(pool=POOL)), ForecastJob) == []
+    assert status(example) == "none"
+
+
+@pytest.mark.parametrize("by_s", [-400 * DAY_S, 400 * DAY_S])
+def test_a_clock_step_does_not_move_the_next_forecast(by_s: int) -> None:
+    example = a_protected_pool()
+    next_day(example)
+    example.after(by_s).record([ClockStepped(by_us=by_s * 1_000_000)])
+    assert queued_jobs(example, ForecastJob) == []
+    assert next_day(example) == []
+
+
+@pytest.mark.parametrize(
+    ("hosts", "vms_per_host", "rto_s", "name", "kib_max"),
+    [(100, 30, 0, "host", 70), (100, 30, 60, "host", 140), (300, 40, 60, "h" * 500, 180)],
+)
+def test_the_summary_of_a_large_pool_is_bounded(
+    hosts: int, vms_per_host: int, rto_s: int, name: str, kib_max: int
+) -> None:
+    cases = [
+        case(f"{n}{name}", *(outcome(f"{n}/{x}", 300, rto_s) for x in range(vms_per_host)))
+        for n in range(hosts)
+    ]
+    pairs = [case(f"a{n}+b") for n in range(4_950)]
+    forecast = Forecast(
+        pool=POOL, sequence=1, time_us=1, cases=(*cases, *pairs), tolerated_left_out=1
+    )
+    report = summarize(forecast, "x" * 5_000)
+    assert len(encode(report.summary)) < kib_max * 1_024
+    assert len(msgspec.json.encode(report)) < VALUE_BYTES_MAX
+    assert sum(len(x.vms) for x in report.summary.machines) >= 3_000

@@ -1,0 +1,59 @@
+// The downtimes that the last daily failover forecast predicts for the failure of a host.
+
+import type { Ref } from "../api/records";
+import { call } from "../api/xenapi";
+import { formatNames, pool, type HostView } from "../pool/view";
+import { formatMoment } from "../time";
+import { useQuery } from "../use-query";
+
+const REFRESH_INTERVAL_MS = 30_000;
+const LISTED_NAMES_MAX = 20;
+
+/** An entry of pool.ha_get_forecast. The pool's entry has `status` and `time`, and a VM's entry has the other keys. */
+export interface ForecastEntry {
+  status?: "none" | "ok" | "at-risk" | "failed";
+  time?: string;
+  host?: string;
+  /** Whole seconds, or "" if the VM stays down. */
+  downtime_s?: string;
+  is_boot_assumed?: string;
+  risk?: "stays-down" | "misses-objective";
+  risk_case?: string;
+}
+
+/** Return the last daily forecast, keyed by the references of the pool and its VMs. */
+export const fetchForecast = () => call<Record<Ref, ForecastEntry>>("pool.ha_get_forecast");
+
+/** Describe the outcome for a VM. A time applies only if the VM was on this host at the time of the forecast. */
+function describeOutcome({ host, downtime_s, is_boot_assumed, risk, risk_case }: ForecastEntry, hostName: string): string {
+  if (host !== hostName) return "Not in the forecast";
+  const downtime = downtime_s ? `${downtime_s} s${is_boot_assumed === "true" ? " (boot time assumed)" : ""}` : "Stays down";
+  if (!risk || !downtime_s) return downtime;
+  return `${downtime}, ${risk === "stays-down" ? "stays down" : "misses its RTO"}${risk_case === hostName ? "" : ` in case ${risk_case}`}`;
+}
+
+/** The predicted downtime of each restartable VM of a host, with the date of the forecast. */
+export function ForecastTimes({ host }: { host: HostView }) {
+  const forecast = useQuery(fetchForecast, [host.ref], REFRESH_INTERVAL_MS);
+  const summary = pool.value?.ha_enabled ? forecast?.[pool.value.ref] : undefined;
+  const vms = host.vms.filter((vm) => vm.ha_restart_priority);
+  if (!forecast || !summary || vms.length === 0) return null;
+  const isAtRisk = (ref: Ref) => !!forecast[ref]?.risk;
+  return (
+    <section aria-label="Predicted downtime">
+      <h3>Predicted downtime</h3>
+      {summary.status === "failed" && <p class="problem">The last daily forecast failed. See the alerts for the reason.</p>}
+      {summary.time && (
+        <dl class="properties">
+          {[...Map.groupBy(vms, (vm) => describeOutcome(forecast[vm.ref] ?? {}, host.name_label))].map(([outcome, group]) => (
+            <div key={outcome} class={group.some((vm) => isAtRisk(vm.ref)) ? "problem" : ""}>
+              <dt>{formatNames(group, LISTED_NAMES_MAX)}</dt>
+              <dd>{outcome}</dd>
+            </div>
+          ))}
+        </dl>
+      )}
+      <p class="detail">{summary.time ? `Daily forecast of ${formatMoment(new Date(summary.time))}.` : "The daily forecast has no result yet."}</p>
+    </section>
+  );
+}
