@@ -99,6 +99,12 @@ def test_downtime_is_the_sum_of_fencing_the_start_order_and_the_boot() -> None:
     assert vms["scratch"].stays_down
 
 
+def test_the_leader_is_fenced_almost_as_soon_as_a_standby() -> None:
+    """On an installed pool, it takes 77 s with the default timeout of 60 s."""
+    leader_s, standby_s = outcome("a").fencing_s, outcome("rack 2").fencing_s
+    assert leader_s == pytest.approx(standby_s, abs=3)
+
+
 def test_vms_that_stay_down_have_a_reason() -> None:
     vms = vms_in("rack 2")
     assert vms["big"].stays_down

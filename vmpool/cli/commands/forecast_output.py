@@ -7,6 +7,7 @@ from rich.text import Text
 
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.forecast import CaseForecast, CaseKind, Forecast, VmForecast
+from shared.protocol.time_zones import format_time
 from vmpool.client.output.render import Terminal, table
 
 NAMES_MAX: Final = 4
@@ -18,10 +19,9 @@ BEST_EFFORT: Final = "best-effort"
 
 def print_forecast(terminal: Terminal, forecast: Forecast, *, is_detailed: bool) -> None:
     """Print an overview of all cases or, with `is_detailed`, each VM of the only case."""
-    time = datetime_from_us(forecast.time_us).astimezone()
+    time = format_time(datetime_from_us(forecast.time_us), seconds=True)
     terminal.print_text(
-        f"Failover forecast for the state after event {forecast.sequence} "
-        f"({time:%Y-%m-%d %H:%M:%S %Z})",
+        f"Failover forecast for the state after event {forecast.sequence} ({time})",
         "bold",
     )
     if is_detailed:

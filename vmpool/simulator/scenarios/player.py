@@ -45,6 +45,9 @@ from vmpool.simulator.world.timeline import Timeline
 POLL_INTERVAL_S: Final = 0.1
 CALL_TIMEOUT_S: Final = 120.0
 SETUP_TIMEOUT_S: Final = 60.0
+# A real pool's leader was elected long ago. If a leader fails within the first half minute after
+# the masters have started, its successor waits 19 s longer before it declares a host dead.
+WARM_UP_S: Final = 40.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -182,6 +185,7 @@ class _ScenarioRun:
         else:
             self.names.refs.update(RealNames.of(real_pool).refs)
             await start_pool(self.cluster, self.checks, real_pool)
+            await asyncio.sleep(WARM_UP_S)
         self.zero = self.loop.time()
         self.expectations.begin()
         self.checks.observer.timeline.mark(POOL, "faults begin")
