@@ -106,10 +106,19 @@ def cut_power(machines: Sequence[BootedMachine], number: int) -> list[Comparison
 def complete_report(
     machine: BootedMachine, victim: BootedMachine, guests: list[str]
 ) -> dict[str, Any] | None:
-    """Return the report of the last failover, once the machine's replica has all its restarts."""
+    """Return the report of the victim's failure, once the machine's replica has all its restarts.
+
+    Cuts in quick succession form one failover, so the rows of earlier cuts are removed.
+    """
     report: dict[str, Any] = json.loads(machine.vmpool("ha", "report", "--json"))
-    restarted = {x["name"] for x in report["vms"] if x["host"] == victim.name and x["restarted_on"]}
-    return report if restarted == set(guests) else None
+    failures = [host for host in report["hosts"] if host["name"] == victim.name]
+    outages = [vm for vm in report["vms"] if vm["host"] == victim.name]
+    is_complete = len(outages) == len(guests) * len(failures) > 0
+    if not (is_complete and all(vm["restarted_on"] for vm in outages)):
+        return None
+    latest = {vm["name"]: vm for vm in outages}
+    is_latest = failures[-1]["return_s"] is None
+    return {"hosts": failures[-1:], "vms": [*latest.values()]} if is_latest else None
 
 
 def compare(label: str, case: dict[str, Any], report: dict[str, Any]) -> list[Comparison]:
