@@ -2,6 +2,7 @@
 
 import json
 import re
+import resource
 import socketserver
 import threading
 from collections.abc import Iterator, Sequence
@@ -55,6 +56,24 @@ def test_an_export_resumes_where_it_stopped(tmp_path: Path) -> None:
     found = sequences(target.read_bytes().splitlines())
     assert found == list(range(1, len(found) + 1))
     assert len(found) >= len(RECORDS)
+
+
+@pytest.mark.parametrize("append", [False, True])
+def test_a_write_that_fails_halfway_leaves_no_incomplete_line(tmp_path: Path, append: bool) -> None:
+    target, limits = tmp_path / "records", resource.getrlimit(resource.RLIMIT_FSIZE)
+    destination = open_destination(str(target), Format.RECORDS, append=append)
+    destination.write([b"first"])
+    resource.setrlimit(resource.RLIMIT_FSIZE, (10, limits[1]))
+    try:
+        with pytest.raises(OSError, match="too large"):
+            destination.write([b"second"])
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    destination.write([b"second"])
+    destination.close()
+
+    assert target.read_bytes() == b"first\nsecond\n"
+    assert target.stat().st_mode & 0o077 == 0
 
 
 def test_another_log_than_before_is_not_exported(tmp_path: Path) -> None:

@@ -10,8 +10,9 @@ import socket
 import ssl
 import sys
 from collections.abc import Sequence
-from pathlib import Path
-from typing import IO, Final, Protocol
+from contextlib import suppress
+from functools import partial
+from typing import Final, Protocol
 from urllib.parse import urlsplit
 
 from pool_master.shell.http.post import post
@@ -44,7 +45,8 @@ def open_destination(target: str, export_format: Format, *, append: bool) -> Des
     """Return the destination for `target`, which is a path, a URL, or "-" for stdout.
 
     tcp:// and tls:// name a syslog server, and http:// and https:// a CloudEvents receiver. A file
-    accepts any format and is opened immediately. It is overwritten unless `append` is true.
+    accepts any format and is opened immediately. It is overwritten unless `append` is true. Only
+    its owner can read a new file in the format `records`.
 
     Raises:
         UsageError: The URL scheme does not support this format.
@@ -52,8 +54,12 @@ def open_destination(target: str, export_format: Format, *, append: bool) -> Des
     """
     scheme = target.partition("://")[0] if "://" in target else ""
     match scheme, export_format:
+        case ("", _) if target == STDOUT:
+            return StandardOutput()
         case ("", _):
-            return FileDestination(target, append=append)
+            # The format `records` contains password hashes and migration tickets.
+            mode = 0o600 if export_format is Format.RECORDS else 0o666
+            return FileDestination(target, append=append, mode=mode)
         case ("tcp" | "tls", Format.SYSLOG):
             return SyslogServer(target)
         case ("https" | "http", Format.CLOUDEVENTS):
@@ -65,25 +71,46 @@ def open_destination(target: str, export_format: Format, *, append: bool) -> Des
             )
 
 
-class FileDestination:
-    """A destination that writes to a file or to standard output."""
-
-    def __init__(self, target: str, *, append: bool) -> None:
-        self._file: IO[bytes] = (
-            sys.stdout.buffer if target == STDOUT else Path(target).open("ab" if append else "wb")  # noqa: SIM115 - closed by `close`
-        )
+class StandardOutput:
+    """A destination that writes to standard output."""
 
     def write(self, lines: Sequence[bytes]) -> None:
-        """Write and flush the lines. A file is also synced to disk."""
-        self._file.writelines(line + b"\n" for line in lines)
-        self._file.flush()
-        if self._file is not sys.stdout.buffer:
-            os.fsync(self._file.fileno())
+        """Write and flush the lines."""
+        sys.stdout.buffer.writelines(line + b"\n" for line in lines)
+        sys.stdout.buffer.flush()
 
     def close(self) -> None:
-        """Close the file. Standard output stays open."""
-        if self._file is not sys.stdout.buffer:
-            self._file.close()
+        """Leave standard output open."""
+
+
+class FileDestination:
+    """A destination that writes to a file. `mode` applies if the file is created."""
+
+    def __init__(self, target: str, *, append: bool, mode: int) -> None:
+        opener = partial(os.open, mode=mode)
+        self._file = open(target, "ab" if append else "wb", buffering=0, opener=opener)  # noqa: SIM115 - closed by `close`
+
+    def write(self, lines: Sequence[bytes]) -> None:
+        """Write the lines, and sync them to disk.
+
+        After an error, such as a full disk, the file has its previous length. A retry would
+        otherwise continue an incomplete line.
+        """
+        size = os.fstat(self._file.fileno()).st_size
+        rest = memoryview(b"".join(line + b"\n" for line in lines))
+        try:
+            while rest:
+                rest = rest[self._file.write(rest) :]
+            os.fsync(self._file.fileno())
+        except OSError:
+            with suppress(OSError):  # The file may be append-only.
+                self._file.truncate(size)
+                self._file.seek(size)
+            raise
+
+    def close(self) -> None:
+        """Close the file."""
+        self._file.close()
 
 
 class SyslogServer:
