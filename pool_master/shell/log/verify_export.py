@@ -116,7 +116,13 @@ def _embedded_checkpoint(line: ExportLine, plain: object) -> Checkpoint | None:
     except msgspec.ValidationError as error:
         raise InvalidExport(f"line {line.number}: invalid signature: {error}") from error
     is_for_line = (checkpoint.record, checkpoint.hash) == (line.tail.position, line.tail.hash.hex())
-    if not (is_for_line and checkpoint.is_export and checkpoint.has_valid_signature):
+    # A reader could mistake any other content for a part of the signed export.
+    is_all_signed = plain == msgspec.json.decode(checkpoint.signed_bytes) | {
+        "signature": checkpoint.signature
+    }
+    if not (
+        is_for_line and is_all_signed and checkpoint.is_export and checkpoint.has_valid_signature
+    ):
         raise InvalidExport(f"line {line.number}: the signature does not match the export")
     return checkpoint
 

@@ -99,6 +99,8 @@ def test_an_export_of_every_event_type_may_be_reformatted() -> None:
         ([EXPORT[0], EXPORT[2], EXPORT[1], *EXPORT[3:]], "line 2: sequence gap"),
         ([*EXPORT[:3], export_line(4, b"foreign"), *EXPORT[3:]], "line 5: the field 'position'"),
         (PERIODIC_AT_END, "line 5: the signature does not match"),
+        (edited(lambda x: x["checkpoint"].update(events=[]), 12), "the signature does not match"),
+        (edited(lambda x: x["checkpoint"].update(note="x"), 12), "the signature does not match"),
         (exported(LOG, Nkey.generate()), "which is not a trusted key"),
         (exported(OTHER_POOL), "belongs to the pool vmpool/other"),
         (
