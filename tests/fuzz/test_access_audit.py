@@ -301,6 +301,38 @@ def test_blocked_operations_and_hidden_vms_are_denials(audited: Audited, prefix:
     ]
 
 
+def test_denied_async_calls_neither_fill_the_log_nor_store_their_arguments(
+    audited: Audited,
+) -> None:
+    teams = audited.teams
+    anna = teams.user("anna", Role.VM_ADMIN, WEB)
+    teams.pool.call("VM.add_to_blocked_operations", teams.web, "clone", "no")
+    for vm, error in ((teams.web, "OPERATION_BLOCKED"), (teams.db, "HANDLE_INVALID")):
+        audited.take()
+        task = anna.call("Async.VM.clone", vm, SECRET)
+        assert anna.call("task.get_error_info", task)[0] == error
+        for _ in range(28):
+            anna.try_call("Async.VM.clone", vm, SECRET)
+        assert anna.refusal("Async.VM.clone", vm, SECRET) == anna.refusal("VM.clone", vm, SECRET)
+        assert len([x for x in audited.log if x.actor.name == "anna"]) <= 15
+        assert SECRET.encode() not in encode(audited.log)
+        assert sum(x.count for x in audited.take_events()) == 31
+
+
+def test_a_session_reference_as_an_argument_does_not_reach_the_log(audited: Audited) -> None:
+    anna = audited.teams.user("anna", Role.POOL_ADMIN)
+    anna.try_call("Async.VM.destroy", anna.session)
+    assert anna.session.encode() not in encode(audited.log)
+
+
+def test_a_session_for_a_past_state_records_its_reads_of_the_log(audited: Audited) -> None:
+    rita = audited.teams.user("rita", Role.READ_ONLY)
+    rita.session = rita.call("session.look_back", str(audited.writer.pool.sequence))
+    audited.take()
+    rita.call("event.get_reasons", audited.teams.web)
+    assert audited.take_events() == [aev.AuditLogRead(method="event.get_reasons")]
+
+
 def test_a_hidden_vm_cannot_be_told_from_a_missing_one_through_the_log(audited: Audited) -> None:
     teams = audited.teams
     anna = teams.user("anna", Role.VM_OPERATOR, WEB)

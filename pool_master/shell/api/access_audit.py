@@ -6,17 +6,23 @@ counted (audit_counts.py), and do not depend on a working log.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from pool_master.core.api.access_audit import access_events, denial_of, target_of_call
 from pool_master.core.api.session import Session
-from pool_master.core.log.access_events import AuditLogRead
-from pool_master.core.log.events import RecordedEvent, TaskFailed
+from pool_master.core.log.access_events import AccessDenied, AuditLogRead
+from pool_master.core.log.events import Event, RecordedEvent, TaskCreated, TaskFailed
 from pool_master.core.rules.rights import pool_wide_role
 from pool_master.core.schema.datamodel import Audit
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.api.caller import Caller, actor_of
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.sessions.audit_counts import AuditCounts
+from shared.xenapi.errors import ReportedError
+
+# How often per hour the same denial creates a failed task, which takes two events.
+DENIED_TASKS_MAX: Final = 5
 
 
 class AccessAudit:
@@ -66,12 +72,32 @@ class AccessAudit:
             error: the XenAPI error code, followed by its parameters.
             target: the reference or UUID that the request names, or "".
         """
-        hides_objects = bool(session.grants) and pool_wide_role(session.grants) is None
-        if denial := denial_of(
-            writer.pool, error, method=method, target=target, hides_objects=hides_objects
-        ):
+        if denial := _denial_for(session, writer.pool, error, method=method, target=target):
             event, target = denial
             self._counts.record(writer, event, actor_of(session), cause=method, target=target)
+
+    def limit_denied_task(self, caller: Caller, pool: Pool, events: list[Event]) -> list[Event]:
+        """Return the first events of an `Async.` call, which may have been denied.
+
+        The task of a denied call stores only the object, instead of the call's arguments.
+
+        Raises:
+            ReportedError: the denial has been repeated too often to get another task.
+        """
+        match events:
+            case [TaskCreated() as created, TaskFailed(error_info=error) as failed]:
+                target = target_of_call(caller.api_method, caller.values)
+                denial = _denial_for(
+                    caller.session, pool, error, method=caller.method, target=target
+                )
+                if denial is None:
+                    return events
+                event, target = denial
+                if self._counts.total_of(event, caller.actor, target=target) >= DENIED_TASKS_MAX:
+                    raise ReportedError(*error)
+                return [with_changes(created, parameters=(event.ref,)), failed]
+            case _:
+                return events
 
     def record_failed_task(
         self, caller: Caller, writer: Writer, recorded: Sequence[RecordedEvent]
@@ -82,6 +108,13 @@ class AccessAudit:
             self.record_failure(
                 caller.session, writer, failure.error_info, method=caller.method, target=target
             )
+
+
+def _denial_for(
+    session: Session, pool: Pool, error: Sequence[str], *, method: str, target: str
+) -> tuple[AccessDenied, str] | None:
+    hides_objects = bool(session.grants) and pool_wide_role(session.grants) is None
+    return denial_of(pool, error, method=method, target=target, hides_objects=hides_objects)
 
 
 async def _record_call(caller: Caller, writer: Writer, *, name: str = "") -> None:

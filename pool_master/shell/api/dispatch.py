@@ -20,7 +20,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.revocation import subject_digests
 from pool_master.core.rules.roles import assert_role
-from pool_master.core.schema.datamodel import ApiMethod, ClassModel, MethodKind
+from pool_master.core.schema.datamodel import ApiMethod, Audit, ClassModel, MethodKind
 from pool_master.core.schema.marshal import to_wire
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.access_audit import AccessAudit
@@ -60,6 +60,7 @@ from pool_master.shell.sessions.sessions import Sessions
 from shared.process.backoff import Backoff
 from shared.protocol.quotas import CALLS, EVENT_WAITS, SlotPool
 from shared.xenapi.errors import (
+    HandleInvalid,
     HostStillBooting,
     MessageMethodUnknown,
     MessageParameterCountMismatch,
@@ -128,6 +129,7 @@ class Api:
         self._repeated_calls = RepeatedCalls(services.writer.pool)
         services.writer.listeners.append(self.sessions.on_commit)
         self.sessions.end_outdated(services.writer.pool)
+        self.sessions.audit_counts.begin_term(services.writer)
         self.leader.begin(services)
         self._async_calls.resume_all(services)
 
@@ -286,6 +288,10 @@ class Api:
         """
         is_async = caller.label != caller.method
         if caller.session.past_position and caller.method != "session.logout":
+            if caller.api_method.audit is Audit.AUDIT_LOG:
+                await self.audit.record_log_read(
+                    caller.session, services.writer, method=caller.method
+                )
             return await self._shell_calls.execute_on_past_state(caller)
         match caller.api_method.kind:
             case MethodKind.SHELL if not is_async:
@@ -322,6 +328,7 @@ class Api:
 
         Raises:
             MessageParameterCountMismatch: the call has no parameters.
+            HandleInvalid: an `Async.` call repeats its session reference as an argument.
             XenApiError: the session is invalid, or its role does not allow the method.
         """
         model, api_method = definition
@@ -335,6 +342,8 @@ class Api:
         session = self.sessions.use(reference, name)
         assert_role(session.role, api_method.least_role, name)
         assert_granted(session.grants, api_method.least_role, name)
+        if is_async and reference in values:  # The task would store it in the event log.
+            raise HandleInvalid(model.name, reference)
         command_id = call.command_id or self._sources.new_id()
         if api_method.kind is MethodKind.OPERATION and not call.command_id:
             command_id = id_with_call_digests(command_id, session, name, values, waits=not is_async)
@@ -423,7 +432,9 @@ class Api:
         decide = task_decision(caller, request, caller.decide, context.now)
 
         def decide_once(pool: Pool) -> list[ev.Event]:
-            return [] if find_task_by_idempotency_key(pool, caller.command_id) else decide(pool)
+            if find_task_by_idempotency_key(pool, caller.command_id):
+                return []
+            return self.audit.limit_denied_task(caller, pool, decide(pool))
 
         recorded = await self._submit(caller, caller.proposal(decide_once), services)
         services = self.leader.services or services  # This master may be in a new term by now.

@@ -10,12 +10,16 @@ earlier: when their total reaches 10, 100, 1,000 and so on, and before a login f
 Safety: each user has a separate limit on distinct actions per hour, and further actions are counted
 together. One user can therefore neither flood the log nor hide the denials of another. Failed
 logins share one limit, because anybody can claim a name. Recording never blocks and never fails.
+
+Counts that the event log has not received go to the service log. Those of failures are also written
+when this master leads again, so that an outage of the event log does not hide an attack.
 """
 
 import asyncio
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, NamedTuple
 
 import structlog
@@ -23,7 +27,7 @@ import structlog
 from pool_master.core.log.access_events import AccessDenied, CountedEvent
 from pool_master.core.log.events import Actor, ActorKind, RecordedEvent, SignInRefused
 from pool_master.core.state.with_changes import with_changes
-from pool_master.shell.log.writer import Proposal, Writer
+from pool_master.shell.log.writer import Proposal, ProposalDropped, Writer
 from shared.protocol.quotas import owner_of
 from shared.xenapi.errors import XenApiError
 
@@ -38,6 +42,10 @@ COMBINATIONS_MAX: Final = 200
 # alternates between failures and logins would write an event each time.
 EARLY_WRITES_MAX: Final = 10
 WRITE_TIMEOUT_S: Final = 1.0
+# The number of events that wait for the next term. They must fit into the writer's queue.
+POSTPONED_MAX: Final = 1_000
+
+_Failure = SignInRefused | AccessDenied
 
 
 class _Action(NamedTuple):
@@ -93,6 +101,7 @@ class AuditCounts:
         self._quotas = defaultdict[tuple[type, str], _Quota](_Quota)
         self._failures_by_address = defaultdict[str, dict[_Action, _Count]](dict)
         self._last_write: asyncio.Future[list[RecordedEvent]] | None = None
+        self._postponed = deque[tuple[CountedEvent, Actor, str]](maxlen=POSTPONED_MAX)
 
     def record(
         self, writer: Writer, event: CountedEvent, actor: Actor, *, cause: str, target: str = ""
@@ -105,6 +114,11 @@ class AuditCounts:
         """
         count = self._counts[self._count(writer, _Action(event, actor, target), cause)]
         return count.written == count.total
+
+    def total_of(self, event: CountedEvent, actor: Actor, *, target: str) -> int:
+        """Return the occurrences so far in the count to which `record` would add this one."""
+        count = self._counts.get(self._counted_as(_Action(event, actor, target)))
+        return count.total if count else 0
 
     def record_login(
         self, writer: Writer, event: CountedEvent, actor: Actor, *, cause: str
@@ -135,28 +149,32 @@ class AuditCounts:
             self._write(action, count)
         await self.wait_until_written()
 
-    def end_term(self) -> None:
-        """Forget all counts, because this master no longer leads.
+    def begin_term(self, writer: Writer) -> None:
+        """Write the failures that could not be written in this master's earlier terms."""
+        while self._postponed and self._enqueue(writer, *self._postponed[0]):
+            self._postponed.popleft()
 
-        Counts that were not flushed are written to the service log instead.
-        """
+    def end_term(self) -> None:
+        """Forget all counts, because this master no longer leads. Pending ones are postponed."""
         for action in list(self._counts):
             self._forget(action)
 
     def _count(self, writer: Writer, action: _Action, cause: str) -> _Action:
         """Add one occurrence, and return the action under which it was counted."""
-        session = action.actor.session
-        action = action._replace(actor=with_changes(action.actor, session=""))
-        if action not in self._counts and not self._quotas[_quota_key(action)].admits(
-            action.target
-        ):
-            action, session = _overflow_of(action), ""
+        session, action = action.actor.session, self._counted_as(action)
         count = self._counts.get(action) or self._begin_period(writer, action, cause, session)
         count.writer = writer
         count.total += 1
         if 0 < count.write_at <= count.total:
             self._write(action, count)
         return action
+
+    def _counted_as(self, action: _Action) -> _Action:
+        """Return the action without its session, or the overflow if it exceeds its quota."""
+        action = action._replace(actor=with_changes(action.actor, session=""))
+        quota = self._quotas.get(_quota_key(action))
+        is_admitted = action in self._counts or quota is None or quota.admits(action.target)
+        return action if is_admitted else _overflow_of(action)
 
     def _begin_period(self, writer: Writer, action: _Action, cause: str, session: str) -> _Count:
         loop = asyncio.get_running_loop()
@@ -178,9 +196,8 @@ class AuditCounts:
     def _forget(self, action: _Action) -> None:
         count, actor = self._counts.pop(action), action.actor
         count.timer.cancel()
-        if pending := count.total - count.written:
-            unwritten = repr(with_changes(action.event, count=pending))
-            log.warning("audit.not_recorded", user=actor.name, at=actor.address, what=unwritten)
+        if count.total > count.written:
+            self._postpone(*_pending_part(action, count))
         quota = self._quotas[_quota_key(action)]
         quota.actions -= 1
         quota.targets -= Counter([action.target])
@@ -193,25 +210,62 @@ class AuditCounts:
 
     def _write(self, action: _Action, count: _Count) -> None:
         """Queue the pending part of a count, if any. It stays pending if the writer refuses it."""
-        if count.total == count.written:
-            return
-        event = with_changes(action.event, count=count.total - count.written)
-        if isinstance(event, SignInRefused) and count.written:
-            event = with_changes(event, total=count.total)
-        # Repeats may come from different sessions.
-        actor = with_changes(action.actor, session=count.session if count.total == 1 else "")
+        if count.total > count.written and self._enqueue(
+            count.writer, *_pending_part(action, count)
+        ):
+            count.written = count.total
+            count.write_at = 10 ** len(str(count.total)) if _is_failure(action) else 0
+
+    def _enqueue(self, writer: Writer, event: CountedEvent, actor: Actor, cause: str) -> bool:
+        """Queue an event, and return whether the writer has accepted it."""
         try:
-            self._last_write = count.writer.enqueue(
-                Proposal(lambda _pool: [event], actor, self._new_id(), count.cause)
-            )
+            write = writer.enqueue(Proposal(lambda _pool: [event], actor, self._new_id(), cause))
         except XenApiError:
-            return
-        count.written = count.total
-        count.write_at = 10 ** len(str(count.total)) if _is_failure(action) else 0
+            return False
+        write.add_done_callback(partial(self._check_write, event, actor, cause))
+        self._last_write = write
+        return True
+
+    def _check_write(
+        self,
+        event: CountedEvent,
+        actor: Actor,
+        cause: str,
+        write: asyncio.Future[list[RecordedEvent]],
+    ) -> None:
+        """Postpone an event that the writer has dropped.
+
+        After another error, the event may be in the event log, so it is not written again.
+        """
+        error = None if write.cancelled() else write.exception()
+        if isinstance(error, ProposalDropped):
+            self._postpone(event, actor, cause)
+        elif error is not None:
+            _log_unrecorded(event, actor)
+
+    def _postpone(self, event: CountedEvent, actor: Actor, cause: str) -> None:
+        """Write an event to the service log, and retain it for `begin_term` if it is a failure."""
+        _log_unrecorded(event, actor)
+        if isinstance(event, _Failure):
+            self._postponed.append((event, actor, cause))
+
+
+def _pending_part(action: _Action, count: _Count) -> tuple[CountedEvent, Actor, str]:
+    """Return the event, actor and cause for the occurrences that have not been written."""
+    event = with_changes(action.event, count=count.total - count.written)
+    if isinstance(event, SignInRefused) and count.written:
+        event = with_changes(event, total=count.total)
+    # Repeats may come from different sessions.
+    actor = with_changes(action.actor, session=count.session if count.total == 1 else "")
+    return event, actor, count.cause
+
+
+def _log_unrecorded(event: CountedEvent, actor: Actor) -> None:
+    log.warning("audit.not_recorded", user=actor.name, at=actor.address, what=repr(event))
 
 
 def _is_failure(action: _Action) -> bool:
-    return isinstance(action.event, SignInRefused | AccessDenied)
+    return isinstance(action.event, _Failure)
 
 
 def _quota_key(action: _Action) -> tuple[type, str]:

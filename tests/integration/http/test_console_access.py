@@ -105,8 +105,9 @@ class Stage:
     def pool(self) -> Any:
         return self.example.pool
 
-    def enqueue(self, proposal: Proposal) -> None:
+    def enqueue(self, proposal: Proposal) -> asyncio.Future[list[Any]]:
         """Sign-ins are recorded too; this is not about them."""
+        return asyncio.Future()
 
     async def submit(self, proposal: Proposal) -> None:
         events = proposal.decide(self.example.pool)

@@ -1,5 +1,6 @@
 """A session does only what its role allows."""
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -35,7 +36,9 @@ class Leader:
             self.sessions, ShellCalls(self.sessions, cast("Any", None), cast("Any", None))
         )
         pool = given(*a_pool(1), vm_created()).pool
-        self.writer: Any = SimpleNamespace(pool=pool, is_open=True, enqueue=lambda _: None)
+        self.writer: Any = SimpleNamespace(
+            pool=pool, is_open=True, enqueue=lambda _: asyncio.Future()
+        )
         services = SimpleNamespace(writer=self.writer, is_current=lambda: True)
         self.api.leader.services = cast("Any", services)
 

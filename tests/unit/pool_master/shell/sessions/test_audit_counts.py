@@ -7,14 +7,14 @@ from typing import Any, cast
 from pool_master.core.log.access_events import AccessDenied, AuditLogRead, CountedEvent
 from pool_master.core.log.events import Actor, ActorKind, SignedIn, SignInRefused
 from pool_master.shell.log.rate_limit import BURST_BYTES, WriteRateLimiter
-from pool_master.shell.log.writer import Proposal, Writer
+from pool_master.shell.log.writer import Proposal, ProposalDropped, Writer
 from pool_master.shell.sessions.audit_counts import (
     AGGREGATION_PERIOD_S,
     COMBINATIONS_MAX,
     EARLY_WRITES_MAX,
     AuditCounts,
 )
-from shared.xenapi.errors import InternalError
+from shared.xenapi.errors import HostStillBooting, InternalError
 from vmpool.simulator.world.virtual_time import run_virtual
 
 ANNA = Actor(ActorKind.USER, "anna", address="192.0.2.1")
@@ -29,11 +29,18 @@ class Recorder:
         self.counts = AuditCounts(lambda: "id")
         self.written: list[tuple[Actor, Any]] = []
         self.is_overloaded = False
+        self.failure: HostStillBooting | None = None
 
-    def enqueue(self, proposal: Proposal) -> None:
+    def enqueue(self, proposal: Proposal) -> asyncio.Future[Any]:
         if self.is_overloaded:
             raise InternalError("overloaded")
-        self.written += [(proposal.actor, event) for event in proposal.decide(cast("Any", None))]
+        done = asyncio.Future[Any]()
+        if self.failure is None:
+            self.written += [(proposal.actor, x) for x in proposal.decide(cast("Any", None))]
+            done.set_result([])
+        else:
+            done.set_exception(self.failure)
+        return done
 
     def record(self, event: CountedEvent, actor: Actor = ANNA, target: str = "") -> None:
         self.counts.record(cast("Writer", self), event, actor, cause="test", target=target)
@@ -153,3 +160,21 @@ def test_a_user_cannot_hide_denials_by_exhausting_the_rate_limit() -> None:
     limiter = WriteRateLimiter()
     limiter.charge(ANNA, [cast("Any", None)], BURST_BYTES, 0.0)
     limiter.charge(ANNA, [DENIED], 200, 0.0)
+
+
+def test_failures_that_a_term_could_not_write_are_written_once_in_the_next_term() -> None:
+    async def actions(recorder: Recorder) -> None:
+        for _ in range(3):
+            recorder.record(SignInRefused())
+        recorder.failure = ProposalDropped()
+        recorder.record(DENIED)
+        recorder.failure = HostStillBooting()  # This event may have reached the log.
+        recorder.record(DENIED, BERT)
+        recorder.failure = None
+        await asyncio.sleep(0)
+        for _ in range(2):
+            recorder.counts.end_term()
+            recorder.counts.begin_term(cast("Writer", recorder))
+
+    expected = [SignInRefused(), DENIED, SignInRefused(count=2, total=3)]
+    assert after_an_hour(actions).written == [(ANNA, event) for event in expected]

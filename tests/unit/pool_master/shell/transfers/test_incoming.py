@@ -1,5 +1,6 @@
 """POST /migrate_receive: who may send a large request, before it is read."""
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -51,7 +52,12 @@ async def test_a_large_request_must_start_with_its_credentials(
     issued = tickets.issue(pool, wanted, SESSION, ())[TICKET]
 
     written: list[Proposal] = []
-    writer = SimpleNamespace(pool=pool, enqueue=written.append)
+
+    def enqueue(proposal: Any) -> asyncio.Future[None]:
+        written.append(proposal)
+        return asyncio.Future()
+
+    writer = SimpleNamespace(pool=pool, enqueue=enqueue)
     api = Api(Sessions({}), cast("Any", None))
     api.leader.services = cast("Any", SimpleNamespace(writer=writer, is_current=lambda: True))
     incoming = IncomingVms(api, tickets, cast("Any", None), HostCa)
