@@ -63,8 +63,8 @@ def disconnect(page: Any) -> None:
 
 
 def expand_explanation(page: Any) -> None:
-    """Expand the first explanation in the view, if there is one."""
-    found = page.locator(".explanation summary").first
+    """Open the first explanation in the view, if there is one."""
+    found = page.locator(".explanation summary, button.explain").first
     if found.count():
         found.dispatch_event("click")
 

@@ -1,1 +1,1 @@
-import"./chunk-TL7ATMED.js";
+import"./chunk-LQD5AU6A.js";

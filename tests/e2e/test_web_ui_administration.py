@@ -126,7 +126,9 @@ def test_a_read_only_user_sees_why_the_buttons_are_disabled(
     panel.get_by_role("link", name="Console").click()
     panel.get_by_text("Your role (read-only) does not allow this.").wait_for()
     for view in ("Storage", "Networks", "Backups", "Replicas", "Pool", "Users"):
-        usable = open_view(colleague, view).locator("button:not(:disabled):not(.moment, thead *)")
+        usable = open_view(colleague, view).locator(
+            "button:not(:disabled):not(.moment, .explain, thead *)"
+        )
         names = set(usable.all_inner_texts())
         own_account = {"Change password…", "Two-factor authentication…"}
         assert names <= {"Preview migrations", *own_account}, view
@@ -276,6 +278,8 @@ def test_the_audit_log_shows_one_users_actions_of_a_day(
     deeds.get_by_text("logged in").first.wait_for()
     deeds.get_by_label("Filter by outcome").select_option("denied")
     deeds.get_by_text("No events").wait_for()
+    page.reload()
+    assert deeds.get_by_label("Filter by outcome").input_value() == "denied", "the URL has it"
 
 
 def test_a_request_and_its_outcome_are_one_line(page: Any, xenapi: Any, make_vm: MakeVm) -> None:

@@ -64,8 +64,10 @@ def test_a_host_that_cannot_connect_a_network_says_why_and_tries_again(
     page.get_by_role("link", name="View networks").first.click()
     network = table_row(page, "Network wide office")
     network.get_by_text("Explain").click()
-    network.get_by_text("host2 is not connected to wide office").click()
-    network.get_by_text("does not support an MTU of 60000").first.wait_for()
+    explanation = page.get_by_role("dialog")
+    explanation.get_by_text("host2 is not connected to wide office").click()
+    explanation.get_by_text("does not support an MTU of 60000").first.wait_for()
+    explanation.get_by_role("button", name="Close").click()
 
     network.get_by_role("button", name="Retry on host2").click()
 

@@ -14,6 +14,7 @@ interface DialogOptions {
   isDestructive?: boolean;
   /** Whether the dialog is only informational. It then has no Cancel button. */
   isNotice?: boolean;
+  isWide?: boolean;
   /**
    * An input field: numeric if `min` is given, a password field if `isSecret` is set. In a notice,
    * any other text is read-only and has a Copy button.
@@ -72,7 +73,7 @@ function Dialog({ options, resolve }: { options: DialogOptions; resolve: (result
   }
 
   return (
-    <dialog ref={dialog} aria-labelledby="dialog-title" onClose={() => close(null)}>
+    <dialog ref={dialog} class={options.isWide ? "wide" : undefined} aria-labelledby="dialog-title" onClose={() => close(null)}>
       <form onSubmit={(event) => (event.preventDefault(), close({ text: text.value, choice: choice.value }))}>
         <h2>{options.isDestructive && <SeverityIcon tone="warning" />}<span id="dialog-title">{options.title}</span></h2>
         {options.detail && <div>{options.detail}</div>}

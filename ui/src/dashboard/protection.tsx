@@ -1,14 +1,18 @@
-// The Protection card: how many VMs have HA, a replica or a recent backup, which have none, and the failover capacity.
+// The Protection card: how many VMs have HA, a replica or a recent backup, which have none, and the failover forecast.
 
 import type { ComponentChildren } from "preact";
-import { records } from "../api/live";
+import { pastRecords, records } from "../api/live";
 import { isFullyLoaded, type Pool } from "../api/records";
 import { Card } from "../card";
-import { guests, linkTo, parseTime, pluralize, pool } from "../pool/view";
+import { formatNames, guests, linkTo, parseTime, pluralize, pool } from "../pool/view";
 import { Meter, SeverityIcon, type Tone } from "../severity";
 import { protectionOf, RECENT_BACKUP_HOURS } from "../vm/protection";
+import { fetchForecast } from "../host/forecast";
+import { formatTimeOrDate } from "../time";
+import { useQuery } from "../use-query";
 
 const LISTED_NAMES_MAX = 4;
+const FORECAST_INTERVAL_MS = 60_000;
 const KINDS = { hasHa: "High availability", hasReplica: "Replica", hasRecentBackup: `Backup (${RECENT_BACKUP_HOURS} h)` } as const;
 
 export function Protection() {
@@ -35,6 +39,7 @@ function Coverage() {
       </ul>
       <ul class="facts">
         {pool.value && <FailoverCapacity pool={pool.value} />}
+        {pool.value?.ha_enabled && !pastRecords.value && <Forecast pool={pool.value} />}
         {unprotected.length === 0 ? (
           <Fact tone="good">Every VM has HA, a replica or a recent backup.</Fact>
         ) : (
@@ -53,4 +58,17 @@ function FailoverCapacity({ pool: { ha_enabled, ha_plan_exists_for, ha_overcommi
   if (parseTime(ha_paused_until).getTime() > Date.now()) return <Fact tone="warning">{link} is paused.</Fact>;
   const failures = Number(ha_plan_exists_for);
   return <Fact tone={ha_overcommitted || failures === 0 ? "warning" : "good"}>The pool has capacity for {pluralize(failures, "host failure")}.</Fact>;
+}
+
+/** The result of the last daily failover forecast. Renders nothing if the leader's version has no forecasts. */
+function Forecast({ pool: { ref } }: { pool: Pool }) {
+  const forecast = useQuery(fetchForecast, [], FORECAST_INTERVAL_MS);
+  const { status, time } = forecast?.[ref] ?? {};
+  if (!forecast || !status) return null;
+  if (status === "failed") return <Fact tone="warning">The last failover forecast failed.</Fact>;
+  if (!time) return <Fact tone="info">The failover forecast has no result yet.</Fact>;
+  const label = `Failover forecast (${formatTimeOrDate(new Date(time))})`;
+  if (status === "at-risk") return <Fact tone="warning">{label}, at risk: {formatNames(guests.value.filter((vm) => forecast[vm.ref]?.risk), LISTED_NAMES_MAX) || "see the alerts"}.</Fact>;
+  const longest = guests.value.reduce((seconds, vm) => Math.max(seconds, Number(forecast[vm.ref]?.downtime_s ?? 0)), 0);
+  return <Fact tone="good">{label}: no VM is at risk.{longest > 0 && ` The longest downtime after a host failure is ${longest} s.`}</Fact>;
 }

@@ -7,6 +7,7 @@ import { formatClockSeconds, formatDay, formatDayHeading } from "../time";
 import { fetchEventsAfter, fetchEventsBefore, LATEST_SEQUENCE, describeEvent, actorName, significantEvents, type Filter, type LogEvent } from "./log";
 import { isPermitted, permissionError } from "../api/role";
 import { showMoment } from "./moment";
+import { Badge } from "../severity";
 
 const PAGE_SIZE = 50;
 const RETRY_DELAY_MS = 1_000;
@@ -59,6 +60,7 @@ export function EventList({ events }: { events: LogEvent[] }) {
       {groupEvents(events).map((events) => {
         const event = events.findLast(({ part }) => part === "start") ?? events[0]!;
         const last = Math.max(...events.map(({ sequence }) => Number(sequence)));
+        const refusal = events.find(({ outcome }) => outcome === "failure" || outcome === "denied")?.outcome;
         const time = new Date(event.time);
         const isNewDay = formatDay(time) !== day;
         day = formatDay(time);
@@ -70,6 +72,7 @@ export function EventList({ events }: { events: LogEvent[] }) {
             </button>
             <span class="actor">{actorName(event)}</span>
             <span title={event.cause}>
+              {refusal && <Badge tone="warning">{refusal}</Badge>}
               <EventSummary events={events} />
             </span>
           </li>

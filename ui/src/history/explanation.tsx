@@ -1,7 +1,6 @@
 // Explains an object's state: the events that led to it, who caused them, and what to do. The pool derives this from
 // its event log.
 
-import { useSignal } from "@preact/signals";
 import type { Ref } from "../api/records";
 import { isPermitted } from "../api/role";
 import { callAt } from "../api/xenapi";
@@ -11,6 +10,7 @@ import { nameOf, route } from "../pool/view";
 import { formatTimeOrDate } from "../time";
 import type { LogEvent } from "./log";
 import { EventList } from "./audit-log";
+import { showDialog } from "../dialog";
 
 /** An event that led to a state. If the event log has no such event, only `state` and `advice` are set. */
 interface StateReason extends Partial<LogEvent> {
@@ -62,16 +62,11 @@ function Reason({ name, entries, isOpen }: { name: string; entries: StateReason[
 }
 
 /**
- * An "Explain" link for the object `of` that queries the pool only when expanded. `about` is its
- * accessible name. Renders nothing if the user may not call event.get_reasons.
+ * An "Explain" link for the object `of` that opens the explanation in a dialog. `about` is its
+ * subject. Renders nothing if the user may not call event.get_reasons.
  */
 export function ExplainLink({ of, about, topics }: { of: Ref; about: string; topics?: string[] }) {
-  const isOpen = useSignal(false);
   if (!isPermitted("event.get_reasons")) return null;
-  return (
-    <details class="explanation compact" onToggle={(event) => (isOpen.value = event.currentTarget.open)}>
-      <summary aria-label={`Explain: ${about}`}>Explain</summary>
-      {isOpen.value && <Explanation of={of} topics={topics} isOpen />}
-    </details>
-  );
+  const open = () => void showDialog({ title: about, detail: <Explanation of={of} topics={topics} isOpen />, confirmLabel: "Close", isNotice: true, isWide: true });
+  return <button type="button" class="explain" aria-label={`Explain: ${about}`} onClick={open}>Explain</button>;
 }

@@ -19,6 +19,7 @@ export interface LogEvent {
   /** The description with the names that the objects had at that time. */
   message?: string;
   actor_name?: string;
+  outcome?: string;
   /** Events with the same value belong to one thing that an actor did. */
   action?: string;
   part?: "start" | "step" | "result";

@@ -1,57 +1,48 @@
-// The Activity view: the audit log with filters for user and date.
+// The Activity view: the audit log with filters for user, category, outcome and date. The filters are part of the URL.
 
 import "../main"; // see lazy.tsx
-import { useSignal } from "@preact/signals";
 import { call } from "../api/xenapi";
-import { useQuery } from "../use-query";
-import type { Filter, LogEvent } from "../history/log";
+import { Options, type Option } from "../form";
 import { AuditLog } from "../history/audit-log";
-
-export function Activity() {
-  return <AuditLogCard />;
-}
-
-/**
- * Return the event log filter for an actor ("user:NAME") and a whole day (YYYY-MM-DD, in local
- * time). An empty argument does not restrict the events.
- */
-function buildFilter(actor: string, day: string): Filter {
-  const filter: Filter = actor ? { actor } : {};
-  if (!day) return filter;
-  const start = new Date(`${day}T00:00`); // local time, not UTC
-  return { ...filter, since: start.toISOString(), until: new Date(`${day}T23:59:59.999`).toISOString() };
-}
+import type { Filter, LogEvent } from "../history/log";
+import { useQuery } from "../use-query";
+import { route, updateRoute } from "./view";
 
 const CATEGORIES = { authentication: "Authentication", authorization: "Authorization", "data-access": "Data access", change: "Change", system: "System" };
 const OUTCOMES = { success: "Success", failure: "Failure", denied: "Denied", requested: "Requested" };
 
-function AuditLogCard() {
-  const actor = useSignal("");
-  const day = useSignal("");
-  const category = useSignal("");
-  const outcome = useSignal("");
+/** Return the event log filter for a whole day (YYYY-MM-DD, in local time). Any other text does not restrict the events. */
+function dayFilter(day: string): Filter {
+  const [start, end] = [new Date(`${day}T00:00`), new Date(`${day}T23:59:59.999`)]; // local time, not UTC
+  return Number.isNaN(start.getTime()) ? {} : { since: start.toISOString(), until: end.toISOString() };
+}
+
+export function Activity() {
+  const { actor = "", day = "", category = "", outcome = "" } = route.value;
   // Take the user names from the event log, because users in the masters' password files are not subjects of the pool.
   const events = useQuery(() => call<LogEvent[]>("event.get_log", { limit: "1000", bookkeeping: "false" }), []);
-  const names = [...new Set(events?.map(({ actor }) => actor).filter((actor) => actor.startsWith("user:")))].sort();
+  const actors = [...new Set([actor, ...(events ?? []).map((event) => event.actor)])].filter((name) => name.startsWith("user:")).sort();
   return (
-    <section class="card" aria-label="Audit log">
-      <div class="row wrapping">
-        <h2 class="grow">Audit log</h2>
-        <select aria-label="Filter by user" value={actor} onChange={(event) => (actor.value = event.currentTarget.value)}>
-          <option value="">All users</option>
-          {names.map((name) => <option key={name} value={name}>{name.slice("user:".length)}</option>)}
-        </select>
-        <select aria-label="Filter by category" value={category} onChange={(event) => (category.value = event.currentTarget.value)}>
-          <option value="">All categories</option>
-          {Object.entries(CATEGORIES).map(([value, label]) => <option key={value} value={value}>{label}</option>)}
-        </select>
-        <select aria-label="Filter by outcome" value={outcome} onChange={(event) => (outcome.value = event.currentTarget.value)}>
-          <option value="">All outcomes</option>
-          {Object.entries(OUTCOMES).map(([value, label]) => <option key={value} value={value}>{label}</option>)}
-        </select>
-        <input type="date" aria-label="Filter by date" value={day} onChange={(event) => (day.value = event.currentTarget.value)} />
+    <section class="stack" aria-label="Audit log">
+      <div class="toolbar">
+        <h2>Audit log</h2>
+        <FilterSelect parameter="actor" label="user" options={[["", "All users"], ...actors.map((name): Option => [name, name.slice("user:".length)])]} />
+        <FilterSelect parameter="category" label="category" options={[["", "All categories"], ...Object.entries(CATEGORIES)]} />
+        <FilterSelect parameter="outcome" label="outcome" options={[["", "All outcomes"], ...Object.entries(OUTCOMES)]} />
+        <input type="date" aria-label="Filter by date" value={day} onChange={(event) => updateRoute({ day: event.currentTarget.value })} />
       </div>
-      <AuditLog key={`${actor.value} ${day.value} ${category.value} ${outcome.value}`} filter={{ ...buildFilter(actor.value, day.value), category: category.value, outcome: outcome.value }} />
+      <div class="card audit-log">
+        <div class="event-headings" aria-hidden="true"><span>Time</span><span>Actor</span><span>Event</span></div>
+        <AuditLog key={`${actor} ${day} ${category} ${outcome}`} filter={{ ...(actor && { actor }), ...dayFilter(day), category, outcome }} />
+      </div>
     </section>
+  );
+}
+
+function FilterSelect({ parameter, label, options }: { parameter: "actor" | "category" | "outcome"; label: string; options: Option[] }) {
+  return (
+    <select aria-label={`Filter by ${label}`} value={route.value[parameter] ?? ""} onChange={(event) => updateRoute({ [parameter]: event.currentTarget.value })}>
+      <Options of={options} />
+    </select>
   );
 }

@@ -21,7 +21,7 @@ interface Column {
   isOptional?: boolean;
 }
 
-const NAME_PX_MIN = 200;
+const NAME_PX_MIN = 230;
 const ACTION_PX = 125;
 /** Below this width, as on a phone, the Action column is hidden to leave space for the names. */
 const WITH_ACTION_PX_MIN = 600;

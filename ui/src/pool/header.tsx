@@ -10,6 +10,7 @@ import { Icon, IconButton, Logo } from "../icon";
 import { OtherMasterLinks } from "../other-master-links";
 import { toggleTheme } from "../theme";
 import { activeAlerts, severityOf } from "./alert-state";
+import { groupAlerts } from "./alerts";
 import { currentView, isPaletteOpen, NAVIGATION } from "./navigation";
 import { query } from "./search";
 import { stoppedVms, updateRoute, pluralize, formatBytes, guests, hosts, isCreating, linkTo, pool } from "./view";
@@ -105,7 +106,7 @@ function AlertCount() {
   const [mostUrgent] = activeAlerts.value;
   if (!mostUrgent) return null;
   const severity = severityOf(mostUrgent);
-  return <a class={`button alert-count is-${severity}`} href={linkTo({ view: "alerts" })}><Icon name={severity} />{pluralize(activeAlerts.value.length, "alert")}</a>;
+  return <a class={`button alert-count is-${severity}`} href={linkTo({ view: "alerts" })}><Icon name={severity} />{pluralize(groupAlerts(activeAlerts.value).length, "alert")}</a>;
 }
 
 function ConnectionLost() {

@@ -105,10 +105,15 @@ export interface Route {
   sr?: string;
   tab?: string;
   // The following parameters, like `view`, persist during navigation.
-  /** The tab of the main view. A link to a view resets it. */
+  /** The tab of the main view. */
   section?: string;
-  /** The sort order of a table other than the VM table: "TABLE.COLUMN.DIRECTION". A link to a view resets it. */
+  /** The sort order of a table other than the VM table: "TABLE.COLUMN.DIRECTION". */
   order?: string;
+  /** The filters of the audit log. */
+  actor?: string;
+  category?: string;
+  outcome?: string;
+  day?: string;
   search?: string;
   tag?: string;
   sort?: string;
@@ -116,7 +121,9 @@ export interface Route {
   moment?: string;
 }
 
-const PERSISTENT_PARAMETERS = ["view", "section", "order", "search", "tag", "sort", "columns", "moment"] as const;
+/** The parameters that belong to one view. A link to a view resets them. */
+const VIEW_PARAMETERS = ["section", "order", "actor", "category", "outcome", "day"] as const;
+const PERSISTENT_PARAMETERS = ["view", ...VIEW_PARAMETERS, "search", "tag", "sort", "columns", "moment"] as const;
 
 export const route = signal(parseRoute());
 
@@ -141,7 +148,7 @@ const persistentQuery = computed(() => encodeRoute(persistentPart(route.value)))
  */
 export function linkTo(to: Route): string {
   const overridesPersistent = PERSISTENT_PARAMETERS.some((name) => name in to);
-  const reset = "view" in to ? { section: "", order: "" } : {};
+  const reset = "view" in to ? Object.fromEntries(VIEW_PARAMETERS.map((name) => [name, ""])) : {};
   return `#${(overridesPersistent ? encodeRoute({ ...persistentPart(route.value), ...reset, ...to }) : persistentQuery.value + encodeRoute(to)).slice(1)}`;
 }
 

@@ -13,6 +13,7 @@ import { AffectedVms } from "../pool/affected-vms";
 import { pluralize, guests, hosts, formatNames } from "../pool/view";
 import { COMMON_ACTIONS, FORCED_ACTIONS, MENU_ACTIONS, START_ACTIONS, type Action } from "./actions";
 import { deleteVm } from "./changes";
+import { Menu } from "../menu";
 
 /** More concurrent operations would only queue up on the hosts. */
 const CONCURRENCY = 10;
@@ -94,31 +95,33 @@ export function BulkActions() {
   if (vms.length === 0 && !outcome.value) return null;
   const unprotected = vms.filter((vm) => vm.ha_restart_priority !== "restart");
   const eligibleVms = (operation: string) => (isPermitted(`VM.${operation}`) ? vms.filter((vm) => vm.allowed_operations.includes(operation)) : []);
+  const renderButtons = (actions: Action[]) =>
+    actions.map((action) => {
+      const eligible = eligibleVms(action.operation);
+      return eligible.length > 0 && (
+        <button key={action.label} class={action.isDestructive ? "danger" : ""} onClick={() => void performBulkAction(action, eligible)}>
+          {action.label} {eligible.length < vms.length && eligible.length}
+        </button>
+      );
+    });
+  const deletable = eligibleVms("destroy");
+  const menuItems = [
+    ...renderButtons([...COMMON_ACTIONS.slice(1), ...MENU_ACTIONS]),
+    isPermitted("VM.snapshot") && <button key="snapshot" onClick={() => void snapshot(eligibleVms("snapshot"))}>Snapshot</button>,
+    isPermitted("VM.set_ha_restart_priority") && unprotected.length > 0 && <button key="protect" title="Restart these VMs on another host if their host fails" onClick={() => void protect(unprotected)}>Protect</button>,
+    ...renderButtons(FORCED_ACTIONS),
+    deletable.length > 0 && <button key="delete" class="danger" onClick={() => void remove(deletable)}>Delete {deletable.length < vms.length && deletable.length}</button>,
+  ];
   return (
     <section class="card selection" aria-label="Selected VMs">
       {vms.length > 0 && !pastRecords.value && (
         <div class="actions">
           <strong>{vms.length} selected</strong>
-          {[...START_ACTIONS, ...COMMON_ACTIONS, ...MENU_ACTIONS, ...FORCED_ACTIONS].map((action) => {
-            const eligible = eligibleVms(action.operation);
-            return eligible.length > 0 && (
-              <button key={action.label} class={action.isDestructive ? "danger" : ""} onClick={() => void performBulkAction(action, eligible)}>
-                {action.label} {eligible.length < vms.length && eligible.length}
-              </button>
-            );
-          })}
+          {renderButtons([...START_ACTIONS, COMMON_ACTIONS[0]!])}
           <Migrate vms={eligibleVms("pool_migrate")} />
-          {isPermitted("VM.snapshot") && <button onClick={() => void snapshot(eligibleVms("snapshot"))}>Snapshot</button>}
           {isPermitted("VM.add_tags") && <button onClick={() => void tag(vms)}>Tag</button>}
-          {isPermitted("VM.set_ha_restart_priority") && unprotected.length > 0 && (
-            <button title="Restart these VMs on another host if their host fails" onClick={() => void protect(unprotected)}>Protect</button>
-          )}
-          {eligibleVms("destroy").length > 0 && (
-            <button class="danger" onClick={() => void remove(eligibleVms("destroy"))}>
-              Delete {eligibleVms("destroy").length < vms.length && eligibleVms("destroy").length}
-            </button>
-          )}
-          <button onClick={() => setSelected(vms, false)}>Clear selection</button>
+          {menuItems.some(Boolean) && <Menu label="More">{menuItems}</Menu>}
+          <button class="quiet" onClick={() => setSelected(vms, false)}>Clear selection</button>
         </div>
       )}
       {outcome.value && <Result outcome={outcome.value} />}

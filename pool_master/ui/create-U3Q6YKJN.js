@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-KXIW32QS.js";import"./chunk-AQGF5T7Y.js";import"./chunk-PD2QO3WS.js";import"./chunk-7NK6OGPA.js";import"./chunk-A357QT7S.js";import"./chunk-TL7ATMED.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-XHUYS74A.js";import"./chunk-XEQEAZEF.js";import"./chunk-W5JI4FAE.js";import"./chunk-5CIC2LDH.js";import"./chunk-7T3XCT45.js";import"./chunk-Z4S6SHTI.js";import"./chunk-SNDJMI2V.js";import"./chunk-TL7ATMED.js";export{a as UsersView,b as issueToken};
