@@ -1,1 +1,1 @@
-import"./chunk-LQD5AU6A.js";
+import"./chunk-WXASUBPY.js";

@@ -54,6 +54,9 @@ effect(() => {
 /** Watch the overview classes for as long as the web UI is open. */
 export const watchPool = () => watch(OVERVIEW_CLASSES);
 
+/** Whether all records of the detail classes have been loaded once. */
+export const hasDetails = signal(false);
+
 let detailWatchers: Promise<never[]> | undefined;
 
 /**
@@ -119,6 +122,7 @@ async function loadInitialRecords(names: ClassName[]): Promise<string> {
   const { token, loadRemaining } = await loadTables(currentRecords, names, (...call) => callWithDeadline(AbortSignal.timeout(BULK_TIMEOUT_MS), ...call), priorityRefs);
   connection.value = "live";
   await loadRemaining();
+  if (names === DETAIL_CLASSES) hasDetails.value = true;
   initialLoad.resolve();
   return token;
 }

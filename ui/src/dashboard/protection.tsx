@@ -1,7 +1,7 @@
 // The Protection card: how many VMs have HA, a replica or a recent backup, which have none, and the failover forecast.
 
 import type { ComponentChildren } from "preact";
-import { pastRecords, records } from "../api/live";
+import { hasDetails, pastRecords } from "../api/live";
 import { isFullyLoaded, type Pool } from "../api/records";
 import { Card } from "../card";
 import { formatNames, guests, linkTo, parseTime, pluralize, pool } from "../pool/view";
@@ -16,8 +16,8 @@ const FORECAST_INTERVAL_MS = 60_000;
 const KINDS = { hasHa: "High availability", hasReplica: "Replica", hasRecentBackup: `Backup (${RECENT_BACKUP_HOURS} h)` } as const;
 
 export function Protection() {
-  // Networks are loaded together with backups and every pool has one, so their presence means that loading has begun.
-  const isLoaded = records.network.value.size > 0 && guests.value.every(isFullyLoaded);
+  // Until the backups have been loaded, VMs would be counted as unprotected.
+  const isLoaded = hasDetails.value && guests.value.every(isFullyLoaded);
   return (
     <Card title="Protection" icon="protection" class="double" aside={<a href={linkTo({ view: "backups" })}>View backups</a>}>
       {isLoaded ? <Coverage /> : <p class="detail">Loading…</p>}

@@ -33,7 +33,7 @@ export function Activity() {
       </div>
       <div class="card audit-log">
         <div class="event-headings" aria-hidden="true"><span>Time</span><span>Actor</span><span>Event</span></div>
-        <AuditLog key={`${actor} ${day} ${category} ${outcome}`} filter={{ ...(actor && { actor }), ...dayFilter(day), category, outcome }} />
+        <AuditLog key={`${actor} ${day} ${category} ${outcome}`} filter={{ ...(actor && { actor }), ...(category && { category }), ...(outcome && { outcome }), ...dayFilter(day) }} />
       </div>
     </section>
   );

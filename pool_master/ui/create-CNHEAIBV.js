@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-5A3EHYRR.js";import"./chunk-DSKESDYZ.js";import"./chunk-JGFJCBVA.js";import"./chunk-DZFOPIT3.js";import"./chunk-UZEE3FI6.js";import"./chunk-LQD5AU6A.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-FK227VLJ.js";import"./chunk-2YYATVNF.js";import"./chunk-X6UMZUKB.js";import"./chunk-R3DDCI2I.js";import"./chunk-VGUEE6WJ.js";import"./chunk-7TEPN6RX.js";import"./chunk-IQCHP6NL.js";import"./chunk-LQD5AU6A.js";export{a as UsersView,b as issueToken};
