@@ -20,7 +20,6 @@ from tests.support.pool import until
 
 pytestmark = [pytest.mark.nats, needs_browser]
 
-# An operation's end follows from what it did, so that the page leaves it out.
 FILE: Final = {
     "name": "tiny.iso",
     "mimeType": "application/octet-stream",
@@ -29,6 +28,7 @@ FILE: Final = {
 # The upload rate, in bytes per second. It is so low that the leader dies during the upload, however
 # slow the machine is.
 TRICKLE: Final = 10_000
+# The web UI omits these events, unless they are the result of an action.
 NOT_TOLD = {"TaskSucceeded", "VmGuestSeen", "VmLoadSeen"}
 
 
@@ -60,7 +60,11 @@ def test_the_web_ui_continues_with_the_next_leader_and_shows_every_event_once(
         shown = [each for row in rows for each in row.get_attribute("data-sequences").split()]
     wanted = {"ref": vm, "bookkeeping": "false", "limit": "1000"}
     log = cluster.call_with_retry(lambda xenapi: xenapi.event.get_log(wanted))
-    told = [event["sequence"] for event in log if event["type"] not in NOT_TOLD]
+    told = [
+        event["sequence"]
+        for event in log
+        if event["type"] not in NOT_TOLD or event.get("part") == "result"
+    ]
     assert sorted(shown, key=int) == told
 
 
