@@ -3,7 +3,8 @@
 Usage: python -m bench.compare_cpu OTHER_CHECKOUT
 
 Each checkout runs a pool with one simulated host, and the two take turns. The result is the CPU
-time of the pool's processes, which depends less on other load than the elapsed time does.
+time of the pool's processes, which depends less on other load than the elapsed time does. It
+includes the time to add the operation's events to the audit index.
 """
 
 import os
@@ -81,7 +82,15 @@ class Workload:
         for _ in range(count):
             operation(self)
         elapsed_ns = time.perf_counter_ns() - began_ns
-        return (self._cpu_ns() - cpu_ns) / count / 1e6, elapsed_ns / count / 1e6
+        used_ns = self._cpu_ns() - cpu_ns
+        # The first query also indexes the new events, which a periodic job would do later.
+        used_ns += self._query_cpu_ns() - self._query_cpu_ns()
+        return used_ns / count / 1e6, elapsed_ns / count / 1e6
+
+    def _query_cpu_ns(self) -> int:
+        cpu_ns = self._cpu_ns()
+        self._api.event.get_log({"limit": "1"})
+        return self._cpu_ns() - cpu_ns
 
     def _cpu_ns(self) -> int:
         # These are the IDs that clock_getcpuclockid(3) returns on Linux.
