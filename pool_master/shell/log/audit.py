@@ -1,13 +1,14 @@
 """The audit log: finds events through the log replica's index, and returns them as string maps.
 
-The events themselves are read from the log records, never from the index. Filters by VM,
-category, outcome and action, and the names in an entry, come from the audit index. A response contains a
+The events themselves are read from the log records, never from an index. Filters by VM, category,
+outcome and action, and the names in an entry, come from the audit index. A response contains a
 limited number of events. To get more, a client continues after the sequence number of the last one.
 """
 
 import asyncio
 import json
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from difflib import get_close_matches
@@ -24,14 +25,14 @@ from pool_master.core.log.codec import event_from_bytes, events_of, without_secr
 from pool_master.core.log.events import EVENT_TYPES, RecordedEvent
 from pool_master.core.log.hash_chain import unseal
 from pool_master.core.log.merkle import split_leaf
-from pool_master.shell.log.audit_index import MAIN_KEY, SEQUENCE_MAX, AuditIndex
+from pool_master.shell.log.audit_index import MAIN_KEY, SEQUENCE_MAX, AuditIndex, AuditIndexError
 from pool_master.shell.log.categories import Category, Outcome
 from pool_master.shell.log.changes import ANY, ChangeNotifier
 from pool_master.shell.log.entries import Annotation, full_entry
 from pool_master.shell.log.index_feed import IndexFeed
 from pool_master.shell.log.past import PoolHistory
 from pool_master.shell.log.replica import AuditQuery, LogReplica, LogReplicaError
-from pool_master.shell.log.sentences import BOOKKEEPING_EVENTS, truncate
+from pool_master.shell.log.sentences import BOOKKEEPING_EVENTS, split_actor, truncate
 from pool_master.shell.log.tree import LogTree
 from pool_master.shell.log.writer import Writer
 from shared.protocol.codec import datetime_to_us
@@ -147,11 +148,14 @@ class AuditLog:
             position = writer.tail.position
             await self.wait_for_replica(position)
             search = await self._prepare_search(filters.get("vm", ""), keys)
-            found = await (
-                self._find(query, search)
-                if scope is None
-                else self._find_in_scope(scope, query, search)
-            )
+            try:
+                found = await (
+                    self._find(query, search)
+                    if scope is None
+                    else self._find_in_scope(scope, query, search)
+                )
+            except AuditIndexError as error:
+                raise _index_unavailable(error) from error
             left_s = deadline - loop.time()
             if found or left_s <= 0:
                 return found
@@ -174,9 +178,9 @@ class AuditLog:
                     f"the audit index is being built, and {remaining} log records remain: "
                     "try again later"
                 )
-            vm_keys = [await self.feed.run(partial(self.feed.index.vm_key, vm))] if vm else []
+            vm_keys = [await self.feed.read(partial(self.feed.index.vm_key, vm))] if vm else []
         except OSError as error:
-            raise OperationNotAllowed(f"{error}: check the leader's disk, and try again") from error
+            raise _index_unavailable(error) from error
         # Only the actions are more selective than the VM.
         return sorted(filter(None, (vm_keys, *keys)), key=lambda x: not x[0].startswith("action/"))
 
@@ -382,32 +386,35 @@ class AuditLog:
         bytes_left = DETAILS_BYTES_MAX
         entries: list[dict[str, str]] = []
         rows = await (self.feed.search(query, keys) if keys else self._replica.find_events(query))
-        indexed = await self._indexed_position() if rows else 0
+        if rows:
+            with suppress(OSError):  # The periodic job reports the error.
+                await self.feed.catch_up()
         for position, group in groupby(rows, key=attrgetter("position")):
             records = await self._replica.records(after=position - 1, limit=1)
             events, wanted = events_of(unseal(records[0].data)), [row.sequence for row in group]
-            annotations = await self._annotations(events, wanted) if position <= indexed else []
+            annotations = await self._annotations(position, events, wanted)
             for sequence, annotation in zip_longest(wanted, annotations):
                 entry = full_entry(events[sequence - events[0].sequence], annotation, is_visible)
                 bytes_left -= len(entry["detail"])
                 entries.append(entry if bytes_left > 0 or not entries else entry | {"detail": "{}"})
         return entries
 
-    async def _indexed_position(self) -> int:
-        """Try to index all records of the replica, and return the position reached."""
-        try:
-            await self.feed.catch_up()
-            return await self.feed.run(self.feed.index.position)
-        except OSError:  # The periodic job reports the error. The events are shown without names.
-            return 0
-
     async def _annotations(
-        self, events: Sequence[RecordedEvent], wanted: Sequence[int]
+        self, position: int, events: Sequence[RecordedEvent], wanted: Sequence[int]
     ) -> list[Annotation]:
+        """Return the annotations of some events of a record; none if the index lacks the record."""
         try:
-            return await self.feed.run(partial(self.feed.index.annotations, events, wanted))
+            annotate = partial(self.feed.index.annotations, events, wanted)
+            return await self.feed.read(annotate, position)
         except OSError:
             return []
+
+
+def _index_unavailable(error: OSError) -> OperationNotAllowed:
+    return OperationNotAllowed(
+        f"{error}: try again; if the error persists, check the leader's disk and run "
+        "`vmpool log verify`"
+    )
 
 
 def _parse_keys(filters: Mapping[str, str]) -> Keys:
@@ -455,7 +462,7 @@ def _parse_filters(filters: Mapping[str, str]) -> tuple[AuditQuery, float]:
             raise InvalidValue(key, f"unknown key; valid keys: {', '.join(FILTER_KEYS)}")
     query = AuditQuery(
         object_ref=filters.get("ref", ""),
-        actor=filters.get("actor", "").rpartition(":")[2],
+        actor=split_actor(filters.get("actor", ""))[1],
         address=filters.get("address", ""),
         event_type=_parse_type(filters.get("type", "")),
         without_types=tuple(sorted(BOOKKEEPING_EVENTS))

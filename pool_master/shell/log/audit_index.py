@@ -9,12 +9,13 @@ query. `vmpool log export` feeds an index of its own with the records that it ex
 
 Safety: nothing else depends on the index, and it can be deleted at any time. It is rebuilt from the
 first record if it is corrupt, has another INDEX_VERSION, or does not match the log. It stores the
-hash of its last record for that purpose.
+hash of its last record, and a checksum of each catalog entry, for that purpose.
 """
 
 import json
 import sqlite3
 import weakref
+import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import groupby
@@ -33,7 +34,7 @@ from pool_master.shell.log.entries import Annotation, annotate
 from pool_master.shell.log.follower import decode_events
 
 # Raise this number whenever the same events would produce other rows.
-INDEX_VERSION: Final = 1
+INDEX_VERSION: Final = 2
 SEQUENCE_MAX: Final = 2**62
 SEARCH_PAGE_EVENTS: Final = 2_000
 INDEX_FILE: Final = "audit.sqlite"
@@ -43,7 +44,8 @@ MAIN_KEY: Final = "main"
 _TABLES: Final = """
 CREATE TABLE IF NOT EXISTS progress (position INTEGER NOT NULL, hash BLOB NOT NULL);
 CREATE TABLE IF NOT EXISTS versions (
-    key TEXT NOT NULL, sequence INTEGER NOT NULL, value BLOB NOT NULL, UNIQUE (key, sequence)
+    key TEXT NOT NULL, sequence INTEGER NOT NULL, value BLOB NOT NULL, checksum INTEGER NOT NULL,
+    UNIQUE (key, sequence)
 );
 CREATE TABLE IF NOT EXISTS event_keys (
     key TEXT NOT NULL, sequence INTEGER NOT NULL, PRIMARY KEY (key, sequence)
@@ -63,16 +65,33 @@ class _StoredVersions:
         self._is_writable = is_writable
 
     def get(self, key: str, sequence: int) -> tuple[int, bytes] | None:
-        found: tuple[int, bytes] | None = self._execute(
-            "SELECT sequence, value FROM versions WHERE key = ? AND sequence <= ?"
+        found = self._execute(
+            "SELECT sequence, value, checksum FROM versions WHERE key = ? AND sequence <= ?"
             " ORDER BY sequence DESC LIMIT 1",
             (key, sequence),
         ).fetchone()
-        return found
+        return (found[0], _verified(*found[1:])) if found else None
+
+    def below(self, prefix: str, after: int, sequence: int) -> dict[str, bytes]:
+        # "0" is the character after "/". SQLite returns the other columns of the row with the max().
+        rows = self._execute(
+            "SELECT key, value, checksum, max(sequence) FROM versions"
+            " WHERE key >= ? AND key < ? AND sequence > ? AND sequence <= ? GROUP BY key",
+            (f"{prefix}/", f"{prefix}0", after, sequence),
+        )
+        return {row[0].removeprefix(f"{prefix}/"): _verified(*row[1:3]) for row in rows}
 
     def put(self, key: str, sequence: int, value: bytes) -> None:
         if self._is_writable:
-            self._execute("REPLACE INTO versions VALUES (?, ?, ?)", (key, sequence, value))
+            row = (key, sequence, value, zlib.crc32(value))
+            self._execute("REPLACE INTO versions VALUES (?, ?, ?, ?)", row)
+
+
+def _verified(value: object, checksum: int) -> bytes:
+    """Return a stored value; raise sqlite3.DatabaseError if it does not match its checksum."""
+    if not isinstance(value, bytes) or zlib.crc32(value) != checksum:
+        raise sqlite3.DatabaseError("a stored value does not match its checksum")
+    return value
 
 
 class AuditIndex:
@@ -100,13 +119,17 @@ class AuditIndex:
         """Index consecutive records, given as (position, data). Indexed ones are skipped.
 
         Raises:
-            AuditIndexError: also if the records do not continue the index, which is then emptied.
+            AuditIndexError: also if a record is missing, or if the records are of another log. In
+                the latter case, the index is emptied.
+            DecodeError: a record is damaged, or was written by a newer master.
         """
         with self._transaction() as connection:
             end, last_hash = _progress(connection)
             catalog = Catalog(_StoredVersions(connection, is_writable=True))
             for position, data in records:
-                if position > end + 1 or (position == end and hash_of(data) != last_hash):
+                if position > end + 1:
+                    raise AuditIndexError(f"the audit index needs the missing log record {end + 1}")
+                if position == end and hash_of(data) != last_hash:
                     raise sqlite3.DatabaseError(f"it does not match record {position} of the log")
                 if position > end:
                     self._add_events(connection, catalog, decode_events(data))
@@ -213,10 +236,10 @@ class AuditIndex:
             connection = self._connection or self._open()
             with connection:
                 yield connection
-        except sqlite3.OperationalError as error:  # For example, the disk is full.
-            self.close()
-            raise AuditIndexError(f"the audit index cannot be used: {error}") from error
         except (sqlite3.DatabaseError, msgspec.DecodeError) as error:
+            if _is_temporary(error):
+                self.close()
+                raise AuditIndexError(f"the audit index cannot be used: {error}") from error
             self.discard()
             raise AuditIndexError(f"the audit index was discarded: {error}") from error
 
@@ -236,6 +259,15 @@ class AuditIndex:
             f"{_TABLES} PRAGMA user_version = {INDEX_VERSION};"
         )
         return connection
+
+
+def _is_temporary(error: Exception) -> bool:
+    """Return whether an error has a cause outside the index, such as a full disk.
+
+    SQLITE_ERROR means here that a table or a column is missing.
+    """
+    code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
+    return isinstance(error, sqlite3.OperationalError) and code != sqlite3.SQLITE_ERROR
 
 
 def _progress(connection: sqlite3.Connection) -> tuple[int, bytes]:

@@ -42,6 +42,13 @@ class Versions(Protocol):
         """Return the newest version up to `sequence` as (its sequence number, value), or None."""
         ...
 
+    def below(self, prefix: str, after: int, sequence: int) -> dict[str, bytes]:
+        """Return the newest version up to `sequence` of each key `prefix`/NAME, by NAME.
+
+        Versions up to the sequence number `after` are ignored.
+        """
+        ...
+
     def put(self, key: str, sequence: int, value: bytes) -> None:
         """Store the version that the event `sequence` has written."""
         ...
@@ -116,15 +123,32 @@ class Catalog:
         return [ref for ref in refs if ref != NULL]
 
     def setting(self, event: SettingEvent, sequence: int) -> Any:
-        """Return the value of the event's field after the event `sequence`; None if unknown."""
+        """Return the value of the event's field after the event `sequence`; None if unknown.
+
+        If the event changes one key of a map, only that key of the result is up to date.
+        """
+        set_at, value = self._assigned_value(event, sequence)
+        if isinstance(event, ev.FieldSet):
+            changed = self._versions.below(_setting_key(event), set_at, sequence)
+        else:
+            key = shortened(event.key)
+            found = self._versions.get(f"{_setting_key(event)}/{key}", sequence)
+            changed = {key: found[1]} if found and found[0] > set_at else {}
+        if not changed:
+            return value
+        merged = (value or {}) | {key: msgspec.msgpack.decode(x) for key, x in changed.items()}
+        return {key: each for key, each in merged.items() if each is not None}
+
+    def _assigned_value(self, event: SettingEvent, sequence: int) -> tuple[int, Any]:
+        """Return the last event up to `sequence` that set the whole field, and the value."""
         whole = self._versions.get(f"settings/{event.ref}", sequence)
-        single = self._versions.get(f"setting/{event.ref}/{event.field}", sequence)
+        single = self._versions.get(_setting_key(event), sequence)
         if single and (whole is None or single[0] > whole[0]):
-            return msgspec.msgpack.decode(single[1])
+            return single[0], msgspec.msgpack.decode(single[1])
         if whole is None:
-            return None
+            return 0, None
         default = _default_settings(event.object_class).get(event.field)
-        return msgspec.msgpack.decode(whole[1]).get(event.field, default)
+        return whole[0], msgspec.msgpack.decode(whole[1]).get(event.field, default)
 
     def learn(self, event: ev.Event, sequence: int) -> None:
         """Record the objects, names, relations and settings that an event defines."""
@@ -193,15 +217,14 @@ class Catalog:
     def _learn_setting(self, event: SettingEvent, sequence: int) -> None:
         if event.object_class == "task":
             return
-        if isinstance(event, ev.FieldSet):
-            value = shortened(msgspec.to_builtins(event.value))
-            if event.field == "name_label":
-                self._rename(event.ref, str(event.value), sequence)
-        else:
-            value = self.setting(event, sequence - 1) or {}
-            value.pop(shortened(event.key), None)
-            value |= shortened({event.key: event.value}) if isinstance(event, ev.MapKeySet) else {}
-        self.put(f"setting/{event.ref}/{event.field}", sequence, value)
+        key = _setting_key(event)
+        if not isinstance(event, ev.FieldSet):
+            # Only the changed key is stored, so that a small event cannot add a large row.
+            key += f"/{shortened(event.key)}"
+        elif event.field == "name_label":
+            self._rename(event.ref, str(event.value), sequence)
+        value = None if isinstance(event, ev.MapKeyRemoved) else event.value
+        self.put(key, sequence, shortened(msgspec.to_builtins(value)))
 
     def _rename(self, ref: str, name: str, sequence: int) -> None:
         if known := self.find(ref, sequence):
@@ -220,6 +243,10 @@ def shortened(value: Any) -> Any:
     if isinstance(value, dict):
         return {shortened(key): shortened(each) for key, each in value.items()}
     return [shortened(each) for each in value] if isinstance(value, list | tuple) else value
+
+
+def _setting_key(event: SettingEvent) -> str:
+    return f"setting/{event.ref}/{event.field}"
 
 
 def _references(fields: Struct) -> Iterator[str]:

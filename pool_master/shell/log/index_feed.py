@@ -10,6 +10,7 @@ from pool_master.shell.log.audit_index import SEQUENCE_MAX, AuditIndex, AuditInd
 from pool_master.shell.log.replica import AuditQuery, AuditRow, LogReplica, await_completion
 from shared.process.event_loop import loop_time
 from shared.process.periodic_jobs import periodic
+from shared.protocol.codec import DecodeError
 
 BATCH_RECORDS: Final = 100
 INDEXING_INTERVAL_S: Final = 30.0
@@ -26,6 +27,8 @@ class IndexFeed:
         self.index = index
         self._replica = replica
         self._lock = asyncio.Lock()
+        # The end of the replica at the last complete `catch_up`.
+        self._caught_up_to = 0
 
     async def run(self, function: Callable[[], T]) -> T:
         """Call a method of the index, in a thread if the index has a file of its own."""
@@ -36,6 +39,22 @@ class IndexFeed:
                 finally:
                     self.index.suspend()
             return await await_completion(asyncio.ensure_future(asyncio.to_thread(function)))
+
+    async def read(self, function: Callable[[], T], position: int | None = None) -> T:
+        """Call a method of the index that needs the records up to `position`.
+
+        The default is the position of the last complete `catch_up`.
+
+        Raises:
+            AuditIndexError: the index has been emptied meanwhile, so its answer would be incomplete.
+        """
+
+        def read_if_complete() -> T:
+            if self.index.position() < (self._caught_up_to if position is None else position):
+                raise AuditIndexError("the audit index is being rebuilt")
+            return function()
+
+        return await self.run(read_if_complete)
 
     @periodic("audit index", every_s=INDEXING_INTERVAL_S, first_s=1.0, expected=(OSError,))
     async def maintain(self) -> None:
@@ -59,6 +78,7 @@ class IndexFeed:
         while (position := await self._index_batch()) is not None and position < end:
             if self.index.path and end - position > QUERY_BACKLOG_RECORDS_MAX:
                 return end - position
+        self._caught_up_to = end
         return 0
 
     async def _index_batch(self) -> int | None:
@@ -69,7 +89,12 @@ class IndexFeed:
         if position and not records:
             await self.run(self.index.discard)
             return 0
-        await self.run(partial(self.index.add, [(each.position, each.data) for each in records]))
+        try:
+            await self.run(partial(self.index.add, [(x.position, x.data) for x in records]))
+        except DecodeError as error:
+            raise AuditIndexError(
+                f"the audit index cannot read a log record after record {position}: {error}"
+            ) from error
         return records[-1].position if records and records[-1].position > position else None
 
     async def search(self, query: AuditQuery, keys: Sequence[Sequence[str]]) -> list[AuditRow]:
@@ -85,7 +110,7 @@ class IndexFeed:
             after, before = (
                 (query.after_sequence, start + 1) if is_backwards else (start - 1, SEQUENCE_MAX)
             )
-            sequences, last = await self.run(
+            sequences, last = await self.read(
                 partial(
                     self.index.search, keys, after=after, before=before, is_backwards=is_backwards
                 )

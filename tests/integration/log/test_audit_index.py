@@ -21,7 +21,7 @@ from pool_master.shell.log.changes import ChangeNotifier
 from pool_master.shell.log.entries import full_entry
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from tests.golden.samples import _EVENTS
-from tests.integration.log.test_follower import copy_in, follow_and_save, records_of
+from tests.integration.log.test_follower import change, copy_in, follow_and_save, records_of
 from tests.support.facts import MASTER, OTHER_VM, OTHER_VM_UUID, VM, a_pool, vm_created
 from tests.support.spec import Example, given
 
@@ -41,7 +41,7 @@ async def searching(directory: Path, example: Example, index: Path) -> AsyncIter
         async def search(**filters: str) -> list[dict[str, str]]:
             return await audit.find(filters, ChangeNotifier(), writer)
 
-        search.maintain = audit.feed.maintain  # type: ignore[attr-defined]
+        search.feed = audit.feed  # type: ignore[attr-defined]
         with closing(audit.feed.index):
             yield search
 
@@ -79,6 +79,26 @@ async def test_a_setting_shows_its_old_and_new_value_and_the_name_of_that_time(
     assert found[-3]["action"] == found[-2]["action"] != found[-1]["action"]
     assert (found[1]["object_name"], found[-1]["object_name"]) == ("web", "shop")
     assert found[-1]["object_uuid"] == vm_created().uuid
+
+
+async def test_the_change_of_one_key_does_not_store_the_whole_map_again(tmp_path: Path) -> None:
+    field = {"object_class": "VM", "ref": VM, "field": "other_config"}
+    large = {str(number): "x" * 150 for number in range(1_000)}
+    example = web(
+        ev.MapKeySet(**field, key="0", value="outdated"),
+        set_field("other_config", large),
+        *(ev.MapKeySet(**field, key="a/b", value=str(number)) for number in range(20)),
+        ev.MapKeyRemoved(**field, key="1"),
+        set_field("other_config", large | {"1": "back"}),
+        ev.MapKeySet(**field, key="a/b", value="new"),
+    )
+    async with searching(tmp_path, example, tmp_path / "index") as search:
+        found = await search(vm=VM)
+    assert [entry["message"] for entry in found[-2:]] == [
+        "other_config:a/b of web was removed (it was 19); other_config:1 of web was set to back",
+        "other_config:a/b of web was set to new",
+    ]
+    assert (tmp_path / "index").stat().st_size < 500_000
 
 
 async def test_a_search_in_small_pages_finds_what_a_scan_finds(
@@ -132,6 +152,65 @@ async def test_an_unusable_index_is_rebuilt(tmp_path: Path, fault: str) -> None:
         assert (await search(vm=VM))[-1]["message"] == "web was deleted"
 
 
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "UPDATE versions SET value = CAST(replace(value, 'web', 'wed') AS BLOB)",
+        "ALTER TABLE event_keys RENAME COLUMN sequence TO other",
+    ],
+)
+async def test_a_damaged_index_gives_no_wrong_answer(tmp_path: Path, damage: str) -> None:
+    async with searching(tmp_path, web(ev.VmDestroyed(vm=VM)), tmp_path / "index") as search:
+        expected = await search(vm=VM)
+        with closing(sqlite3.connect(tmp_path / "index", isolation_level=None)) as connection:
+            connection.execute(damage)
+        with pytest.raises(OperationNotAllowed, match="discarded"):
+            await search(vm=VM)
+        assert await search(vm=VM) == expected
+
+
+async def test_a_search_fails_if_the_index_is_emptied_after_its_update(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with searching(tmp_path, web(), tmp_path / "index") as search:
+        feed = cast("Any", search).feed
+        catch_up = feed.catch_up
+
+        async def catch_up_and_lose_index() -> int:
+            await catch_up()
+            feed.index.discard()  # Another query has found it corrupt.
+            return 0
+
+        monkeypatch.setattr(feed, "catch_up", catch_up_and_lose_index)
+        with pytest.raises(OperationNotAllowed, match="being rebuilt"):
+            await search(category="change")
+
+
+@pytest.mark.parametrize(
+    "damage", ["UPDATE records SET data = substr(data, 1, length(data) - 1)", "DELETE FROM records"]
+)
+async def test_one_bad_record_does_not_make_the_other_events_unreadable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
+) -> None:
+    monkeypatch.setattr(index_feed, "BATCH_RECORDS", 2)
+    example = web(set_field("order", 1), ev.VmDestroyed(vm=VM))
+    async with searching(tmp_path, example, tmp_path / "index") as search:
+        change(tmp_path, f"{damage} WHERE position = {len(example.log) - 1}")
+        assert (await search(type="VmCreated"))[0]["message"] == "web was created"
+        assert (await search(type="VmDestroyed"))[0]["message"] == f"{VM} was deleted"
+        with pytest.raises(OperationNotAllowed, match="vmpool log verify"):
+            await search(vm=VM)
+
+
+@pytest.mark.parametrize("actor", ["urn:bob", "user:urn:bob"])
+async def test_a_user_name_may_contain_a_colon(tmp_path: Path, actor: str) -> None:
+    example = web()
+    example.record([set_field("order", 1)], actor=BOB)
+    example.record([set_field("order", 2)], actor=ev.Actor(ev.ActorKind.USER, "urn:bob"))
+    async with searching(tmp_path, example, tmp_path / "index") as search:
+        assert [entry["actor"] for entry in await search(actor=actor)] == ["user:urn:bob"]
+
+
 async def test_a_long_old_log_is_readable_while_its_index_is_built(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,7 +221,7 @@ async def test_a_long_old_log_is_readable_while_its_index_is_built(
         with pytest.raises(OperationNotAllowed, match="being built"):
             await search(vm=VM)
         assert (await search(type="VmDestroyed"))[0]["message"] == f"{VM} was deleted"
-        await cast("Any", search).maintain()
+        await cast("Any", search).feed.maintain()
         assert len(await search(vm=VM)) == 12
 
 
