@@ -6,12 +6,18 @@ from typing import Final
 
 import structlog
 
+from pool_master.core.state.subject import MACHINE_NAME
 from shared.protocol.machine_login import MachineLogin
 
 log = structlog.get_logger(__name__)
 
 # The length of a UUID.
 JOB_ID_CHARACTERS_MAX: Final = 36
+
+
+def is_reserved_name(name: str) -> bool:
+    """Return whether a reader of the audit log could take a user name for MACHINE_NAME."""
+    return name.casefold().split()[:1] == [MACHINE_NAME]
 
 
 def is_machine(claim: MachineLogin, secret_file: Path | None) -> bool:

@@ -45,7 +45,7 @@ from pool_master.shell.sessions.accounts import Accounts, Identity, LoginSecrets
 from pool_master.shell.sessions.audit_counts import AuditCounts
 from pool_master.shell.sessions.credentials import hash_password
 from pool_master.shell.sessions.directory import LdapDirectory
-from pool_master.shell.sessions.machine_secret import is_machine
+from pool_master.shell.sessions.machine_secret import is_machine, is_reserved_name
 from pool_master.shell.sessions.oidc import OidcProvider
 from shared.process.listener import client_network
 from shared.process.periodic_jobs import periodic
@@ -184,9 +184,9 @@ class Sessions:
         That is MACHINE_NAME for a pool-admin who has sent the machine secret.
 
         Raises:
-            SessionAuthenticationFailed: the client's own name is MACHINE_NAME.
+            SessionAuthenticationFailed: the client's own name looks like MACHINE_NAME.
         """
-        if identity.name == MACHINE_NAME:
+        if is_reserved_name(identity.name):
             reason = "this name is reserved for the machine service: use another account"
             raise SessionAuthenticationFailed(identity.name, reason)
         is_admin = identity.role is Role.POOL_ADMIN and identity.subject == NULL_SUBJECT
@@ -226,7 +226,8 @@ class Sessions:
     def record_failed_login(self, name: str, peer: Peer, writer: Writer, *, cause: str) -> None:
         """Record that a client's password, token or ticket was rejected by the method `cause`."""
         # An unknown name may be a password that was typed in the wrong place.
-        known_name = name if name and self.accounts.exists(name, writer.pool) else ""
+        is_known = self.accounts.exists(name, writer.pool) and not is_reserved_name(name)
+        known_name = name if is_known else ""
         address, via = self._origin_of(peer, writer.pool) if isinstance(peer, Remote) else ("", "")
         claimed_user = Actor(ActorKind.USER, known_name, address=address)
         self.audit_counts.record(writer, sev.SignInRefused(via=via), claimed_user, cause=cause)
@@ -393,6 +394,7 @@ class Sessions:
             user, password = credentials.user, credentials.password
             try:
                 found = await self.accounts.authenticate(user, password, peer.rate_limit_key, pool)
+                found = self._as_actor(found, is_machine=False)
             except SessionAuthenticationFailed:
                 if writer is not None:
                     self.record_failed_login(user, peer, writer, cause=METRICS_METHOD)

@@ -85,8 +85,16 @@ def test_no_client_can_act_as_the_machine(pool: RunningPool) -> None:
     guess = MachineLogin("0" * 64).originator
     session = pool.call(log_in, pool.user, pool.password, "2.21", guess)
     assert pool.call("session.get_auth_user_name", session, session) == pool.user
-    vmpool(pool, "user", "add", "vmpool-machine", "--role", "pool-admin", stdin=PASSWORD)
-    assert "reserved" in api_refusal(pool.call, log_in, "vmpool-machine", PASSWORD)[2]
+    for name in ("vmpool-machine", "Vmpool-Machine 2"):
+        vmpool(pool, "user", "add", name, "--role", "pool-admin", stdin=PASSWORD)
+        assert "reserved" in api_refusal(pool.call, log_in, name, PASSWORD)[2]
+    with pool.session() as xenapi:
+        refused = xenapi.event.get_log({"type": "SignInRefused", "wait": "60"})
+    assert {entry["actor"] for entry in refused} == {"user:"}
+
+
+def test_json_output_says_that_it_is_incomplete(pool: RunningPool) -> None:
+    assert "earlier matches" in vmpool(pool, "audit", "--json", "--limit", "1").stderr
 
 
 def test_the_file_of_rsyslog_alone_shows_who_deleted_exported_and_was_denied(

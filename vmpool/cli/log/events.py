@@ -12,7 +12,7 @@ import typer
 from rich.text import Text
 
 from pool_master.shell.log.categories import Category, Outcome
-from pool_master.shell.log.sentences import BOOKKEEPING_EVENTS, sentence_of
+from pool_master.shell.log.sentences import BOOKKEEPING_EVENTS, sentence_of, split_actor
 from shared.process.backoff import Backoff
 from shared.process.control_characters import sanitize_line
 from shared.protocol.machine_login import MACHINE_ORIGINATOR
@@ -24,13 +24,14 @@ from vmpool.cli.log.history import (
     Filter,
     LogEvent,
     actor_filter,
+    has_audit_index,
     newest_actions,
     newest_events,
     read_pages,
     vm_filter,
 )
 from vmpool.cli.log.proofs import ProofOption, write_proofs
-from vmpool.client.errors import ApiError, Unreachable
+from vmpool.client.errors import ApiError, OperationError, Unreachable
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal, as_json
 from vmpool.client.output.sizes import format_span, parse_time
@@ -181,7 +182,7 @@ def audit(
             write_proofs(client, [int(event["sequence"]) for event in found], proof, terminal)
     if not found:
         terminal.print_text("No matching events.", "dim")
-    elif is_partial and not as_json:
+    elif is_partial:
         terminal.print_note("earlier matches are not shown; use --limit or --until to show them")
 
 
@@ -211,10 +212,15 @@ def _build_filter(client: PoolClient, vm: str, actor: str, others: Filter) -> Fi
     """Combine the VM and actor filters with the non-empty entries of `others`."""
     given = {key: value for key, value in others.items() if value}
     by_actor = actor_filter(client, actor)
-    is_user = by_actor == {"actor": actor} and actor.rpartition(":")[0] in {"", "user"}
+    is_user = by_actor == {"actor": actor} and split_actor(actor)[0] in {"", "user"}
     if is_user and "outcome" in given and actor != MACHINE_ORIGINATOR:
         # A host records the outcome of a user's operation, so the user is not its actor.
         by_actor = {"initiator": actor}
+    if given.keys() & {"category", "outcome"} and not has_audit_index(client):
+        raise OperationError(
+            "the leader runs an older version, which cannot filter by category or outcome: "
+            "update the pool, or use `vmpool log export --format json` on a master"
+        )
     return {**vm_filter(client, vm), **by_actor, **given}
 
 

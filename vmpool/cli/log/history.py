@@ -3,6 +3,7 @@
 Responses are paginated by sequence number. The master resolves references to names.
 """
 
+import json
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from itertools import islice
 from typing import Final
 
 from pool_master.shell.log.categories import Part
+from pool_master.shell.log.sentences import split_actor
 from vmpool.client.errors import ApiError, NotFound
 from vmpool.client.lookup import find
 from vmpool.client.output.advice import explain
@@ -22,8 +24,6 @@ ACTIONS_PER_REQUEST: Final = 200
 # The limit on the events that one search for actions holds in memory.
 EVENTS_MAX: Final = 100_000
 END_OF_LOG: Final = 2**62
-
-_IDENTIFIERS: Final = ("object_uuid", "object_name")
 
 LogEvent = dict[str, str]
 Filter = dict[str, str]
@@ -137,22 +137,43 @@ def vm_filter(client: PoolClient, vm: str) -> Filter:
     if not vm:
         return {}
     try:
-        ref = find(client, "VM", vm)
+        found = find(client, "VM", vm)
     except NotFound:
-        for event_type in ("VmDestroyed", "VmCreated", "VmBackupsSeen"):
-            for event in read_backwards(client, {"type": event_type}, page_size=100):
-                if vm in {event["refs"].partition(" ")[0], *map(event.get, _IDENTIFIERS)}:
-                    return {"vm": event.get("object_uuid") or vm}
-        raise
+        if not (found := _deleted_vm(client, vm)):
+            raise
+    if has_audit_index(client):
+        return {"vm": found}
+    note = "the leader runs an older version: events of the VM's disks and backups are missing"
+    Terminal(is_json=False).print_note(note, "yellow")
+    return {"ref": found}
+
+
+def _deleted_vm(client: PoolClient, vm: str) -> str:
+    """Return the UUID of the deleted VM with this name, UUID or reference; "" if there is none.
+
+    If the leader has no audit index, or has not indexed the VM yet, the result is a reference.
+    """
+    for event_type in ("VmDestroyed", "VmCreated", "VmBackupsSeen"):
+        for event in read_backwards(client, {"type": event_type}, page_size=100):
+            ref, uuid = event["refs"].partition(" ")[0], event.get("object_uuid", "")
+            names = [ref, uuid, event.get("object_name")]
+            if event_type == "VmCreated":  # The event itself has these, even without the index.
+                detail = json.loads(event["detail"])
+                names += [detail.get("uuid"), detail.get("config", {}).get("name_label")]
+            if vm in names:
+                return uuid or ref or vm
+    return ""
+
+
+def has_audit_index(client: PoolClient) -> bool:
+    """Return whether the leader's version can filter events by VM, category and outcome."""
     try:
-        client.call("event.get_log", {"vm": ref, "limit": "0"})
+        client.call("event.get_log", {"category": "", "limit": "0"})
     except ApiError as refusal:
         if refusal.code != "INVALID_VALUE":
             raise
-        note = "the leader runs an older version: events of the VM's disks and backups are missing"
-        Terminal(is_json=False).print_note(note, "yellow")
-        return {"ref": ref}
-    return {"vm": ref}
+        return False
+    return True
 
 
 def actor_filter(client: PoolClient, actor: str) -> Filter:
@@ -163,7 +184,7 @@ def actor_filter(client: PoolClient, actor: str) -> Filter:
     """
     if not actor:
         return {}
-    kind, _, name = actor.rpartition(":")
+    kind, name = split_actor(actor)
     if kind in {"", "host"}:
         with suppress(NotFound):
             return {"actor": client.call("host.get_uuid", find(client, "host", name))}
