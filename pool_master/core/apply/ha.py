@@ -36,6 +36,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
+from shared.protocol.forecast_summary import ForecastSummary
 from shared.protocol.ha_timeout import TIMEOUT_KEY, timeout_of
 from shared.protocol.ranges import POSTPONEMENT_RANGE
 from shared.protocol.unbound import ALL_VMS
@@ -73,9 +74,15 @@ def _configure(record: PoolRecord, configuration: StringMap) -> PoolRecord:
 
 @applies
 def _(pool: Pool, event: ev.HaDisabled, _recorded: ev.RecordedEvent) -> Touched:
-    if event.pool in pool.pools:
-        for restart in [x for x in pool.restarts.values() if not x.is_owed]:
-            del pool.restarts[restart.vm]
+    if event.pool not in pool.pools:
+        return []
+    for restart in [x for x in pool.restarts.values() if not x.is_owed]:
+        del pool.restarts[restart.vm]
+    # The risks and failures are retained, so that a later forecast can end their alerts.
+    before = pool.record.forecast
+    forecast = ForecastState(
+        summary=ForecastSummary(risks=before.summary.risks), failures=before.failures
+    )
     return _update_pool_record(
         pool,
         event.pool,
@@ -86,7 +93,7 @@ def _(pool: Pool, event: ev.HaDisabled, _recorded: ev.RecordedEvent) -> Touched:
         ha_restarts_held_until=EPOCH,
         ha_paused_until=EPOCH,
         ha_awaited_hosts=(),
-        forecast=NO_FORECAST,
+        forecast=NO_FORECAST if forecast == NO_FORECAST else forecast,
     )
 
 

@@ -26,6 +26,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.schema.datamodel import STRING, command, map_of, query
 from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.forecast import NO_FORECAST
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
@@ -60,8 +61,11 @@ RETRY_DELAY: Final = timedelta(hours=1)
 # No scheduled run starts until some protected VM has run for this long, so that the forecast does
 # not compete with the start of a pool.
 STARTUP_DELAY: Final = timedelta(minutes=15)
-# A run that has not ended this long after it became due counts as failed.
-OVERDUE_AFTER: Final = timedelta(hours=12)
+# The leader records a request for a scheduled run that has been due for this long. The delay exceeds
+# the longest run, because a request restarts the job.
+REQUEST_AFTER: Final = timedelta(hours=2)
+# A run that has not ended this long after its request counts as failed.
+OVERDUE_AFTER: Final = timedelta(hours=10)
 LISTED_VMS_MAX: Final = 10
 # Stored format: do not reword.
 _JOB_PURPOSE: Final = "failover forecast {:.6f} {:.6f}"
@@ -111,7 +115,8 @@ def _due_at(pool: Pool) -> datetime | None:
     if state.requested_at != EPOCH:
         return state.requested_at
     boots = [vm.booted_at for vm in _protected_vms(pool) if vm.power_state in ALIVE]
-    if not (boots or state.summary.machines or state.summary.risks or state.failures):
+    has_failover = boots and len(pool.hosts) > 1
+    if not (has_failover or state.summary.machines or state.summary.risks or state.failures):
         return None
     due_at = state.attempted_at + (RETRY_DELAY if state.failures == 1 else INTERVAL)
     return max(due_at, min(boots, default=EPOCH) + STARTUP_DELAY)
@@ -144,16 +149,19 @@ def _has_mixed_versions(pool: Pool) -> bool:
 
 
 def decide_overdue_forecast(pool: Pool, context: Context) -> list[Event]:
-    """Return the events that record a failure if a forecast has been due for OVERDUE_AFTER.
+    """Return a request for a forecast that is late, or a failure if a requested one is overdue.
 
-    The result is empty before the first run or request, because a pool that was set up without the
-    machine service runs no jobs. It is also empty while the clock or the versions are in doubt.
+    The failure counts from the request, because the due time can be long past when the job first
+    enters the queue: for example, after an update, or when an old VM becomes protected. The result
+    is empty while the clock or the versions are in doubt.
     """
-    state = pool.record.forecast
-    if state.attempted_at == state.requested_at == EPOCH or pool.record.retention_hold:
-        return []
     due_at = _due_at(pool)
-    if due_at is None or context.now < due_at + OVERDUE_AFTER or _has_mixed_versions(pool):
+    if due_at is None or pool.record.retention_hold or _has_mixed_versions(pool):
+        return []
+    if pool.record.forecast.requested_at == EPOCH:
+        is_late = context.now >= due_at + REQUEST_AFTER
+        return [FailoverForecastRequested(pool=pool.record.ref)] if is_late else []
+    if context.now < due_at + OVERDUE_AFTER:
         return []
     reason = _postponement(pool) or "vmpool-machine on the leader's machine has not run the job"
     return end_forecast(pool, context, problem=f"it is overdue, because {reason}")
@@ -224,7 +232,8 @@ def _current_risks(
 
     A VM that has missed its objective stays at risk until it meets the objective by a margin, so
     that a downtime near the limit does not cause an alert every day. A known risk is also retained
-    if its case was left out, and that case still involves the VM's host.
+    if the VM is down, so that no case includes it, or if its case was left out and still involves
+    the VM's host.
     """
     found, risks = outcomes_by_vm(report.summary.risks), {}
     checked = None if report.checked_cases is None else frozenset(report.checked_cases)
@@ -233,6 +242,8 @@ def _current_risks(
         old, new = known.get(key), found.get(key)
         if new is not None and _is_at_risk(new.outcome, old):
             risks[key] = new
+        elif old is not None and vm.power_state not in ALIVE:
+            risks[key] = old
         if old is None or checked is None or case_checksum(old.case) in checked:
             continue
         host = pool.hosts.get(vm.resident_on)
@@ -318,7 +329,7 @@ def ha_get_forecast(pool: Pool) -> dict[str, dict[str, str]]:
     VM is at risk within the tolerated failures, `risk` is stays-down or misses-objective, and
     `risk_case` names the failure.
     """
-    state = pool.record.forecast
+    state = pool.record.forecast if pool.record.ha_enabled else NO_FORECAST
     has_result, summary = state.made_at != EPOCH, state.summary
     status = "at-risk" if summary.risks else "ok" if summary.cases else "none"
     entries: dict[str, dict[str, str]] = {

@@ -61,7 +61,7 @@ class FailoverPlanned(Event, frozen=True, kw_only=True):
 
 
 class FailoverForecastRequested(Event, frozen=True, kw_only=True):
-    """An operator requested a run of the daily failover forecast before it was due."""
+    """An operator requested a run of the daily failover forecast, or the leader found it late."""
 
     pool: PoolRef
 

@@ -16,7 +16,7 @@ class ForecastState(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
         made_at: when `summary` was recorded; EPOCH if there is no result yet.
         attempted_at: when the last run ended, with or without a result.
         failures: the number of consecutive runs that failed or found a violated invariant.
-        requested_at: when an operator requested a run that has not ended yet.
+        requested_at: when an operator or the leader requested a run that has not ended yet.
     """
 
     summary: ForecastSummary = ForecastSummary()

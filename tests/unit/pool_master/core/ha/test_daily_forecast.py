@@ -144,20 +144,50 @@ def test_a_violated_invariant_is_a_failure_that_does_not_end_a_risk() -> None:
     assert example.pool.record.forecast.summary.risks
 
 
+def test_a_risk_does_not_end_because_the_vm_is_down() -> None:
+    example = a_protected_pool()
+    next_day(example, case("host-1", outcome("db", None)))
+    example.record([ev.VmReset(vm=vm_ref("db"), evidence="test")])
+    assert next_day(example, case("host-1", outcome("web", 40))) == []
+    assert status(example) == "at-risk"
+
+
+def test_the_alerts_end_even_if_high_availability_was_disabled_in_between() -> None:
+    example = a_protected_pool()
+    next_day(example, case("host-1", outcome("db", None)))
+    end_first_job(example.after(DAY_S), ForecastJob, "out of memory")
+    assert status(example.and_given(ev.HaDisabled(pool=POOL))) == "none"
+    repaired = case("host-1", outcome("db", 40))
+    assert next_day(example.and_given(ENABLED), repaired) == [daily.NO_RISK, daily.WORKS]
+
+
+def run_controller(example: Example, hours: int) -> None:
+    for _ in range(hours):
+        context = context_of(example.after(HOUR_S))
+        example.record(daily.decide_overdue_forecast(example.pool, context))
+
+
+def test_a_forecast_that_was_due_long_before_it_could_run_is_not_overdue() -> None:
+    example = a_protected_pool()
+    next_day(example)
+    run_controller(example.after(400 * DAY_S), hours=9)
+    assert alerts(example) == []
+    assert next_day(example) == []
+
+
+@pytest.mark.parametrize("has_run", [False, True])
 @pytest.mark.parametrize(
     ("facts", "reason"),
     [([], "vmpool-machine"), ([HostSilent(host=HOST_2, evidence="")], "not live: host-2")],
 )
 def test_a_forecast_that_never_runs_is_reported_as_failed(
-    facts: list[ev.Event], reason: str
+    facts: list[ev.Event], reason: str, *, has_run: bool
 ) -> None:
     example = a_protected_pool()
-    next_day(example)
+    if has_run:
+        next_day(example)
     example.record(facts)
-    for _ in range(4 * 24):
-        example.record(
-            daily.decide_overdue_forecast(example.pool, context_of(example.after(HOUR_S)))
-        )
+    run_controller(example, hours=4 * 24)
     assert (alerts(example), status(example)) == ([daily.FAILED], "failed")
     assert reason in last_text(example)
 
