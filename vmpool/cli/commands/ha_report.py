@@ -82,8 +82,8 @@ def _parse_until(at: str) -> dict[str, int]:
 async def _open_replica(path: Path) -> AsyncIterator[LogReplica]:
     """Open an existing log replica, and convert the errors of reading it to OperationError."""
     try:
-        await asyncio.to_thread(path.stat)  # `LogReplica.open` would create a missing file.
-        replica = await LogReplica.open(path)
+        await asyncio.to_thread(path.stat)  # SQLite does not say why it cannot open a file.
+        replica = await LogReplica.open_read_only(path)
         try:
             yield replica
         finally:
