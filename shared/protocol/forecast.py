@@ -13,6 +13,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 TIME_LIMIT_S_DEFAULT: Final = 300
+# The largest number of machines that fail in a generated case.
+PAIR: Final = 2
 
 
 class CaseKind(StrEnum):
@@ -47,8 +49,8 @@ class VmForecast(Struct, frozen=True, kw_only=True):
         is_boot_assumed: Whether the event log has no boot time for the VM.
         waits: The parts of the downtime, in order.
         reason: The reason why the VM stays down, in whole sentences. It names no other VM.
-        data_loss_s: The age of the replica to which the VM fails over, at the time of the
-            forecast. None if it uses no replica.
+        data_loss_s: The age of the replica to which the VM fails over, and at least the
+            replication interval. None if it uses no replica.
         rto_s: The VM's recovery time objective, or 0 if it has none.
     """
 
@@ -118,6 +120,9 @@ class Forecast(Struct, frozen=True, kw_only=True):
         time_us: The time of that event, in microseconds since the Unix epoch.
         cases_left_out: The number of cases that did not run because of the time limit.
         tolerated_left_out: How many of those cases are within the tolerated failures.
+        failures_to_tolerate: The pool's setting. No case has more than two failures, unless the
+            request names them.
+        vms_down: The protected VMs that are down before any failure, and so are in no case.
         assumptions: Sentences about the inputs that the event log does not provide.
         cpu_s: The CPU time of the forecast's process.
         memory_bytes: The peak resident memory of that process.
@@ -129,6 +134,8 @@ class Forecast(Struct, frozen=True, kw_only=True):
     pool: str = ""
     cases_left_out: int = 0
     tolerated_left_out: int = 0
+    failures_to_tolerate: int = 0
+    vms_down: tuple[VmForecast, ...] = ()
     assumptions: tuple[str, ...] = ()
     cpu_s: float = 0.0
     memory_bytes: int = 0
@@ -147,7 +154,7 @@ class Forecast(Struct, frozen=True, kw_only=True):
             )
             for case in self.cases
         )
-        return replace(self, cases=cases)
+        return replace(self, cases=cases, vms_down=tuple(x for x in self.vms_down if x.vm in vms))
 
 
 class ForecastRequest(Struct, frozen=True, kw_only=True):

@@ -249,6 +249,37 @@ def test_the_overview_names_the_vms_at_risk(
     assert "7 cases with two machines did not run" in printed
 
 
+@pytest.mark.parametrize(
+    ("event", "text"),
+    [
+        (
+            ev.FieldSet(
+                object_class="pool",
+                ref=pool().pool.record.ref,
+                field="ha_host_failures_to_tolerate",
+                value=3,
+            ),
+            "configured to tolerate 3",
+        ),
+        (ev.VmReset(vm=pool().vm("big").ref, evidence="test"), "already down: big"),
+    ],
+)
+def test_the_verdict_is_not_ok_if_the_cases_do_not_cover_the_pool(
+    event: ev.Event, text: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(
+        forecast_run, "forecast_case", lambda _, x: CaseForecast(name=x.name, kind=x.kind)
+    )
+    monkeypatch.setattr(forecast_run.gc, "collect", lambda: 0)  # type: ignore[attr-defined]
+    result = make_forecast(incident_of([*events_of(), event]), ForecastRequest(log=""))
+    monkeypatch.setattr(command, "run_forecast", lambda *_: result)
+    assert run("ha", "forecast", "--from-log", "x") == 0
+    printed = " ".join(capsys.readouterr().out.split())
+    assert text in printed
+    assert "OK:" not in printed
+    assert not result.restricted_to(()).vms_down
+
+
 def test_a_scoped_user_sees_only_the_vms_in_the_scope(
     in_process: None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -297,6 +328,18 @@ def test_a_truncated_file_fails_the_forecast(savepoint: Path) -> None:
     savepoint.write_bytes(savepoint.read_bytes()[:-10])
     with pytest.raises(client.ForecastFailed, match="truncated or damaged"):
         client.run_forecast(ForecastRequest(log=str(savepoint)))
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"log": os.devnull}, "not a regular file"),
+        ({"log": "x", "case": "\udcff"}, "not valid UTF"),
+    ],
+)
+def test_a_request_that_the_process_cannot_use_is_refused(fields: Any, text: str) -> None:
+    with pytest.raises(client.ForecastFailed, match=text):
+        client.run_forecast(ForecastRequest(**fields))
 
 
 def test_a_killed_process_fails_the_forecast(

@@ -83,6 +83,10 @@ def test_a_restart_waits_for_the_ha_timeout_and_for_the_disk_locks(
     assert earliest_s <= (downtime_s(installed(lock_time(seconds)), "n2") or 0) <= latest_s
 
 
+def test_the_leaders_vm_is_restarted_as_soon_as_on_the_installed_pool() -> None:
+    assert 75 <= (downtime_s(installed(lock_time(0)), "n1") or 0) <= 80
+
+
 def test_only_a_host_with_a_fence_device_fails_over_before_the_timeout() -> None:
     fenced = installed(lock_time(0), FenceDeviceVerified(host=HOSTS["n2"].ref, fingerprint="real"))
     assert (downtime_s(fenced, "n2") or WAIT_S_MAX) < 30 < (downtime_s(fenced, "n3") or 0)

@@ -92,6 +92,8 @@ def repeat_command(case: CaseForecast, log: str = "") -> str:
 
 
 def _start(request: ForecastRequest, timeout_s: float) -> subprocess.Popen[bytes]:
+    if os.path.exists(request.log) and not os.path.isfile(request.log):
+        raise ForecastFailed(f"{request.log} is not a regular file; save the log to a file first")
     log = Path(request.log).resolve()
     # SQLite keeps a log replica in three files. Its archive is a directory next to them.
     replica = (Path(f"{log}-wal"), Path(f"{log}-shm"), log.with_name("archive"))
@@ -107,6 +109,8 @@ def _start(request: ForecastRequest, timeout_s: float) -> subprocess.Popen[bytes
         )
     except OSError as error:
         raise ForecastFailed(f"the forecast of {log} cannot be started: {error}") from error
+    except UnicodeEncodeError as error:
+        raise ForecastFailed(f"the name {error.object!r} is not valid UTF-8") from error
 
 
 def _read_lines(process: subprocess.Popen[bytes], timeout_s: float) -> Iterator[bytes]:

@@ -6,7 +6,7 @@ from typing import Final
 from rich.text import Text
 
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.forecast import CaseForecast, CaseKind, Forecast, VmForecast
+from shared.protocol.forecast import PAIR, CaseForecast, CaseKind, Forecast, VmForecast
 from shared.protocol.time_zones import format_time
 from vmpool.client.output.render import Terminal, table
 
@@ -28,6 +28,12 @@ def print_forecast(terminal: Terminal, forecast: Forecast, *, is_detailed: bool)
         _print_case(terminal, forecast.cases[0])
     else:
         _print_overview(terminal, forecast)
+    if forecast.vms_down:
+        terminal.print_text(
+            f"These protected VMs are already down: {_names(forecast.vms_down)}. `vmpool why VM` "
+            "gives the reason.",
+            "bold red",
+        )
     if any(vm.is_boot_assumed for case in forecast.cases for vm in case.vms):
         terminal.print_text(
             f"{ASSUMED_MARK} marks a time that includes an assumed boot time.", "dim"
@@ -78,7 +84,7 @@ def _case_notes(case: CaseForecast) -> Text:
     )
     notes = [Text(f"{label}: {_names(vms)}", style=style) for label, vms, style in groups if vms]
     if losses := [vm.data_loss_s for vm in case.vms if vm.data_loss_s is not None]:
-        notes.append(Text(f"replicas lose {max(losses):.0f} s of data", style="yellow"))
+        notes.append(Text(f"replicas lose up to {max(losses):.0f} s of data", style="yellow"))
     return Text("; ").join(notes) or Text("ok" if case.vms else "no VM stops", style="green")
 
 
@@ -119,6 +125,14 @@ def _verdict(forecast: Forecast) -> Text:
     if forecast.tolerated_left_out or any(case.defects for case in tolerated):
         text = "Incomplete: no VM is at risk so far, but some tolerated failures have no result."
         return Text(text, style="bold yellow")
+    if forecast.failures_to_tolerate > PAIR:
+        return Text(
+            "Incomplete: no VM is at risk after two failures, but the pool is configured to "
+            f"tolerate {forecast.failures_to_tolerate}. Repeat --kill to simulate more failures.",
+            style="bold yellow",
+        )
+    if forecast.vms_down:
+        return Text("Incomplete: no running VM is at risk.", style="bold yellow")
     return Text(
         "OK: within the tolerated failures, every protected VM restarts and meets its objective.",
         style="bold green",
@@ -171,7 +185,7 @@ def _vm_notes(vm: VmForecast) -> Text:
     waits = (f"{x.cause} {x.seconds:.0f} s" for x in vm.waits if x.seconds > WAIT_S_MIN)
     notes = [Text("misses rto-s", style="red")] if vm.misses_objective else []
     if vm.data_loss_s is not None:
-        notes.append(Text(f"replica loses {vm.data_loss_s:.0f} s of data", style="yellow"))
+        notes.append(Text(f"replica loses up to {vm.data_loss_s:.0f} s of data", style="yellow"))
     return Text("; ").join([*notes, Text(", ".join(waits))])
 
 

@@ -96,7 +96,7 @@ def _restart_forecast(incident: Incident, outage: VmOutage, outages: Outages) ->
         return replace(stopped, reason=reason if outages.has_leader else NO_QUORUM)
     boot = incident.boot_time(incident.pool.vms[outage.vm])
     waits = [Wait(x.cause, x.seconds) for x in outage.waits if x.cause != BOOT]
-    age_s = outages.replica_ages_s.get(outage.vm)
+    loss_s = outages.data_losses_s.get(outage.vm)
     return replace(
         stopped,
         restarted_on=outage.restarted_on,
@@ -104,7 +104,7 @@ def _restart_forecast(incident: Incident, outage: VmOutage, outages: Outages) ->
         downtime_s=round(restart_s + boot.seconds, 1),
         is_boot_assumed=boot.is_assumed,
         waits=(*waits, Wait(BOOT, round(boot.seconds, 1))),
-        data_loss_s=None if age_s is None else round(age_s, 1),
+        data_loss_s=None if loss_s is None else round(loss_s, 1),
     )
 
 

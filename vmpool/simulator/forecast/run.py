@@ -11,8 +11,15 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Final
 
-from pool_master.core.ha.planner import is_protected
-from shared.protocol.forecast import CaseForecast, CaseKind, Forecast, ForecastRequest
+from pool_master.core.ha.planner import ALIVE, RESTART, is_protected
+from shared.protocol.forecast import (
+    PAIR,
+    CaseForecast,
+    CaseKind,
+    Forecast,
+    ForecastRequest,
+    VmForecast,
+)
 from vmpool.simulator.forecast.cases import (
     POWER_OUTAGE_S,
     Case,
@@ -27,7 +34,6 @@ from vmpool.simulator.forecast.outcomes import forecast_case
 from vmpool.simulator.runs.incident import Incident, IncidentError
 from vmpool.simulator.runs.simulation import reduce_garbage_collection
 
-PAIR: Final = 2
 KIB: Final = 1 << 10
 
 
@@ -66,14 +72,20 @@ def make_forecast(
         gc.collect()  # A finished simulation consists of reference cycles.
         on_progress(len(cases), total)
     left_out = total - len(cases)
-    tolerates_pairs = incident.pool.record.ha_host_failures_to_tolerate >= PAIR
+    to_tolerate = incident.pool.record.ha_host_failures_to_tolerate
     return Forecast(
         pool=incident.pool.record.ref,
         sequence=incident.pool.sequence,
         time_us=incident.pool.time_us,
         cases=tuple(cases),
         cases_left_out=left_out,
-        tolerated_left_out=left_out if tolerates_pairs else 0,
+        tolerated_left_out=left_out if to_tolerate >= PAIR else 0,
+        failures_to_tolerate=to_tolerate,
+        vms_down=tuple(
+            VmForecast(vm=vm.ref, name=vm.config.name_label, priority=RESTART, host="")
+            for vm in incident.pool.vms.values()
+            if is_protected(vm) and vm.power_state not in ALIVE
+        ),
         assumptions=(*incident.assumptions, *_assumptions_of(incident, cases)),
         cpu_s=round(time.process_time(), 1),
         memory_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KIB,
@@ -113,6 +125,6 @@ def _assumptions_of(incident: Incident, cases: list[CaseForecast]) -> list[str]:
         found.append(f"After the power failure, all machines run again after {POWER_OUTAGE_S} s.")
     if any(vm.data_loss_s is not None for case in cases for vm in case.vms):
         found.append(
-            "Data loss is the current age of a replica. It grows until the next replication."
+            "Data loss is at least the replication interval. A slow replication adds to it."
         )
     return found

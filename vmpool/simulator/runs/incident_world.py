@@ -8,6 +8,7 @@ approximated:
 - Guests run where the event log says, except on hosts that have been declared dead.
 - Unfinished operations have not done any work, except that a migration past its commit point has
   moved its guest.
+- A stalled replication stays stalled, although the simulated storage could complete it instantly.
 """
 
 import asyncio
@@ -53,7 +54,12 @@ from vmpool.simulator.checks.failover_plan import plan_differences
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.memory.replica import LogOrigin
 from vmpool.simulator.runs.incident import Incident, IncidentError
-from vmpool.simulator.runs.topology import boot_time_of, has_storage_heartbeats, lock_times_of
+from vmpool.simulator.runs.topology import (
+    boot_time_of,
+    has_storage_heartbeats,
+    is_replication_stalled,
+    lock_times_of,
+)
 from vmpool.simulator.world.candidacy import INSTALLED_TIMES
 from vmpool.simulator.world.cluster import HOST_MEMORY, Cluster, Machine
 from vmpool.simulator.world.disruptions import Disruption
@@ -66,9 +72,14 @@ REAL_TIMINGS: Final = SimulatedTimings(
 POLL_INTERVAL_S: Final = 0.25
 # The limit for the election of a leader, and again for the first reports of all hosts.
 START_TIMEOUT_S: Final = 60.0
+# A real pool's leader was elected long ago. If a leader fails within the first half minute after
+# the masters have started, its successor waits 19 s longer before it declares a host dead. Wait this
+# long after `start_pool` if times matter.
+WARM_UP_S: Final = 40.0
 # The time that the leader gets to act on those reports.
 SETTLE_DELAY_S: Final = 2.0
 DIFFERENCES_SHOWN_MAX: Final = 5
+STALL_DURATION: Final = timedelta(days=365)
 
 
 def create_cluster(loop: SimulationLoop, seed: int, incident: Incident) -> Cluster:
@@ -166,6 +177,10 @@ def _simulated_state(cluster: Cluster, real: Pool) -> Pool:
             trusted_fence_device="",
         )
         pool.put(changed)
+    retry_at = datetime_from_us(real.time_us) + STALL_DURATION
+    for vm in filter(is_replication_stalled, real.vms.values()):
+        assert vm.replication is not None
+        pool.put(with_changes(vm, replication=with_changes(vm.replication, not_before=retry_at)))
     # The leader recognizes a master as a member of the pool by its machine's name.
     masters = {x.uuid: {"name": x.master.name} for x in cluster.machines if x.master is not None}
     machines = {uuid: {**x, **masters.get(uuid, {})} for uuid, x in pool.record.machines.items()}

@@ -21,7 +21,7 @@ from vmpool.simulator.clients.client import Client, Refused, Unreachable
 from vmpool.simulator.faults.fault import Fault
 from vmpool.simulator.faults.schedule import MachinePowerCut, start_fault
 from vmpool.simulator.runs.incident import Incident, IncidentError, load_incident
-from vmpool.simulator.runs.incident_world import create_cluster, start_pool
+from vmpool.simulator.runs.incident_world import WARM_UP_S, create_cluster, start_pool
 from vmpool.simulator.runs.simulation import (
     recovery_timeout_s,
     reported_internal_errors,
@@ -88,6 +88,7 @@ class SteppedWorld:
         self.checks = Checks(self.cluster)
         self.vms = [vm.ref for vm in incident.pool.vms.values() if is_guest(vm)]
         await start_pool(self.cluster, self.checks, incident)
+        await asyncio.sleep(WARM_UP_S)
 
     @property
     def restarts(self) -> int:

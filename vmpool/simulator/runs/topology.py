@@ -13,7 +13,7 @@ from pool_master.core.state.storage import Pbd
 from pool_master.core.state.vm import Vm
 from shared.protocol.settings import LOCK_RELEASE, READY_PORT
 from shared.protocol.sr_locations import DIRECTORY_SR_TYPES, sr_location
-from shared.xenapi.refs import HostRef
+from shared.xenapi.refs import HostRef, is_null
 from vmpool.simulator.memory.servers import SERVERS
 
 ASSUMED_BOOT_TIME_S: Final = 30.0
@@ -124,6 +124,14 @@ def has_storage_heartbeats(pool: Pool) -> bool:
     return any(location.endswith(HEARTBEAT_SR_SUFFIX) for location in _shared_directories(pool))
 
 
+def is_replication_stalled(vm: Vm) -> bool:
+    """Return whether the VM's replication is failing, is late, or has no replica yet."""
+    replication = vm.replication
+    if replication is None or replication.is_ending:
+        return False
+    return bool(replication.problem) or replication.is_late or is_null(replication.replica)
+
+
 def assumptions_of(pool: Pool, machines: tuple[MachineRoles, ...]) -> tuple[str, ...]:
     """Return a sentence for each assumed fact. The sentences name no VM."""
     found = []
@@ -143,4 +151,6 @@ def assumptions_of(pool: Pool, machines: tuple[MachineRoles, ...]) -> tuple[str,
             f"A VM whose boot time was never measured is assumed to boot in "
             f"{ASSUMED_BOOT_TIME_S:.0f} s."
         )
+    if any(map(is_replication_stalled, pool.vms.values())):
+        found.append("A replication that is failing, late or new is assumed to make no progress.")
     return tuple(found)

@@ -6,15 +6,16 @@ that self-fencing freezes are observed on the hypervisors, because no event reco
 
 import asyncio
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
 from pool_master.core.ha.planner import ALIVE, BEST_EFFORT, is_protected
+from pool_master.core.log.events import FieldSet, RecordedEvent
 from pool_master.core.recovery.downtime_causes import CauseKey, RestartQueue, cause_of
 from pool_master.core.recovery.timeline import FailoverTimeline, failover_timeline
 from pool_master.core.rules.placement import hosts_if_memory_freed, possible_hosts
-from pool_master.core.rules.replicas import is_replica
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from shared.protocol.codec import datetime_from_us, datetime_to_us
@@ -47,15 +48,14 @@ class Outages:
     Attributes:
         frozen_s: The total time for which each VM's guest was frozen, by UUID. It is infinite if
             the guest is still frozen.
-        replica_ages_s: For each VM that has failed over to a replica, the age that the replica had
-            before the scenario.
+        data_losses_s: The data loss of each VM that has failed over to a replica.
         yielding: The best-effort VMs that could start, but leave the memory to protected VMs.
         has_leader: Whether the pool has a leader at the end.
     """
 
     timeline: FailoverTimeline
     frozen_s: dict[str, float]
-    replica_ages_s: dict[VmRef, float]
+    data_losses_s: dict[VmRef, float]
     yielding: frozenset[VmRef]
     has_leader: bool
 
@@ -154,7 +154,7 @@ class FailoverObserver:
                 before, self._checks.recorded, failed_at_us=failed_at_us, still_down=still_down
             ),
             frozen_s=self._frozen_s | dict.fromkeys(self._frozen_since, math.inf),
-            replica_ages_s=_used_replica_ages(before, self._checks.pool),
+            data_losses_s=_data_losses(before, self._checks.pool, self._checks.recorded),
             yielding=_yielding_vms(self._checks.pool),
             has_leader=cluster.leader is not None,
         )
@@ -173,13 +173,23 @@ def _yielding_vms(pool: Pool) -> frozenset[VmRef]:
     )
 
 
-def _used_replica_ages(before: Pool, after: Pool) -> dict[VmRef, float]:
-    """Return the ages of the replicas that a failover has turned into ordinary snapshots."""
-    now = datetime_from_us(before.time_us)
-    return {
-        vm.snapshot_of: max(0.0, (now - vm.snapshot_time).total_seconds())
-        for vm in before.vms.values()
-        if is_replica(before, vm)
-        and vm.ref in after.vms
-        and not is_replica(after, after.vms[vm.ref])
-    }
+def _data_losses(before: Pool, after: Pool, events: Iterable[RecordedEvent]) -> dict[VmRef, float]:
+    """Return the seconds of data that each VM loses by failing over to a replica.
+
+    A real failure can come just before the next replica, so the loss is at least the replication
+    interval. That also covers a replica that was created during the simulation.
+    """
+    now, losses = datetime_from_us(before.time_us), dict[VmRef, float]()
+    for recorded in events:
+        match recorded.event:
+            # A failover turns the replica into an ordinary snapshot.
+            case FieldSet(object_class="VM", ref=ref, field="replicates", value=""):
+                old = before.vms.get(VmRef(ref))
+                replica = old or after.vms.get(VmRef(ref))
+                if replica is not None and (vm := before.vms.get(replica.snapshot_of)):
+                    age_s = 0.0 if old is None else (now - old.snapshot_time).total_seconds()
+                    interval_s = vm.replication.every_s if vm.replication else 0
+                    losses[vm.ref] = max(age_s, interval_s, losses.get(vm.ref, 0.0))
+            case _:
+                pass
+    return losses

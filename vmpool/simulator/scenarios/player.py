@@ -23,7 +23,7 @@ from vmpool.simulator.checks.log_checks import REPORTED_TRACE_LINES
 from vmpool.simulator.checks.responses import check_responses
 from vmpool.simulator.clients.client import NEW_VM, Refused, Session, Watcher
 from vmpool.simulator.faults.fault import Fault
-from vmpool.simulator.runs.incident_world import create_cluster, start_pool
+from vmpool.simulator.runs.incident_world import WARM_UP_S, create_cluster, start_pool
 from vmpool.simulator.runs.simulation import (
     recovery_timeout_s,
     suppress_logging,
@@ -45,9 +45,6 @@ from vmpool.simulator.world.timeline import Timeline
 POLL_INTERVAL_S: Final = 0.1
 CALL_TIMEOUT_S: Final = 120.0
 SETUP_TIMEOUT_S: Final = 60.0
-# A real pool's leader was elected long ago. If a leader fails within the first half minute after
-# the masters have started, its successor waits 19 s longer before it declares a host dead.
-WARM_UP_S: Final = 40.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
