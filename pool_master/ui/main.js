@@ -1,1 +1,1 @@
-import"./chunk-WXASUBPY.js";
+import"./chunk-YYUGS6X4.js";

@@ -815,7 +815,7 @@ def test_a_host_shows_where_its_vms_would_go(
     page.get_by_role("button", name="Evacuate now").click()
 
     until(lambda: xenapi.VM.get_resident_on(vm) != hosts["host3"], what="the VM has left host3")
-    page.get_by_text("It is disabled and accepts no new VMs since").click()
+    page.get_by_text("host3 is disabled and accepts no new VMs (since").click()
     page.get_by_text("Enable it when the maintenance is finished").wait_for()
     page.get_by_role("button", name="Enable", exact=True).click()
     until(lambda: xenapi.host.get_enabled(hosts["host3"]), what="host3 is enabled again")

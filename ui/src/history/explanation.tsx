@@ -6,7 +6,7 @@ import { isPermitted } from "../api/role";
 import { callAt } from "../api/xenapi";
 import { useQuery } from "../use-query";
 import { statusesKey } from "../pool/unresponsive";
-import { nameOf, route } from "../pool/view";
+import { route } from "../pool/view";
 import { formatTimeOrDate } from "../time";
 import type { LogEvent } from "./log";
 import { EventList } from "./audit-log";
@@ -41,19 +41,18 @@ export function Explanation({ of, stateKey, topics, isOpen }: Props) {
   const reasons = all?.map((entry) => ({ ...entry, state: entry.stable_state ?? entry.state })).filter(({ topic = "" }) => !topics || topics.includes(topic));
 
   if (isOpen && reasons?.length === 0) return <p class="detail">The state has changed in the meantime.</p>;
-  return <>{[...Map.groupBy(reasons ?? [], (entry) => entry.state).values()].map((entries) => <Reason key={entries[0]!.state} name={nameOf(of)} entries={entries} isOpen={isOpen} />)}</>;
+  return <>{[...Map.groupBy(reasons ?? [], (entry) => entry.state).values()].map((entries) => <Reason key={entries[0]!.state} entries={entries} isOpen={isOpen} />)}</>;
 }
 
-function Reason({ name, entries, isOpen }: { name: string; entries: StateReason[]; isOpen?: boolean }) {
+function Reason({ entries, isOpen }: { entries: StateReason[]; isOpen?: boolean }) {
   const { state, advice } = entries[0]!;
   const events = entries.filter((event): event is StateReason & LogEvent => event.sequence !== undefined);
   const since = events[0] && formatTimeOrDate(new Date(events[0].time));
   return (
     <details class="explanation" open={isOpen}>
       <summary>
-        {/* The name is already shown in the heading. */}
-        {name && state.startsWith(`${name} `) ? `It${state.slice(name.length)}` : state}
-        <span class="detail">{since && ` since ${since}.`}{!isOpen && " Explain"}</span>
+        {state}
+        <span class="detail">{since && ` (since ${since}).`}{!isOpen && " Explain"}</span>
       </summary>
       {events[0] && <EventList events={events} />}
       <p>{advice}</p>

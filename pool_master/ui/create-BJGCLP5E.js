@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-PNXMPIOY.js";import"./chunk-VQAXVCKJ.js";import"./chunk-DST4VD2R.js";import"./chunk-QETTHU5U.js";import"./chunk-KFEHPWEQ.js";import"./chunk-WXASUBPY.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-7FCJWZU4.js";import"./chunk-QGOEZ3B2.js";import"./chunk-ZMOOAC52.js";import"./chunk-KB6EN65H.js";import"./chunk-MD4GD7PT.js";import"./chunk-B4TFVXZA.js";import"./chunk-5DJV5R3U.js";import"./chunk-WXASUBPY.js";export{a as UsersView,b as issueToken};
