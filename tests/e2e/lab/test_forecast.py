@@ -7,6 +7,7 @@ of cuts.
 
 import json
 import os
+import time
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -26,11 +27,15 @@ from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.protected import wait_for_leader
 from tests.support.pool import until
+from vmpool.simulator.runs.incident_world import WARM_UP_S
 
 pytestmark = BOOTED
 CUTS: Final = int(os.environ.get("VMPOOL_FORECAST_CUTS", "10"))
 TOLERANCE: Final = 0.1
 TOLERANCE_S: Final = 3.0
+# If the leader's machine also leads the log store, nats-server needs an election of up to 9 s, which
+# cannot be predicted. That delays the detection of the failure, but not the fencing or any restart.
+ELECTION_S_MAX: Final = 9.0
 
 
 class Comparison(NamedTuple):
@@ -43,8 +48,10 @@ class Comparison(NamedTuple):
 
     @property
     def is_close(self) -> bool:
-        """Whether the prediction is within 10 % or 3 s."""
+        """Whether the prediction is within 10 % or 3 s, or differs only by an election."""
         error_s = abs(self.predicted_s - self.measured_s)
+        if self.step == "detection" and "leader" in self.cut:
+            return error_s <= ELECTION_S_MAX
         return error_s <= max(TOLERANCE_S, TOLERANCE * self.measured_s)
 
     def __str__(self) -> str:
@@ -141,3 +148,4 @@ def restore(machines: Sequence[BootedMachine], victim: BootedMachine, guests: li
     victim.vmpool("host", "enable", victim.name)
     for name in guests:
         victim.vmpool("vm", "migrate", name, "--to", victim.name)
+    time.sleep(WARM_UP_S)  # A master that has just started is not yet a witness (ADR 19).
