@@ -9,6 +9,7 @@ from enum import Enum, auto
 from typing import Annotated, Any, Final
 
 from pool_master.core.api import totp
+from pool_master.core.log.events import Actor, ActorKind
 from pool_master.core.rules.calls import calls_in
 from pool_master.core.schema.datamodel import (
     EMPTY_MAP,
@@ -106,6 +107,12 @@ class Session:
     must_enrol_totp: Annotated[
         bool, runtime("vmpool extension: true if the session may only enrol a second factor")
     ] = False
+
+
+def actor_of(session: Session) -> Actor:
+    """Return the session's user as the `Actor` that is recorded with events."""
+    name, role = session.auth_user_name, session.role.value
+    return Actor(ActorKind.USER, name, session.uuid, role, session.address)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,14 +9,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 from pool_master.core.api.access_audit import access_events, denial_of, target_of_call
-from pool_master.core.api.session import Session
+from pool_master.core.api.session import Session, actor_of
 from pool_master.core.log.access_events import AccessDenied, AuditLogRead
 from pool_master.core.log.events import Event, RecordedEvent, TaskCreated, TaskFailed
 from pool_master.core.rules.rights import pool_wide_role
 from pool_master.core.schema.datamodel import Audit
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes
-from pool_master.shell.api.caller import Caller, actor_of
+from pool_master.shell.api.caller import Caller
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.sessions.audit_counts import AuditCounts
 from shared.xenapi.errors import ReportedError

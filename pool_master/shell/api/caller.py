@@ -7,9 +7,9 @@ from typing import Any, Protocol
 
 from pool_master.core.api.authorization import decide_authorized
 from pool_master.core.api.scoped_access import assign_to_scope, role_in_call
-from pool_master.core.api.session import Session
+from pool_master.core.api.session import Session, actor_of
 from pool_master.core.log.context import Context
-from pool_master.core.log.events import Actor, ActorKind, Event
+from pool_master.core.log.events import Actor, Event
 from pool_master.core.rules.replicator import assert_replicator_access
 from pool_master.core.rules.revocation import changed_subjects
 from pool_master.core.rules.rights import Rights
@@ -91,12 +91,6 @@ class LeaderServices:
     def now(self) -> datetime:
         """The current time according to the event log's clock."""
         return datetime_from_us(self.writer.now_us())
-
-
-def actor_of(session: Session) -> Actor:
-    """Return the session's user as the `Actor` that is recorded with events."""
-    name, role = session.auth_user_name, session.role.value
-    return Actor(ActorKind.USER, name, session.uuid, role, session.address)
 
 
 def rights_of(session: Session, pool: Pool) -> Rights | None:

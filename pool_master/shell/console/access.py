@@ -18,11 +18,11 @@ from typing import Final
 
 from pool_master.core.api.roles import CONSOLE_METHOD, HOST_CONSOLE_METHOD, HTTP_ROLES
 from pool_master.core.api.scoped_access import authorize_http_request
-from pool_master.core.api.session import Session
+from pool_master.core.api.session import Session, actor_of
 from pool_master.core.devices.console import ConsoleTarget, decide_console_opened, find_console
 from pool_master.core.rules.roles import assert_role
 from pool_master.core.state.pool import Pool
-from pool_master.shell.api.caller import LeaderServices, actor_of, rights_of
+from pool_master.shell.api.caller import LeaderServices, rights_of
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.console.host_stream import HostConsole
 from pool_master.shell.console.http import ConsoleRequest, ConsoleSession

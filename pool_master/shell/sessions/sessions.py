@@ -23,7 +23,7 @@ from pool_master.config import is_loopback
 from pool_master.core.api.classes import required_roles, role_permissions
 from pool_master.core.api.external_auth import directory_of
 from pool_master.core.api.scoped_access import assert_granted, granted_permissions
-from pool_master.core.api.session import LoginMethod, Session
+from pool_master.core.api.session import LoginMethod, Session, actor_of
 from pool_master.core.api.subject import decide_set_password
 from pool_master.core.api.totp import ENROLMENT_CALLS, is_totp_required
 from pool_master.core.log import subject_events as sev
@@ -366,7 +366,7 @@ class Sessions:
         try:
             return self.use(ref)
         except PermissionDenied:
-            self._record_denial(_actor_of(self._entries[SessionRef(ref)].session), method, writer)
+            self._record_denial(actor_of(self._entries[SessionRef(ref)].session), method, writer)
             raise
 
     def _record_denial(self, actor: Actor, method: str, writer: Writer | None) -> None:
@@ -403,7 +403,7 @@ class Sessions:
             role, grants = found.role, found.grants
         else:
             session = self._use_for_request(credentials.session, METRICS_METHOD, writer)
-            actor, role, grants = _actor_of(session), session.role, session.grants
+            actor, role, grants = actor_of(session), session.role, session.grants
         try:
             assert_role(role, Role.READ_ONLY, METRICS_METHOD)
             assert_granted(grants, Role.READ_ONLY, METRICS_METHOD)
@@ -611,11 +611,6 @@ class Sessions:
         """Return a session, or None, without checking its expiry or marking it as used."""
         entry = self._entries.get(SessionRef(ref))
         return entry.session if entry else None
-
-
-def _actor_of(session: Session) -> Actor:
-    name = session.auth_user_name
-    return Actor(ActorKind.USER, name, session.uuid, session.role.value, session.address)
 
 
 def _assert_unchanged(identity: Identity, pool: Pool) -> None:

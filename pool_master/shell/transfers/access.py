@@ -15,7 +15,7 @@ from typing import Any, Final
 from starlette.requests import Request
 
 from pool_master.core.api.scoped_access import authorize_http_request
-from pool_master.core.api.session import Session
+from pool_master.core.api.session import Session, actor_of
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.lookup import host_of
@@ -30,7 +30,7 @@ from pool_master.core.vm.transfers import (
     is_needed_for_cleanup,
 )
 from pool_master.shell.api.async_calls import RETRY_DELAY_MIN_S
-from pool_master.shell.api.caller import LeaderServices, actor_of, rights_of
+from pool_master.shell.api.caller import LeaderServices, rights_of
 from pool_master.shell.api.dispatch import TASK_RECHECK_INTERVAL_S, Api
 from pool_master.shell.api.merge_cancellation import cancel_merges_for
 from pool_master.shell.api.outcomes import has_succeeded, task_failed_event

@@ -22,6 +22,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from pool_master.core.api.session import actor_of
 from pool_master.core.cross_pool.incoming import (
     build_response,
     decide_abandon,
@@ -42,7 +43,7 @@ from pool_master.core.devices.vtpm import choose_vtpm_host
 from pool_master.core.rules.disks import DISKS_MAX
 from pool_master.core.state.arguments import TicketTerms
 from pool_master.core.state.pool import Pool
-from pool_master.shell.api.caller import LeaderServices, actor_of
+from pool_master.shell.api.caller import LeaderServices
 from pool_master.shell.api.disk_calls import send_vtpm_request
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.api.tickets import Ticket, Tickets
