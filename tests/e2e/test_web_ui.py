@@ -867,7 +867,7 @@ def test_on_a_phone_long_names_make_nothing_wider_than_the_screen(
     places = (
         ("Devices", "text=Add disk…"),
         ("Snapshots", "text=Take snapshot"),
-        ("Overview", "dd"),
+        ("Overview", ".explanation"),
     )
 
     for tab, shown in places:
