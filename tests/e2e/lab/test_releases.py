@@ -54,7 +54,8 @@ def test_a_release_runs_the_demonstration_and_a_pool_of_installed_machines(
     with fresh_clone(tmp_path / "fresh", release) as clone:
         network = own_network("fresh").name
         shown = clone.make("run", ONCE="1", LISTEN="127.0.0.1:0", POOL=network)
-        assert "demo is being restarted on host" in shown
+        assert "a restart of demo was scheduled" in shown
+        assert "demo no longer needs a restart: it is Running" in shown
         assert remains(clone.directory / ".vmpool", network) == []
         with signing_key("") as key:
             package = build_in_clone(clone, tmp_path, key)
