@@ -1,4 +1,4 @@
-"""How the machine service proves at login that it is not a person.
+"""The login credentials that distinguish the machine service from a person.
 
 The service logs in with root's password, which administrators use too. It also sends the machine
 secret in the `originator` parameter. Only the masters' machines have that secret, in a file that no

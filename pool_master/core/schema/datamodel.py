@@ -363,7 +363,7 @@ class MethodKind(StrEnum):
 
 
 class Audit(StrEnum):
-    """What an API method or a route discloses or does, apart from the events of its decision.
+    """The kind of access that the audit log records for an API method or a route.
 
     This determines the event that is recorded for it (core/log/access_events.py).
     """

@@ -12,7 +12,7 @@ from pool_master.shell.log.sentences import BOOKKEEPING_EVENTS
 
 
 class Category(StrEnum):
-    """What an event is about."""
+    """The category of an event in the audit log."""
 
     AUTHENTICATION = "authentication"
     AUTHORIZATION = "authorization"
@@ -22,7 +22,7 @@ class Category(StrEnum):
 
 
 class Outcome(StrEnum):
-    """How an attempt ended. After REQUESTED, a later event records the success or the failure."""
+    """The outcome of an attempt. After REQUESTED, a later event records its success or failure."""
 
     SUCCESS = "success"
     FAILURE = "failure"

@@ -30,7 +30,7 @@ _REFERENCE: Final = re.compile(r"OpaqueRef:[\w-]{1,36}")
 
 
 class Annotation(NamedTuple):
-    """What the catalog knows about one event.
+    """The classification of one event, with the names and old values from the catalog.
 
     Attributes:
         objects: the objects that the entry names, by reference; the actor's host by its UUID.

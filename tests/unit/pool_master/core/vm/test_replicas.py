@@ -230,8 +230,8 @@ async def test_who_wants_what_a_disk_holds_waits_until_the_images_below_it_are_m
     changes, writer = ChangeNotifier(), SimpleNamespace(pool=example.pool, term=1, submit=submit)
     writer.tail, writer.context = SimpleNamespace(position=1), lambda _, x: example.next_context(x)
     requester: Any = SimpleNamespace(services=SimpleNamespace(changes=changes, writer=writer))
-    nobody: Any = None
-    caller = TransferCaller(nobody, requester, nobody)
+    unused: Any = None
+    caller = TransferCaller(unused, requester, unused)
     waiting = asyncio.create_task(caller.wait_until_free(COPY))
     await asyncio.wait({waiting}, timeout=0.01)
     assert not waiting.done()
