@@ -11,11 +11,14 @@ from msgspec import Struct
 from shared.protocol.names import Share, is_share
 
 FILE, NFS, LVM, RBD, ISO = "file", "nfs", "lvm", "rbd", "iso"
+LVM_ISCSI, LVM_HBA = "lvmoiscsi", "lvmohba"
 LOCATION: Final = "location"
 # The SR types whose disks are files in a directory. LVM and RBD disks are volumes of a libvirt
 # storage pool.
 DIRECTORY_SR_TYPES: Final = (FILE, NFS)
 RBD_PREFIX: Final = "rbd:"
+# The volume group on a shared LUN is named with this prefix and the SR's UUID.
+SHARED_GROUP_PREFIX: Final = "vmpool-"
 # Only files with this suffix in an ISO library are disks.
 ISO_SUFFIX: Final = ".iso"
 # The mount point for ISO libraries on NFS. It is the same on every host, because guests migrate
@@ -26,6 +29,9 @@ DISK_MOUNTS: Final = "/run/vmpool/srs"
 # XenServer's keys for an NFS share. A `location` of SERVER:/PATH is equivalent. If these keys are
 # set, `location` may be the path of a directory within the mounted share.
 SERVER, SERVER_PATH = "server", "serverpath"
+# XenServer's keys for a shared LUN. An SR on an HBA's LUN has only the SCSI id.
+TARGET, PORT, TARGET_IQN, SCSI_ID = "target", "port", "targetIQN", "SCSIid"
+CHAP_USER, CHAP_PASSWORD, CHAP_SECRET = "chapuser", "chappassword", "chappassword_secret"
 
 
 class RbdAccess(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -40,17 +46,19 @@ class RbdAccess(Struct, frozen=True, kw_only=True, omit_defaults=True):
     secret: str = ""
 
 
-def sr_location(sr_type: str, device_config: dict[str, str]) -> str:
+def sr_location(sr_type: str, device_config: dict[str, str], sr_uuid: str = "") -> str:
     """Return the SR's location on a host, or "" if it is not configured.
 
     This is /dev/VG for LVM, the prefixed pool name for Ceph, and otherwise the configured location.
-    An NFS share without a local directory gets a mount point that is derived from the share.
+    An NFS share without a local directory gets a mount point that is derived from the share. Only
+    an SR on a shared LUN needs `sr_uuid`, after which its volume group is named.
 
     A domain refers to a disk as this location, "/" and the disk's name.
     """
     match sr_type:
-        case "lvm":
-            return f"/dev/{device_config['vg']}" if "vg" in device_config else ""
+        case "lvm" | "lvmoiscsi" | "lvmohba":
+            group = volume_group(sr_type, device_config, sr_uuid)
+            return f"/dev/{group}" if group else ""
         case "rbd":
             return RBD_PREFIX + device_config["pool"] if "pool" in device_config else ""
         case "iso" | "nfs" if share := nfs_share_of(sr_type, device_config):
@@ -59,6 +67,13 @@ def sr_location(sr_type: str, device_config: dict[str, str]) -> str:
             return f"{ISO_MOUNTS}/{_digest(share)}" if sr_type == ISO else mount_point_of(share)
         case _:
             return device_config.get(LOCATION, "")
+
+
+def volume_group(sr_type: str, device_config: dict[str, str], sr_uuid: str) -> str:
+    """Return the name of the SR's LVM volume group, or "" if it has none."""
+    if sr_type in {LVM_ISCSI, LVM_HBA}:
+        return f"{SHARED_GROUP_PREFIX}{sr_uuid}" if sr_uuid else ""
+    return device_config.get("vg", "") if sr_type == LVM else ""
 
 
 def nfs_share_of(sr_type: str, device_config: dict[str, str]) -> Share | None:

@@ -7,7 +7,8 @@ from msgspec import Struct, field
 from shared.protocol.action import Action
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostCa
-from shared.protocol.sr_locations import RbdAccess
+from shared.protocol.sr_locations import RbdAccess, sr_location
+from shared.protocol.sr_types import SrType, type_named
 from shared.protocol.vtpm import CopyVtpm
 
 # The capability of hosts that know all fields of MergeImages, and fence their offline merges.
@@ -48,6 +49,20 @@ class StorageConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     shared: bool = False
     device_config: dict[str, str] = field(default_factory=dict)
     space_reserve: int = 0
+
+    @property
+    def kind(self) -> SrType:
+        """Return the SR's type, which says what the SR can do.
+
+        Raises:
+            SrUnknownDriver: This version does not know the type.
+        """
+        return type_named(self.type)
+
+    @property
+    def location(self) -> str:
+        """Return the SR's location on the host (`sr_location`)."""
+        return sr_location(self.type, self.device_config, self.sr_uuid)
 
 
 class DiskSpec(Struct, frozen=True, kw_only=True, omit_defaults=True):

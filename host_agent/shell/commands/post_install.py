@@ -17,7 +17,6 @@ from typing import Final
 import structlog
 
 from host_agent.shell.ports.storage import CommandControl
-from shared.protocol.sr_locations import sr_location
 from shared.protocol.storage import DiskSpec, PostInstall
 from shared.xenapi.errors import OperationNotAllowed, XapiHookFailed
 
@@ -119,7 +118,7 @@ def script_environment(request: PostInstall, specs: tuple[DiskSpec, ...]) -> dic
     """
     variables = {"vm": request.vm}
     for device, spec in zip(request.devices, specs, strict=True):
-        location = sr_location(spec.storage.type, spec.storage.device_config)
+        location = spec.storage.location
         variables |= {
             f"disk_{device}": f"{location}/{spec.name}",
             f"disk_{device}_format": spec.format,

@@ -25,7 +25,6 @@ from host_agent.shell.ports.storage import (
 )
 from host_agent.shell.simulated.images import IMAGE_PREFIX, SimulatedImages
 from shared.protocol.codec import decode, encode
-from shared.protocol.sr_locations import sr_location
 from shared.protocol.storage import (
     DiskConfig,
     DiskObservation,
@@ -523,7 +522,7 @@ class SimulatedStorage:
         return self.content(storage, disk.backing)
 
     def _location(self, storage: StorageConfig) -> str:
-        location = sr_location(storage.type, storage.device_config)
+        location = storage.location
         return location if storage.shared else f"{self._host}:{location}"
 
     def _key(self, storage: StorageConfig, name: str) -> str:

@@ -8,7 +8,6 @@ from pool_master.core.devices import vbd as vbd_methods
 from pool_master.core.devices import vbd_hotplug as vbd_plugging
 from pool_master.core.rules.calls import calls_in
 from pool_master.core.rules.disks import virtual_allocation
-from pool_master.core.rules.sr_types import type_named
 from pool_master.core.rules.storage_operations import allowed_sr_operations, allowed_vdi_operations
 from pool_master.core.rules.vbd_operations import allowed_vbd_operations, current_vbd_operations
 from pool_master.core.schema.datamodel import (
@@ -40,6 +39,7 @@ from pool_master.core.storage import shared_access as sr_reach
 from pool_master.core.storage import sr as sr_methods
 from pool_master.core.storage import vdi as vdi_methods
 from pool_master.core.vm import disk_migration
+from shared.protocol.sr_types import type_named
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import (
     NULL,

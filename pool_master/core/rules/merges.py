@@ -21,7 +21,6 @@ from pool_master.core.rules.disks import (
     may_have_unknown_child,
     vbds_of_vdi,
 )
-from pool_master.core.rules.sr_types import QCOW2
 from pool_master.core.schema.units import format_size
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import (
@@ -34,6 +33,7 @@ from pool_master.core.state.storage import (
 from pool_master.core.state.vm import Vm
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH
+from shared.protocol.sr_types import QCOW2
 from shared.xenapi.errors import (
     OtherOperationInProgress,
     SrFull,

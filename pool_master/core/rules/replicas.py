@@ -20,7 +20,7 @@ from pool_master.core.rules.disks import (
 )
 from pool_master.core.rules.placement import eligible_hosts, host_error, requirements_of
 from pool_master.core.rules.replicator import source_of
-from pool_master.core.rules.sr_types import QCOW2, type_of
+from pool_master.core.rules.sr_types import type_of
 from pool_master.core.rules.vtpms import shares_vtpms
 from pool_master.core.schema.units import format_size
 from pool_master.core.state.pool import Pool
@@ -31,6 +31,7 @@ from pool_master.core.state.with_changes import with_changes
 from shared.protocol.ha_timeout import CLOCK_DRIFT, RECONNECT_MARGIN_S, timeout_of
 from shared.protocol.settings import REPLICA_RETENTION
 from shared.protocol.space_reserve import reserve_bytes
+from shared.protocol.sr_types import QCOW2
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import OperationNotAllowed, SrFull, SrHasNoPbds, XenApiError
 from shared.xenapi.refs import HostRef, SrRef, VdiRef, VmRef, is_null

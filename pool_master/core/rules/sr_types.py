@@ -1,6 +1,5 @@
-"""The types of SRs: the device_config that each needs, and the formats of its disks."""
+"""The rules that follow from an SR's type: its device_config, and the formats of its disks."""
 
-from dataclasses import dataclass
 from typing import Final
 
 from pool_master.core.schema.datamodel import StringMap
@@ -16,116 +15,28 @@ from shared.protocol.names import (
 )
 from shared.protocol.sr_locations import (
     FILE,
-    ISO,
     ISO_SUFFIX,
     LOCATION,
-    LVM,
     NFS,
-    RBD,
+    SCSI_ID,
     SERVER,
     SERVER_PATH,
     mount_point_of,
     nfs_share_of,
 )
-from shared.xenapi.errors import InvalidValue, SrOperationNotSupported, SrUnknownDriver
+from shared.protocol.sr_types import SR_TYPES, SrType, type_named
+from shared.xenapi.errors import InvalidValue, SrOperationNotSupported
 from shared.xenapi.refs import SrRef
 
-QCOW2, RAW = "qcow2", "raw"
 _CONFIG: Final = "device_config:"
 # XenServer's keys for how a share is mounted.
 _VERSION, _OPTIONS = "nfsversion", "options"
 _VERSIONS: Final = ("", "4", "4.0", "4.1", "4.2")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SrType:
-    """A type of SR.
-
-    Attributes:
-        device_config: a description of each key of the SR's `device_config`.
-        formats: the supported disk formats, the default first.
-        is_shared: whether such SRs are shared; None if the user chooses.
-        is_thick: disks are thick-provisioned, that is, fully allocated when they are created.
-        has_files: disks are files in a directory, so the SR can also store memory images.
-        has_isos: the SR is an ISO library, whose disks are never modified.
-    """
-
-    name: str
-    doc: str
-    device_config: StringMap
-    formats: tuple[str, ...] = (RAW,)
-    is_shared: bool | None = None
-    is_thick: bool = False
-    has_files: bool = False
-    has_isos: bool = False
-
-
-_TYPES: Final = (
-    SrType(
-        name=FILE,
-        doc="Disks in a directory",
-        device_config={LOCATION: "the directory"},
-        formats=(QCOW2, RAW),
-        has_files=True,
-    ),
-    SrType(
-        name=NFS,
-        doc="Disks on an NFS share, or in a directory that is mounted on every host",
-        device_config={
-            SERVER: "the server",
-            SERVER_PATH: "the path of the share on the server",
-            LOCATION: "instead of the other two keys: SERVER:/PATH, or the mounted directory",
-        },
-        formats=(QCOW2, RAW),
-        is_shared=True,
-        has_files=True,
-    ),
-    SrType(
-        name=LVM,
-        doc="Disks in an LVM volume group of a host",
-        device_config={
-            "vg": "the volume group",
-            "device": "the block devices from which to create the volume group, separated by commas",
-        },
-        is_shared=False,
-        is_thick=True,
-    ),
-    SrType(
-        name=RBD,
-        doc="Disks in a pool of a Ceph cluster",
-        device_config={
-            "hosts": "the Ceph monitors, separated by commas",
-            "pool": "the pool",
-            "user": "the user",
-            "secret": "the UUID of the libvirt secret that holds the user's key",
-        },
-        is_shared=True,
-    ),
-    SrType(
-        name=ISO,
-        doc="ISO images in a directory or an NFS share",
-        device_config={LOCATION: "the directory, or SERVER:/PATH"},
-        has_isos=True,
-    ),
-)
-SR_TYPES: Final = tuple(kind.name for kind in _TYPES)
-_BY_NAME: Final = {kind.name: kind for kind in _TYPES}
-
-
-def type_named(name: str) -> SrType:
-    """Return the SR type with this name.
-
-    Raises:
-        SrUnknownDriver: there is no such type.
-    """
-    if name not in _BY_NAME:
-        raise SrUnknownDriver(name)
-    return _BY_NAME[name]
-
-
 def type_of(sr: Sr | None) -> SrType:
     """Return the type of an SR, or the "file" type if `sr` is None or its type is unknown."""
-    return _TYPES[0] if sr is None else _BY_NAME.get(sr.type, _TYPES[0])
+    return type_named(sr.type if sr is not None and sr.type in SR_TYPES else FILE)
 
 
 def new_disk_format(pool: Pool, new_disk: NewDisk) -> str:
@@ -181,6 +92,8 @@ def check_device_config(sr_type: str, device_config: StringMap) -> None:
             _check(device_config, "vg", is_valid=is_store_name(device_config.get("vg", "")))
             for device in device_config.get("device", "/dev/any").split(","):
                 _check(device_config, "device", is_valid=is_device(device))
+        case "lvmoiscsi" | "lvmohba":
+            _check(device_config, SCSI_ID, is_valid=is_store_name(device_config.get(SCSI_ID, "")))
         case "rbd":
             _check_rbd(device_config)
         case _:

@@ -13,9 +13,10 @@ from pool_master.core.rules.disks import (
     users_of,
     writers_of,
 )
-from pool_master.core.rules.sr_types import QCOW2, type_of
+from pool_master.core.rules.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, Vbd, Vdi
+from shared.protocol.sr_types import QCOW2
 from shared.xenapi.enums import OnBoot, StorageOperation, VbdMode, VdiOperation, VdiType
 from shared.xenapi.errors import (
     OperationNotAllowed,

@@ -9,7 +9,6 @@ from pool_master.core.rules.disks import (
     pbd_of,
     vbds_of_vm,
 )
-from pool_master.core.rules.sr_types import QCOW2, RAW
 from pool_master.core.rules.vifs import nics_on
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd, Vdi
@@ -18,6 +17,7 @@ from shared.protocol.disk_names import boot_image
 from shared.protocol.migration import IncomingVmPermit
 from shared.protocol.ranges import SPACE_RESERVE_RANGE
 from shared.protocol.sr_locations import rbd_access, sr_location
+from shared.protocol.sr_types import QCOW2, RAW
 from shared.protocol.storage import DiskConfig, DiskSpec, StorageConfig
 from shared.xenapi.enums import VbdMode, VbdType
 from shared.xenapi.refs import HostRef, SrRef, VmRef
@@ -134,7 +134,7 @@ def disk_config(pool: Pool, vbd: Vbd, vdi: Vdi | None, host: HostRef, device: st
         location, layers = boot_image(location), (location, *layers)
     return DiskConfig(
         device=device,
-        source=f"{sr_location(sr_type, device_config)}/{location}" if vdi and pbd else "",
+        source=f"{sr_location(sr_type, device_config, sr.uuid)}/{location}" if sr and pbd else "",
         format=QCOW2 if is_reset else vdi.format if vdi else RAW,
         read_only=vbd.config.mode is VbdMode.RO,
         is_cdrom=vbd.config.type is VbdType.CD,

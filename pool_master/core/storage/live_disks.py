@@ -28,7 +28,6 @@ from pool_master.core.rules.disks import (
     vbds_of_vm,
     vdi_in,
 )
-from pool_master.core.rules.sr_types import QCOW2
 from pool_master.core.rules.unknown_disks import BASE_COPY
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
@@ -44,6 +43,7 @@ from pool_master.core.storage.vdi import (
     guard_vdi,
     with_new_base,
 )
+from shared.protocol.sr_types import QCOW2
 from shared.protocol.storage import DiskConfig, DiskSpec, StorageObservation
 from shared.xenapi.enums import PowerState, VbdMode, VdiOperation, VmOperation
 from shared.xenapi.errors import (

@@ -11,7 +11,7 @@ from xml.etree.ElementTree import Element, SubElement, tostring
 
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import host_of
-from pool_master.core.rules.sr_types import check_device_config, type_named
+from pool_master.core.rules.sr_types import check_device_config
 from pool_master.core.schema.datamodel import STRING, StringMap, record_of, set_of, shell_call
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -24,6 +24,7 @@ from shared.protocol.sr_locations import (
     nfs_share_of,
     sr_location,
 )
+from shared.protocol.sr_types import type_named
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     PARAMETER_CHARACTERS_MAX,

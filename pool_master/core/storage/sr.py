@@ -9,12 +9,7 @@ from pool_master.core.rules.alerts import last_alert
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.responsiveness import reachable_hosts
-from pool_master.core.rules.sr_types import (
-    SR_TYPES,
-    assert_holds_vm_disks,
-    check_device_config,
-    type_named,
-)
+from pool_master.core.rules.sr_types import assert_holds_vm_disks, check_device_config
 from pool_master.core.rules.storage_operations import sr_operation_error
 from pool_master.core.rules.unknown_disks import discovery_events, is_outdated, rebase_events
 from pool_master.core.schema.datamodel import (
@@ -42,6 +37,7 @@ from pool_master.core.storage.suspend_images import delete_unused_memory_images,
 from shared.protocol.messages import HostAction
 from shared.protocol.ranges import INT64_RANGE
 from shared.protocol.sr_locations import LVM
+from shared.protocol.sr_types import SR_TYPES, type_named
 from shared.protocol.storage import DetachStorage, ScanStorage, StorageObservation
 from shared.xenapi.enums import MessageClass, Role, StorageOperation
 from shared.xenapi.errors import (

@@ -16,7 +16,7 @@ from pool_master.core.rules.disks import (
     writers_of,
 )
 from pool_master.core.rules.lookup import sr_of
-from pool_master.core.rules.sr_types import QCOW2, assert_holds_vm_disks, type_of
+from pool_master.core.rules.sr_types import assert_holds_vm_disks, type_of
 from pool_master.core.rules.storage_operations import online_resize_vbd, vdi_operation_error
 from pool_master.core.schema.datamodel import command, operation, record_of
 from pool_master.core.schema.ranges import validate_number
@@ -43,6 +43,7 @@ from pool_master.core.storage.operations import (
 from pool_master.core.storage.sr import guard_sr
 from shared.protocol.messages import HostAction
 from shared.protocol.ranges import DISK_SIZE_RANGE
+from shared.protocol.sr_types import QCOW2
 from shared.protocol.storage import ResizeDisk, StorageObservation
 from shared.xenapi.enums import OnBoot, PowerState, Role, StorageOperation, VdiOperation
 from shared.xenapi.errors import (

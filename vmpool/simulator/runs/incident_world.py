@@ -292,7 +292,7 @@ def _restore_storage(cluster: Cluster, pool: Pool) -> None:
     prefixes: dict[str, dict[str, None]] = {}
     for pbd in pool.pbds.values():
         sr = pool.srs[pbd.SR]
-        location = sr_location(sr.type, pbd.device_config)
+        location = sr_location(sr.type, pbd.device_config, sr.uuid)
         prefix = location if sr.shared else f"{pool.hosts[pbd.host].name_label}:{location}"
         cluster.storage[f"{prefix}|{MARKER}"] = sr.uuid.encode()
         prefixes.setdefault(sr.ref, {})[prefix] = None
