@@ -1,13 +1,12 @@
 """The frame filter against the kernel, in a network namespace. Veth pairs stand in for cables."""
 
 import asyncio
-import ctypes
 import os
 import shutil
 import socket
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
@@ -20,6 +19,7 @@ from host_agent.core.networks.filter_state import Tap
 from host_agent.shell.networks import enforcement, frame_filter, probes
 from shared.protocol.frame_filter import Attachment, FilterPolicy, GuestNic, SyncFrameFilter
 from tests.support.lab import frames as f
+from tests.support.linux.network import ip, new_network_namespace
 from tests.support.pool import until
 
 pytestmark = pytest.mark.skipif(
@@ -33,11 +33,6 @@ POLICY: Final = FilterPolicy(
     servers=(NAS,),
     is_complete=True,
 )
-_CLONE_NEWNET: Final = 0x40000000
-
-
-def ip(*commands: str) -> None:
-    subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
 
 
 def is_forwarding() -> bool:
@@ -55,20 +50,18 @@ def network(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Move this thread to a host whose br0 connects the ends `guest` and `switch`."""
     monkeypatch.setattr(probes, "ROUND_DURATION_S", 0.1)
     monkeypatch.setattr(frame_filter, "host_bridges", list)
-    libc = ctypes.CDLL(None)
-    with NETNS.open() as original:
-        if libc.unshare(_CLONE_NEWNET):
-            pytest.skip("requires network namespaces")
+    with ExitStack() as stack:
         try:
-            ip("link add br0 up address 02:00:00:00:00:02 type bridge")
-            ip(f"address add {OWN}/24 dev br0")
-            for port, end in (("vnet0", "guest"), ("eth0", "switch")):
-                ip(f"link add {port} type veth peer name {end}", f"link set {end} arp off up")
-                ip(f"link set {port} master br0 up")
-            until(is_forwarding, what="the kernel has activated all links")
-            yield
-        finally:
-            assert libc.setns(original.fileno(), _CLONE_NEWNET) == 0
+            stack.enter_context(new_network_namespace())
+        except OSError:
+            pytest.skip("requires network namespaces")
+        ip("link add br0 up address 02:00:00:00:00:02 type bridge")
+        ip(f"address add {OWN}/24 dev br0")
+        for port, end in (("vnet0", "guest"), ("eth0", "switch")):
+            ip(f"link add {port} type veth peer name {end}", f"link set {end} arp off up")
+            ip(f"link set {port} master br0 up")
+        until(is_forwarding, what="the kernel has activated all links")
+        yield
 
 
 @asynccontextmanager
