@@ -1,0 +1,42 @@
+"""The coordinator for volume groups that only this host can access."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Collection, Mapping
+from contextlib import asynccontextmanager
+
+from host_agent.shell.ports.sr_coordinator import LocalVolumes
+from shared.protocol.storage import StorageConfig
+
+
+class LocalCoordinator:
+    """Grants every claim, and serializes the metadata changes of each SR within this agent.
+
+    LVM's own lock files exclude the processes that an earlier agent has left.
+    """
+
+    def __init__(self) -> None:
+        self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
+
+    def bind(self, volumes: LocalVolumes) -> None:
+        """Do nothing, because no other host needs to know the active volumes."""
+
+    async def join(self, storage: StorageConfig) -> None:
+        """Do nothing, because a local disk needs no key."""
+
+    async def leave(self, storage: StorageConfig) -> None:
+        """Do nothing, because a local disk has no key."""
+
+    async def claim(self, storage: StorageConfig, volumes: Mapping[str, bool]) -> None:
+        """Grant the claim immediately."""
+
+    async def release(self, storage: StorageConfig, names: Collection[str]) -> None:
+        """Do nothing, because claims are not recorded."""
+
+    @asynccontextmanager
+    async def metadata_change(
+        self, storage: StorageConfig, *, frees: Collection[str] = ()
+    ) -> AsyncIterator[None]:
+        """Hold this agent's lock for the SR while the block runs."""
+        async with self._locks[storage.sr_uuid]:
+            yield
