@@ -35,6 +35,7 @@ from shared.protocol.guest import GuestLoaded as GuestLoaded
 from shared.protocol.guest import GuestsThawed as GuestsThawed
 from shared.protocol.guest import StorageStalled as StorageStalled
 from shared.protocol.hotplug import GrowDomain as GrowDomain
+from shared.protocol.luns import LunPath
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.memory_images import CommitResume as CommitResume
 from shared.protocol.memory_images import DiscardImage as DiscardImage
@@ -440,6 +441,8 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
         machine: The identity of the reporting machine.
         guest_agents: By VM UUID, True if the guest agent has responded to the last query, and False
             if it has been silent for minutes. Guests in between are omitted.
+        iscsi_iqn: The machine's iSCSI initiator name, or "".
+        lun_paths: The paths of each connected LUN, by the UUID of its SR.
     """
 
     hostname: str
@@ -468,6 +471,8 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
     host_epoch: int = -1
     machine: MachineIdentity = MachineIdentity()
     guest_agents: dict[str, bool] = field(default_factory=dict)
+    iscsi_iqn: str = ""
+    lun_paths: dict[str, tuple[LunPath, ...]] = field(default_factory=dict)
 
 
 ReportBody = (
