@@ -8,7 +8,7 @@ Every implementation follows these rules:
 """
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -205,6 +205,54 @@ class Storage(Protocol):
 
     async def scan(self, storage: StorageConfig) -> StorageObservation:
         """Return all disks of the SR."""
+        ...
+
+    def activate(
+        self, storage: StorageConfig, volumes: Mapping[str, bool]
+    ) -> AbstractAsyncContextManager[None]:
+        """Return a context manager during which processes on this host can open the images.
+
+        `volumes` maps each image's name to whether it will be written. Backing files are activated
+        too, for reading. A read-only image that does not exist is skipped, because a merge may have
+        removed it. The volume of a writable image is extended to the image's full size.
+
+        After the block, a volume stays active for as long as a process has it open, or another such
+        block uses it. The callers of `image_options` and `empty` activate the disk themselves. All
+        other methods activate the images that they need.
+
+        Raises:
+            VdiMissing: A writable image does not exist.
+            SrFull: A volume cannot be extended.
+            XenApiError: Another host may still write to an image.
+        """
+        ...
+
+    async def deactivate_idle(self) -> bool:
+        """Deactivate the volumes of all shared SRs that are neither open nor inside `activate`.
+
+        That includes the volumes that a previous agent has activated. The call needs no access to
+        the storage. It returns whether any volume is still active.
+        """
+        ...
+
+    async def extend(
+        self, storage: StorageConfig, location: str, *, image_format: str, size: int
+    ) -> None:
+        """Make room for a disk of `size` bytes in an image's volume, without changing the image.
+
+        A guest may have the image open. With a `size` of 0, the volume has filled up, and is
+        extended by one step. That call is not idempotent.
+
+        Raises:
+            SrFull, VdiMissing: The volume is unchanged.
+        """
+        ...
+
+    async def shrink(self, storage: StorageConfig, location: str) -> None:
+        """Release the write access to an image that has become a base, and its unused space.
+
+        A guest may have the image open for reading. A failure is only logged.
+        """
         ...
 
     async def create_disks(

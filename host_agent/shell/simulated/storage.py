@@ -24,6 +24,7 @@ from host_agent.shell.ports.storage import (
     vdi_missing_error,
 )
 from host_agent.shell.simulated.images import IMAGE_PREFIX, SimulatedImages
+from host_agent.shell.storage.always_active import AlwaysActive
 from shared.protocol.codec import decode, encode
 from shared.protocol.storage import (
     DiskConfig,
@@ -180,7 +181,7 @@ def read_chain(disks: Mapping[str, bytes], key: str) -> dict[str, SimulatedDisk]
     return chain
 
 
-class SimulatedStorage:
+class SimulatedStorage(AlwaysActive):
     """The `Storage` implementation of one simulated host.
 
     `faults` returns the exception to raise at a named point before a method's effect, or None.

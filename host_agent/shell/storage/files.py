@@ -53,6 +53,7 @@ from host_agent.shell.ports.storage import (
     validate_image_name,
     vdi_missing_error,
 )
+from host_agent.shell.storage.always_active import AlwaysActive
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies, estimate_merge
 from host_agent.shell.storage.isos import observe_directory
 from shared.process.files import fsync_path
@@ -83,7 +84,7 @@ _SECTOR_BYTES: Final = 512
 log = structlog.get_logger(__name__)
 
 
-class FileStorage:
+class FileStorage(AlwaysActive):
     """The `Storage` implementation for SRs in directories of this host.
 
     `image_of` resolves the source of a copy, which may be in an SR of another type.

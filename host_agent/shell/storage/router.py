@@ -33,6 +33,9 @@ class StorageRouter:
     attach = _route(Storage.attach)
     detach = _route(Storage.detach)
     scan = _route(Storage.scan)
+    activate = _route(Storage.activate)
+    extend = _route(Storage.extend)
+    shrink = _route(Storage.shrink)
     delete = _route(Storage.delete)
     resize = _route(Storage.resize)
     claim_space = _route(Storage.claim_space)
@@ -49,6 +52,11 @@ class StorageRouter:
 
     def _adapter_for(self, storage: StorageConfig) -> Storage:
         return self._files if storage.type in DIRECTORY_SR_TYPES else self._pools
+
+    async def deactivate_idle(self) -> bool:
+        """Deactivate the unused volumes of all drivers, and return whether any remains active."""
+        remaining = [await driver.deactivate_idle() for driver in (self._files, self._pools)]
+        return any(remaining)
 
     async def empty(self, disk: DiskSpec, control: CommandControl) -> ImageOptions:
         """Discard a disk's content, and return the options with which to write it."""

@@ -45,6 +45,7 @@ from host_agent.shell.ports.storage import (
     validate_image_name,
     vdi_missing_error,
 )
+from host_agent.shell.storage.always_active import AlwaysActive
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies
 from host_agent.shell.storage.lvm import grow_volume
 from shared.protocol.space_reserve import reserve_bytes
@@ -76,7 +77,7 @@ class LibvirtCalls(Protocol):
         ...
 
 
-class PoolStorage:
+class PoolStorage(AlwaysActive):
     """The `Storage` implementation for SRs in the storage pools of this host's libvirt.
 
     `image_of` resolves the source of a copy, which may be in an SR of another type.
