@@ -44,6 +44,7 @@ from host_agent.shell.ports.storage import Storage
 from host_agent.shell.ports.watchdog import Watchdog
 from host_agent.shell.power import Power
 from host_agent.shell.reports.configured_storage import StorageLister
+from host_agent.shell.reports.disk_error_watch import DiskErrorWatch
 from host_agent.shell.reports.filesystem_usage import FilesystemUsage
 from host_agent.shell.reports.guest_watch import GuestWatch
 from host_agent.shell.reports.inventory import ReportedVms, take_inventory
@@ -51,6 +52,7 @@ from host_agent.shell.reports.reporter import Reporter
 from host_agent.shell.reports.rtc_watch import RtcWatch
 from host_agent.shell.reports.storage_watch import GuestFiles, StorageWatch
 from host_agent.shell.reports.usage_watch import watch_usage
+from host_agent.shell.storage.guest_volumes import GuestVolumes
 from host_agent.shell.storage.incoming_disks import IncomingDisks
 from host_agent.shell.storage.isos import IsoLibraries
 from host_agent.shell.storage.shares import NfsMounts
@@ -145,7 +147,7 @@ class Agent:
         self._is_inventory_due, self._is_first_inventory = True, True
         self._inventory_term, self._last_reply_at = 0, -1.0
         self._stopping, self._progress_changed = anyio.Event(), Notifier()
-        self._departure_cleanups = DepartureCleanups()
+        self._departure_cleanups, self._incoming_disks = DepartureCleanups(), IncomingDisks()
         self._progress: dict[str, tuple[HostCommand, float]] = {}
         self._machine, self._guest_files, self.metrics = machine, guest_files, metrics or Metrics()
         self.internal_errors = InternalErrorHandler(
@@ -161,7 +163,7 @@ class Agent:
         self.lease = self._create_lease_keeper(watchdog, heartbeat_store, wall_clock)
         self.transfers = self._create_disk_transfers(storage, images, files)
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
-        self._storage, self._incoming_disks = storage, IncomingDisks()
+        self._storage, self._volumes = storage, GuestVolumes(storage)
         self._runner = self._create_command_runner(storage)
 
     async def run(self, *extra_loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -190,6 +192,9 @@ class Agent:
                     self._report_internal_errors,
                     self._guests.run,
                     self._rtc_watch.run,
+                    self._volumes.sweep_idle,
+                    partial(self._volumes.expire_arrivals, self.lease.query_arrivals),
+                    DiskErrorWatch(self._hypervisor, self._storage).run,
                     self._hypervisor.clocks.correct_after_pauses,
                     *self._machine_watches(),
                     partial(self._receive_commands, vm_queues, tasks),
@@ -360,6 +365,7 @@ class Agent:
             shares=self.shares,
             request_inventory=self._request_inventory,
             stop_machine=self._stop_machine,
+            volumes=self._volumes,
             foreign_cas=self.foreign,
             departure_cleanups=self._departure_cleanups,
             incoming_disks=self._incoming_disks,
@@ -472,6 +478,7 @@ class Agent:
             try:
                 async for changed in self._hypervisor.events():
                     self._domains_changed.notify()
+                    self._volumes.request_sweep()
                     seen = changed.observation
                     if seen.domid < 0:
                         with self.internal_errors.isolate(
@@ -509,6 +516,7 @@ class Agent:
         fencing = self.lease.fencing
         while True:
             self._domains_changed.notify()
+            self._volumes.request_sweep()
             if fencing.unreported_kills:
                 vm_uuid = fencing.unreported_kills[0]
                 with self.internal_errors.isolate(f"the report that VM {vm_uuid} was killed"):

@@ -15,29 +15,6 @@ from shared.protocol.vtpm import CopyVtpm
 COALESCING: Final = "coalescing"
 
 
-class DiskConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A disk of a domain.
-
-    Attributes:
-        source: A file or block device on the host or, with `rbd`, a Ceph image as rbd:POOL/IMAGE.
-        is_shared: The disk is on shared storage.
-        is_sharable: Several VMs may attach the disk.
-        layers: The names of its backing files, from the top of the chain down.
-        serial: The serial number that the guest sees, or "" for none.
-    """
-
-    device: str
-    source: str
-    format: str = "raw"
-    read_only: bool = False
-    is_cdrom: bool = False
-    is_shared: bool = False
-    is_sharable: bool = False
-    rbd: RbdAccess | None = None
-    layers: tuple[str, ...] = ()
-    serial: str = ""
-
-
 class StorageConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An SR as one host accesses it: XenAPI's SR.type and PBD.device_config.
 
@@ -63,6 +40,36 @@ class StorageConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     def location(self) -> str:
         """Return the SR's location on the host (`sr_location`)."""
         return sr_location(self.type, self.device_config, self.sr_uuid)
+
+
+class DiskConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A disk of a domain.
+
+    Attributes:
+        source: A file or block device on the host or, with `rbd`, a Ceph image as rbd:POOL/IMAGE.
+        is_shared: The disk is on shared storage.
+        is_sharable: Several VMs may attach the disk.
+        layers: The names of its backing files, from the top of the chain down.
+        serial: The serial number that the guest sees, or "" for none.
+        storage: The disk's SR, if a host must activate the disk before a guest can open it.
+    """
+
+    device: str
+    source: str
+    format: str = "raw"
+    read_only: bool = False
+    is_cdrom: bool = False
+    is_shared: bool = False
+    is_sharable: bool = False
+    rbd: RbdAccess | None = None
+    layers: tuple[str, ...] = ()
+    serial: str = ""
+    storage: StorageConfig | None = None
+
+    @property
+    def location(self) -> str:
+        """The name of the disk's image within its SR."""
+        return self.source.rpartition("/")[2]
 
 
 class DiskSpec(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -196,6 +203,7 @@ class MakeDisks(Action, frozen=True, kw_only=True):
             an interrupted run may have changed them. If the script fails, all disks are deleted.
         authority: The CA of the pool from which the VM comes, if that is another pool.
         address_policy: Limits the URLs from which the disks are read.
+        incoming: The disks to activate for the command's VM, which is about to migrate here.
     """
 
     needs_lease: ClassVar[bool] = True
@@ -205,6 +213,7 @@ class MakeDisks(Action, frozen=True, kw_only=True):
     vtpm: CopyVtpm | None = None
     authority: HostCa = HostCa()
     address_policy: AddressPolicy = AddressPolicy()
+    incoming: tuple[DiskConfig, ...] = ()
 
 
 class DeleteDisk(Action, frozen=True, kw_only=True):

@@ -34,6 +34,7 @@ from host_agent.shell.networks.interfaces import parse_connection
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
+from host_agent.shell.storage.guest_volumes import GuestVolumes
 from host_agent.shell.storage.isos import IsoLibraries
 from host_agent.shell.storage.router import StorageRouter
 from host_agent.shell.storage.shares import NfsMounts
@@ -128,6 +129,7 @@ def _host(folder: Path) -> Host:
         on_progress=lambda *_: None,
         start_slots=StartSlots(1),
         storage=storage,
+        volumes=GuestVolumes(storage),
         scripts=PostInstallScripts(str(folder), timeout_s=1.0),
         report_firmware_state=_nothing,
         transfers=DiskTransfers(storage, folder),

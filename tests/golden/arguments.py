@@ -24,9 +24,13 @@ VM_ARGUMENTS: Final[tuple[args.VmArguments, ...]] = (
     args.Resume(start_paused=True, image="vm.1", vdi=_VDI),
     args.Shutdown(asks=False),
     args.Crash(reason="the guest crashed", then=OnCrashBehaviour.RESTART, dump=_VDI),
-    args.Migration(options={"live": "true"}),
+    args.Migration(options={"live": "true"}, activates_disks=True),
     args.DiskMigration(
-        options={"live": "true"}, vdis={_VDI: _NEW}, returns=_NEW, above={_VDI: _NEW}
+        options={"live": "true"},
+        vdis={_VDI: _NEW},
+        returns=_NEW,
+        above={_VDI: _NEW},
+        activates_disks=True,
     ),
     args.Outgoing(
         ticket="secret",

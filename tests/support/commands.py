@@ -10,6 +10,7 @@ from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.power import Power
+from host_agent.shell.storage.guest_volumes import GuestVolumes
 from host_agent.shell.storage.isos import IsoLibraries
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.transfers.disks import DiskTransfers
@@ -33,6 +34,7 @@ def runner_on(
         on_progress=lambda _command, _share: None,
         start_slots=StartSlots(1),
         storage=storage,
+        volumes=GuestVolumes(storage),
         scripts=scripts,
         report_firmware_state=_nothing_to_report,
         transfers=DiskTransfers(storage, Path()),

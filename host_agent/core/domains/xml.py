@@ -36,6 +36,7 @@ from host_agent.core.domains.hardware_xml import (
 )
 from host_agent.core.domains.hotplug import add_memory_slots
 from host_agent.core.domains.hyperv import add_enlightenments
+from host_agent.core.domains.images_xml import source_kind, source_path
 from host_agent.core.domains.nic_locks import add_nic_lock, add_nic_source
 from host_agent.core.domains.platform_xml import add_firmware_tables, add_platform
 from host_agent.core.domains.scheduling import (
@@ -300,7 +301,7 @@ def read_disks(xml: str) -> tuple[AttachedDisk, ...]:
     for disk in domain.iterfind("devices/disk"):
         target, source = disk.find("target"), disk.find("source")
         device = "" if target is None else target.get("dev", "")
-        path = "" if source is None else source.get("file") or source.get("dev") or ""
+        path = source_path(source)
         if source is not None and source.get("protocol") == "rbd":
             path = RBD_PREFIX + source.get("name", "")
         name = device.removeprefix("x") if device.startswith("xvd") else device
@@ -483,9 +484,8 @@ def _add_disk(
     trimmed blocks, and pauses the guest on an I/O error. An invalid path, format or Ceph setting
     raises InvalidValue.
     """
-    is_block = disk.source.startswith("/dev/")
-    kind = "network" if disk.rbd else "block" if is_block else "file"
-    element = SubElement(devices, "disk", type=kind)
+    kind, attribute = source_kind(disk.source)
+    element = SubElement(devices, "disk", type="network" if disk.rbd else kind)
     element.set("device", "cdrom" if disk.is_cdrom else "disk")
     if emulation.driver == "qemu":
         # With no host cache, flushed data is on the disk and visible to the other host of a
@@ -502,7 +502,7 @@ def _add_disk(
         _add_rbd_source(element, disk.source, disk.rbd)
     elif disk.source:
         path = validate(disk.source, is_directory_path, "location")
-        SubElement(element, "source", {"dev" if is_block else "file": path})
+        SubElement(element, "source", {attribute: path})
     bus = {"hd": "ide", "sd": "sata", "vd": "virtio"}.get(target[:2], "xen")
     target_element = SubElement(element, "target", dev=target, bus=bus)
     if disk.serial:

@@ -14,6 +14,8 @@ from host_agent.shell.commands.lifecycle import ALIVE
 from host_agent.shell.commands.pending_command import PendingCommand
 from shared.protocol.hotplug import GrowDomain
 from shared.protocol.messages import (
+    AttachDisk,
+    ChangeMedium,
     ConnectNetwork,
     DetachDisk,
     DetachNic,
@@ -44,6 +46,8 @@ async def _(host: Host, pending: PendingCommand, change: DomainTuning | DeviceCh
         return await grow_guest(host, pending, change)
     if isinstance(change, SetDomainMemory) and change.is_awaited:
         return await _set_memory_and_wait(host, pending, change)
+    if isinstance(change, AttachDisk | ChangeMedium):
+        await host.activate(pending, (change.disk,))
     seen = await host.hypervisor.change(*pending.domain, change)
     if isinstance(change, DetachNic | DetachDisk):
         return await _wait_for_detach(host, pending, change, seen)

@@ -22,12 +22,13 @@ from host_agent.shell.incoming_migration.foreign import NO_FOREIGN_CAS, ForeignA
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import CommandControl, Storage
+from host_agent.shell.storage.guest_volumes import GuestVolumes, activate_disks
 from host_agent.shell.storage.incoming_disks import IncomingDisks
 from host_agent.shell.storage.isos import IsoLibraries
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.transfers.disks import DiskTransfers
 from shared.protocol.messages import DomainObservation, HostAction, HostCommand, StopMachine
-from shared.protocol.storage import StorageObservation
+from shared.protocol.storage import DiskConfig, StorageObservation
 
 A = TypeVar("A")
 DepartureCleanups = dict[str, anyio.Event]
@@ -46,6 +47,7 @@ class Host:
             before a domain is removed, and before a snapshot is reported as created.
         lease_left_s: returns for how many more seconds this host may write to images that no guest
             uses.
+        volumes: deactivates idle volumes, and holds those of incoming guests.
         foreign_cas: the CAs of other pools that are trusted during cross-pool migrations.
         creating_disks: the commands that are currently creating disks.
         departure_cleanups: by VM, for each guest whose hand-over was reported early, an event that
@@ -66,6 +68,7 @@ class Host:
     request_inventory: Callable[[], None]
     stop_machine: Callable[[StopMachine], Awaitable[None]]
     lease_left_s: Callable[[], float]
+    volumes: GuestVolumes
     foreign_cas: ForeignAuthorities = NO_FOREIGN_CAS
     creating_disks: list[HostCommand] = field(default_factory=list)
     departure_cleanups: DepartureCleanups = field(default_factory=dict)
@@ -74,6 +77,23 @@ class Host:
     def has_lost_lease(self, pending: PendingCommand) -> bool:
         """Return whether the lease was lost since the command was admitted."""
         return self.lease_losses() != pending.lease_losses
+
+    async def activate(self, pending: PendingCommand, disks: tuple[DiskConfig, ...]) -> None:
+        """Activate the disks that the command's domain will open, until the command has ended.
+
+        A writable disk must not be open on this host, unless an earlier attempt may have given it
+        to the domain. The errors are those of `activate_disks`.
+        """
+        if pending.has_active_disks or all(disk.storage is None for disk in disks):
+            return
+        seen = await self.hypervisor.observe(pending.command.vm_uuid)
+        is_same_guest = seen is not None and seen.incarnation == pending.command.incarnation
+        opened = {disk.source for disk in seen.disks or ()} if seen and is_same_guest else set()
+        for is_open in (True, False):
+            group = [disk for disk in disks if (disk.source in opened) is is_open]
+            activation = activate_disks(self.storage, group, is_exclusive=not is_open)
+            await pending.holds.enter_async_context(activation)
+        pending.has_active_disks = True
 
     def control_for(self, pending: PendingCommand) -> CommandControl:
         """Return a `CommandControl` for the command's progress and cancellation."""

@@ -81,6 +81,7 @@ async def _(host: Host, pending: PendingCommand, _destroy: DestroyDomain) -> Res
 @command_handler
 async def _(host: Host, pending: PendingCommand, forget: ForgetDomain) -> Result:
     await remove_domain(host, *pending.domain)
+    await host.volumes.end_arrival(pending.command.vm_uuid)
     if not forget.keeps_image:
         await host.hypervisor.discard_image(image_name(*pending.domain))
     return None
@@ -129,9 +130,9 @@ async def _start(
 ) -> DomainObservation:
     """Create the domain paused, check the lease, and unpause the domain unless `paused`.
 
-    The boot images are created first, and the start waits for a start slot. The release of the
-    guest is journaled before the domain is unpaused. If the journal shows that an earlier attempt
-    released the guest, no domain is created (see `_finish_start`).
+    The boot images are created and the disks are activated first, and the start waits for a start
+    slot. The release of the guest is journaled before the domain is unpaused. If the journal shows
+    that an earlier attempt released the guest, no domain is created (see `_finish_start`).
 
     Raises:
         HostNotLive: the lease was lost during the start. The domain has been destroyed. An
@@ -140,6 +141,7 @@ async def _start(
     if pending.was_guest_released:
         return await _finish_start(host, pending, config)
     await _create_boot_images(host, pending, config)
+    await host.activate(pending, () if config.adopts else config.disks)
     async with host.start_slots.slot(pending.command.owner):
         observation = await host.hypervisor.start(config, paused=True)
     await _abort_start_if_lease_lost(host, pending, config)

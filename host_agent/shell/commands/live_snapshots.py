@@ -5,6 +5,7 @@ of a snapshot are created, or none. merges.py describes why merges are safe.
 """
 
 from contextlib import suppress
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -17,6 +18,7 @@ from host_agent.shell.ports.hypervisor import (
     UseOverlays,
 )
 from host_agent.shell.ports.storage import CommandControl, Storage
+from host_agent.shell.storage.guest_volumes import activate_disks
 from shared.protocol.storage import (
     MergeImages,
     ResizeDisk,
@@ -56,9 +58,20 @@ async def snapshot_live(
         # to the old images, every merge would fail until its next start.
         if action.overlays and not isinstance(error, HypervisorUnavailable):
             with suppress(XenApiError, OSError):
-                change = UseOverlays(disks=action.overlays)
-                await hypervisor.change(action.vm_uuid, action.incarnation, change)
+                await _use_overlays(storage, hypervisor, action)
         raise
+
+
+async def _use_overlays(
+    storage: Storage, hypervisor: Hypervisor, action: SnapshotLiveDisks, memory: Path | None = None
+) -> None:
+    """Switch the guest to its overlays, and then shrink the volumes that it wrote to before."""
+    async with activate_disks(storage, action.overlays):
+        change = UseOverlays(disks=action.overlays, memory=memory)
+        await hypervisor.change(action.vm_uuid, action.incarnation, change)
+    for disk in action.overlays:
+        if disk.storage is not None and disk.layers:
+            await storage.shrink(disk.storage, disk.layers[0])
 
 
 async def _snapshot(
@@ -66,15 +79,13 @@ async def _snapshot(
 ) -> StorageObservation:
     memory = action.memory
     if memory is None:
-        change = UseOverlays(disks=action.overlays)
-        await hypervisor.change(action.vm_uuid, action.incarnation, change)
+        await _use_overlays(storage, hypervisor, action)
         return await storage.create_disks(action.orders, control)
     async with reserve_memory_image(
         storage, hypervisor, vm_uuid=action.vm_uuid, image=memory
     ) as path:
         try:
-            change = UseOverlays(disks=action.overlays, memory=path)
-            await hypervisor.change(action.vm_uuid, action.incarnation, change)
+            await _use_overlays(storage, hypervisor, action, path)
             saved = await storage.commit_reserved(memory.storage, memory.name)
             if not action.orders:
                 return saved
@@ -109,6 +120,10 @@ async def resize_disk(
         VmBadPowerState: the named incarnation is not running on this host.
     """
     if action.vm_uuid:
+        # QEMU cannot grow a volume, so the volume must be large enough first.
+        await storage.extend(
+            action.storage, action.location, image_format=action.format, size=action.size
+        )
         job = GrowDisk(device=action.device, size=action.size)
         await hypervisor.run_disk_job(action.vm_uuid, action.incarnation, job, control)
     # After an online resize, the image is already large enough and is only observed.

@@ -39,6 +39,7 @@ from host_agent.shell.ports.hypervisor import (
 )
 from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.storage.bulk_writes import claim_for_copies
+from host_agent.shell.storage.guest_volumes import activate_disks
 from shared.protocol.foreign_addresses import pin_destination
 from shared.protocol.messages import (
     AttachedDisk,
@@ -186,6 +187,10 @@ async def _(host: Host, pending: PendingCommand, move: MoveDisk) -> Result:
     hypervisor, (vm_uuid, incarnation) = host.hypervisor, pending.domain
     control = CommandControl(partial(host.on_progress, pending.command), lambda: pending.must_stop)
     try:
+        # An earlier attempt may have opened the mirror, so the activation is not exclusive.
+        if not pending.has_active_disks:
+            await pending.holds.enter_async_context(activate_disks(host.storage, [move.disk]))
+            pending.has_active_disks = True
         mirror = partial(hypervisor.run_disk_job, vm_uuid, incarnation, MirrorDisk(disk=move.disk))
         claim = claim_for_copies(host.storage, [move.copy] if move.copy else [], control)
         await run_with_space_claim(claim, mirror, may_be_running=pending.is_resumed)
@@ -205,6 +210,7 @@ async def _(host: Host, pending: PendingCommand, move: MoveDisk) -> Result:
 @command_handler
 async def _(host: Host, pending: PendingCommand, commit: CommitMigration) -> Result:
     host.incoming_disks.finish(pending.command.task)
+    await host.volumes.end_arrival(pending.command.vm_uuid)
     if commit.moves_disks:
         return await _commit_with_disks(host, pending)
     return await host.hypervisor.settle_incoming(*pending.domain)

@@ -1,6 +1,7 @@
 """The state of an unfinished command, including its cancellation and preemption."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
 from host_agent.core.control.admission import CommandOutcome
@@ -37,6 +38,9 @@ class PendingCommand:
         was_guest_released: the journal has that record.
         end: journals and reports the `outcome`. Only the first call has an effect. The VM's next
             command still waits until this command's handler has returned.
+        holds: the activations of volumes that last until the command has ended. They outlive an
+            attempt, because a hypervisor that did not respond may still open the volumes.
+        has_active_disks: `holds` includes the disks that the command opens.
     """
 
     command: HostCommand
@@ -51,6 +55,8 @@ class PendingCommand:
     was_guest_released: bool = False
     end: Callable[[CommandOutcome], Awaitable[None]] = skip_reporting
     outcome: CommandOutcome | None = None
+    holds: AsyncExitStack = field(default_factory=AsyncExitStack)
+    has_active_disks: bool = False
 
     @property
     def domain(self) -> tuple[str, int]:

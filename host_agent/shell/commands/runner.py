@@ -51,11 +51,16 @@ class CommandRunner:
 
         A command on a domain is retried for as long as the hypervisor is unavailable, and is
         refused if it was cancelled before its first attempt. A storage command is attempted once,
-        and is refused if the lease was lost since its admission.
+        and is refused if the lease was lost since its admission. Afterwards, the volumes that are
+        no longer in use are deactivated.
         """
-        if isinstance(pending.command.action, StorageAction):
-            return await self._run_storage_command(pending)
-        return await self._run_domain_command(pending)
+        try:
+            async with pending.holds:
+                if isinstance(pending.command.action, StorageAction):
+                    return await self._run_storage_command(pending)
+                return await self._run_domain_command(pending)
+        finally:
+            self._host.volumes.request_sweep()
 
     async def refuse(self, pending: PendingCommand, error: XenApiError) -> CommandOutcome:
         """Return a failure with `error` and the domain's current state, without running a handler.

@@ -6,7 +6,7 @@ follow.
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
 
 from msgspec.structs import replace
 
@@ -98,9 +98,11 @@ async def _(host: Host, pending: PendingCommand, make: MakeDisks) -> Result:
     ):
         if make.post_install is not None:
             return await _create_and_post_install(host, make.orders, make.post_install, control)
-        if not make.orders:
-            return None  # A diskless VM is arriving from another pool.
-        created = await host.storage.create_disks(make.orders, control)
+        # An incoming guest needs no new disks if it has none, or only shared ones.
+        created = await host.storage.create_disks(make.orders, control) if make.orders else None
+        await host.volumes.expect(vm_uuid, make.incoming)
+        if created is None:
+            return None
         host.incoming_disks.expect(pending.command.task, make.orders)
         await _copy_vtpm(host, make.vtpm)
         return created
@@ -173,7 +175,11 @@ async def _create_and_post_install(
     await host.storage.roll_back_disks(specs)
     seen = await host.storage.create_disks(specs, control.part(0, 2)) if specs else None
     try:
-        await host.scripts.run(script, specs, control)
+        async with AsyncExitStack() as holds:
+            for spec in specs:
+                activation = host.storage.activate(spec.storage, {spec.name: True})
+                await holds.enter_async_context(activation)
+            await host.scripts.run(script, specs, control)
     except (XenApiError, OSError):
         await host.storage.roll_back_disks(specs)
         raise
@@ -187,6 +193,7 @@ async def _(host: Host, _pending: PendingCommand, delete: DeleteDisk) -> Result:
             delete.storage, delete.location, is_incomplete=delete.is_incomplete
         )
     host.incoming_disks.forget(delete.location)
+    await host.volumes.abandon_arrival(delete.location)
     return await host.storage.delete(delete.storage, delete.location)
 
 

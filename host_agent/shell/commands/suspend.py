@@ -119,6 +119,7 @@ async def _write_image(
 @command_handler
 async def _(host: Host, pending: PendingCommand, resume: ResumeDomain) -> Result:
     image = await _find_image(host, pending.command.vm_uuid, resume)
+    await host.activate(pending, resume.disks)
     async with host.start_slots.slot(pending.command.owner):
         observation = await host.hypervisor.resume(*pending.domain, image, resume)
     if host.has_lost_lease(pending):

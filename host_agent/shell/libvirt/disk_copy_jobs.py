@@ -19,6 +19,7 @@ from xml.etree.ElementTree import Element, SubElement, tostring
 import defusedxml.ElementTree
 import libvirt
 
+from host_agent.core.domains.images_xml import source_kind
 from host_agent.core.domains.xml import DomainEmulation, disk_xml, read_disks
 from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.process import ignoring
@@ -38,10 +39,10 @@ def backup_xml(targets: tuple[DiskConfig, ...], devices: list[str]) -> str:
         target = by_device.get(device)
         disk = SubElement(disks, "disk", name=device, backup="no" if target is None else "yes")
         if target is not None:
-            is_block = target.source.startswith("/dev/")
-            disk.set("type", "block" if is_block else "file")
+            kind, attribute = source_kind(target.source)
+            disk.set("type", kind)
             SubElement(disk, "driver", type=target.format)
-            SubElement(disk, "target", {"dev" if is_block else "file": target.source})
+            SubElement(disk, "target", {attribute: target.source})
     return tostring(backup, encoding="unicode")
 
 

@@ -1,8 +1,8 @@
 """Recovers guests that QEMU has paused because of a disk error.
 
-When the agent resumes such a guest, QEMU repeats the failed request, so the guest notices only a
-delay. A guest that a user has paused stays paused. A guest whose NFS locks were revoked can never
-continue. The agent kills it and reports it as fenced, so that the pool restarts it.
+reports/disk_error_watch.py decides when such a guest is resumed. A guest that a user has paused
+stays paused. A guest whose NFS locks were revoked can never continue. The agent kills it and
+reports it as fenced, so that the pool restarts it.
 """
 
 import asyncio
@@ -15,7 +15,10 @@ from typing import Any, Final
 import libvirt
 import structlog
 
+from host_agent.core.domains.moved_xml import pool_disks
+from host_agent.core.domains.xml import read_disks
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
+from host_agent.shell.ports.hypervisor import FullDisk, StalledGuest
 from host_agent.shell.qemu.lost_locks import LostLockProbe
 from shared.protocol.messages import DomainObservation
 from shared.xenapi.errors import XenApiError
@@ -58,7 +61,7 @@ class DiskErrorRecovery:
         uri: str,
         tracker: DomainChangeTracker,
         *,
-        call: Callable[[Callable[[Any], None]], Awaitable[None]],
+        call: Callable[[Callable[[Any], Any]], Awaitable[Any]],
         lock_of: Callable[[str], asyncio.Lock],
     ) -> None:
         self._probe = LostLockProbe(uri)
@@ -66,13 +69,21 @@ class DiskErrorRecovery:
         self._call = call
         self._lock_of = lock_of
 
-    async def recover_due(self) -> None:
-        """Try once to recover each guest that a disk error has paused, if a retry is due.
+    async def stalled_guests(self) -> tuple[StalledGuest, ...]:
+        """Return the guests that were last reported as paused by a disk error."""
+        return tuple(await asyncio.gather(*map(self._describe, self._tracker.stalled())))
 
-        The guests are resumed concurrently. A guest whose NFS locks are lost gets SIGKILL instead,
-        and is later reported as fenced.
-        """
-        await asyncio.gather(*map(self._recover, self._tracker.due_disk_retries()))
+    async def _describe(self, seen: DomainObservation) -> StalledGuest:
+        vm_uuid, incarnation, full = seen.vm_uuid, seen.incarnation, tuple[FullDisk, ...]()
+        with contextlib.suppress(XenApiError, OSError):
+            full = await self._call(lambda x: x.on_domain(vm_uuid, incarnation, _full_disks))
+        return StalledGuest(vm_uuid=vm_uuid, incarnation=incarnation, full_disks=full)
+
+    async def retry_io(self, vm_uuid: str, incarnation: int) -> None:
+        """Resume a guest that a disk error has paused, or kill it if its NFS locks are lost."""
+        for seen in self._tracker.stalled():
+            if (seen.vm_uuid, seen.incarnation) == (vm_uuid, incarnation):
+                await self._recover(seen)
 
     async def _recover(self, seen: DomainObservation) -> None:
         vm_uuid = seen.vm_uuid
@@ -87,6 +98,23 @@ class DiskErrorRecovery:
             with contextlib.suppress(XenApiError):
                 await self._call(lambda link: link.on_domain(vm_uuid, seen.incarnation, _resume))
                 await asyncio.sleep(_RESUME_CHECK_DELAY_S)
+
+
+def _full_disks(domain: Any) -> tuple[FullDisk, ...]:
+    """Return the domain's disks whose last error was a lack of space."""
+    errors, xml = domain.diskErrors(), domain.XMLDesc(0)
+    in_use = {(disk.device, disk.source) for disk in read_disks(xml)}
+    stats = domain.connect().domainListGetStats([domain], libvirt.VIR_DOMAIN_STATS_BLOCK)[0][1]
+    written = {
+        stats.get(f"block.{number}.name"): stats.get(f"block.{number}.allocation", 0)
+        for number in range(stats.get("block.count", 0))
+    }
+    return tuple(
+        FullDisk(disk=disk, written_bytes=written.get(disk.device, 0))
+        for disk in pool_disks(xml)
+        if errors.get(disk.device) == libvirt.VIR_DOMAIN_DISK_ERROR_NO_SPACE
+        and (disk.device, disk.source) in in_use
+    )
 
 
 def _resume(domain: Any) -> None:

@@ -20,7 +20,6 @@ log = structlog.get_logger(__name__)
 
 # Reset events that are closer together belong to one reboot, because no guest reboots this fast.
 _REBOOT_DEBOUNCE_S: Final = 1.0
-_DISK_RETRY_INTERVAL_S: Final = 10.0
 
 
 class DomainChangeTracker:
@@ -35,7 +34,6 @@ class DomainChangeTracker:
         self._rebooted_at: dict[str, float] = {}
         self._expired_watchdogs: set[str] = set()
         self._responded: dict[str, int] = {}
-        self._disk_retry_at = 0.0
         self._pending: dict[str, DomainChange | None] = {}
         self._wake = asyncio.Event()
 
@@ -63,15 +61,8 @@ class DomainChangeTracker:
         reported = self._reported.get(vm_uuid)
         return reported is not None and reported.domid >= 0
 
-    def due_disk_retries(self) -> list[DomainObservation]:
-        """Return the domains that a disk error has paused, at most once per retry interval.
-
-        Calls within the interval return an empty list.
-        """
-        now = asyncio.get_running_loop().time()
-        if now < self._disk_retry_at:
-            return []
-        self._disk_retry_at = now + _DISK_RETRY_INTERVAL_S
+    def stalled(self) -> list[DomainObservation]:
+        """Return the domains that were last reported as paused by a disk error."""
         return [seen for seen in self._reported.values() if seen.disk_error and seen.domid >= 0]
 
     def wake(self) -> None:

@@ -66,6 +66,7 @@ from host_agent.shell.ports.hypervisor import (
     MergeDisk,
     MigrationStatus,
     Progress,
+    StalledGuest,
     UseOverlays,
 )
 from host_agent.shell.ports.storage import CommandControl
@@ -319,6 +320,14 @@ class LibvirtHypervisor:
         return await self._change_domain(
             vm_uuid, lambda x: x.set_state(vm_uuid, incarnation, state)
         )
+
+    async def stalled_guests(self) -> tuple[StalledGuest, ...]:
+        """Return the guests that a disk error has paused; none while guests are frozen."""
+        return () if self.has_frozen_guests else await self._disk_errors.stalled_guests()
+
+    async def retry_io(self, vm_uuid: str, incarnation: int) -> None:
+        """Resume a guest that a disk error has paused, or kill it if its NFS locks are lost."""
+        await self._disk_errors.retry_io(vm_uuid, incarnation)
 
     async def request_shutdown(self, vm_uuid: str, incarnation: int) -> None:
         """Send the guest an ACPI power button event."""
@@ -734,10 +743,7 @@ class LibvirtHypervisor:
     # Events.
 
     async def events(self) -> AsyncIterator[DomainChanged]:
-        """Yield domain changes as they happen, including those missed while disconnected.
-
-        This loop also retries guests that a disk error has paused.
-        """
+        """Yield domain changes as they happen, including those missed while disconnected."""
         while True:
             await self._call(LibvirtConnection.is_alive)
             if self._tracker.needs_full_scan:
@@ -746,7 +752,6 @@ class LibvirtHypervisor:
             for vm_uuid, hint in await self._tracker.wait(_POLL_INTERVAL_S):
                 if changed := await self._detect_change(vm_uuid, hint):
                     yield changed
-            await self._disk_errors.recover_due()
 
     async def _detect_change(self, vm_uuid: str, hint: DomainChange | None) -> DomainChanged | None:
         """Query a domain, and return its change since the last report, or None.

@@ -29,6 +29,7 @@ import libvirt_qemu
 import structlog
 
 from host_agent.core.domains.guest_agent import is_agent_connected
+from host_agent.core.domains.images_xml import source_kind, source_path
 from host_agent.core.domains.xml import (
     METADATA_KEY,
     METADATA_NAMESPACE,
@@ -83,8 +84,10 @@ def overlays_xml(
         overlay = by_device.get(device)
         disk = SubElement(disks, "disk", name=device, snapshot="external" if overlay else "no")
         if overlay is not None:
+            kind, attribute = source_kind(overlay.source)
+            disk.set("type", kind)
             SubElement(disk, "driver", type=overlay.format)
-            SubElement(disk, "source", file=overlay.source)
+            SubElement(disk, "source", {attribute: overlay.source})
     return tostring(snapshot, encoding="unicode")
 
 
@@ -246,7 +249,7 @@ def backing_indexes(xml: str, device: str) -> dict[str, int]:
     while (disk := disk.find("backingStore")) is not None:
         source = disk.find("source")
         if source is not None:
-            chain[Path(source.get("file", "")).name] = int(disk.get("index", "0"))
+            chain[Path(source_path(source)).name] = int(disk.get("index", "0"))
     return chain
 
 

@@ -9,7 +9,7 @@ from host_agent.core.incoming_migration.calls import REFUSAL, NotAllowed
 from host_agent.core.incoming_migration.definitions import validate_definition
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.migration import destination_xml
-from host_agent.shell.libvirt.settings import add_backing_chains, migration_target
+from host_agent.shell.libvirt.settings import assert_safe_files, migration_target
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from shared.protocol.migration_checks import (
     CheckArrival,
@@ -36,8 +36,8 @@ class MigrationChecker:
     async def check(self, request: MigrationCheckRequest) -> MigrationCheckResponse:
         """Return an outgoing guest's domain XML, or check that such an XML is acceptable here.
 
-        An incoming XML must have valid backing chains on this host. With a migration proxy, it must
-        also match the permit. A refusal or an error is returned as `problem`, and an empty response
+        An incoming XML must have valid chains of files on this host. With a migration proxy, it
+        must also match the permit. A refusal or an error is returned as `problem`, and an empty response
         means that the guest is acceptable.
         """
         try:
@@ -65,4 +65,4 @@ class MigrationChecker:
             console = self._console_of(request.arrival.vm_uuid)
             definition = with_console(request.definition, console)
             validate_definition(definition, request.arrival, console)
-        add_backing_chains(request.definition)
+        assert_safe_files(request.definition)

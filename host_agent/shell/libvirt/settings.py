@@ -11,7 +11,7 @@ from typing import Final
 
 from host_agent.core.domains.destinations import is_destination, is_migration_address
 from host_agent.core.domains.disk_io import with_io_uring
-from host_agent.core.domains.images_xml import with_backing_chains
+from host_agent.core.domains.images_xml import Images, with_backing_chains
 from host_agent.core.domains.xml import (
     DomainEmulation,
     domain_name,
@@ -35,6 +35,7 @@ from shared.protocol.hotplug import HOTPLUG
 from shared.protocol.machine_types import MACHINE_TYPES
 from shared.protocol.messages import DomainConfig, HostNetwork, MigrateDomain, NicConfig
 from shared.protocol.migration_checks import MIGRATION_CHECKS
+from shared.protocol.names import is_device
 from shared.protocol.storage import COALESCING, DiskConfig
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
 from shared.xenapi.errors import BootloaderFailed, VdiMissing, VmMigrateFailed
@@ -239,7 +240,7 @@ def assert_disk_exists(source: str) -> None:
         raise VdiMissing("", source)
 
 
-def add_backing_chains(xml: str) -> str:
+def add_backing_chains(xml: str, images: Images = resolve_chain) -> str:
     """Return the XML of a domain or disk with the backing chains found on this host.
 
     Raises:
@@ -247,9 +248,18 @@ def add_backing_chains(xml: str) -> str:
         VdiMissing: an image is missing.
     """
     try:
-        return with_backing_chains(xml, resolve_chain)
+        return with_backing_chains(xml, images)
     except FileNotFoundError as error:
         raise VdiMissing("", str(error.filename)) from error
+
+
+def assert_safe_files(xml: str) -> None:
+    """Raise as `add_backing_chains` does, but skip volumes, which may not be active yet."""
+
+    def images(path: Path, image_format: str) -> list[Path]:
+        return [path] if is_device(str(path)) else resolve_chain(path, image_format)
+
+    add_backing_chains(xml, images)
 
 
 def cgroup_version() -> int:

@@ -115,6 +115,26 @@ AS_SAVED: Final = ResumeDomain(image="")
 WHILE_PAUSED: Final = (AttachDisk, UseOverlays, UseMirror)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FullDisk:
+    """A disk whose image had no space for a write.
+
+    `written_bytes` is the highest offset in the image to which the guest's process has written.
+    """
+
+    disk: DiskConfig
+    written_bytes: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StalledGuest:
+    """A guest that a disk error has paused. `full_disks` is empty unless space was lacking."""
+
+    vm_uuid: str
+    incarnation: int
+    full_disks: tuple[FullDisk, ...] = ()
+
+
 class HypervisorUnavailable(OSError):
     """The hypervisor does not respond, even after a reconnect. Its guests may still be running."""
 
@@ -249,6 +269,18 @@ class Hypervisor(Protocol):
         Raises:
             VmBadPowerState: the incarnation is not running or paused here.
             DiskLocked: libvirt's lock manager has refused a disk. The domain stays paused.
+        """
+        ...
+
+    async def stalled_guests(self) -> tuple[StalledGuest, ...]:
+        """Return the guests that a disk error has paused. The call is cheap if there are none."""
+        ...
+
+    async def retry_io(self, vm_uuid: str, incarnation: int) -> None:
+        """Resume the guest if a disk error has paused it, which repeats the failed requests.
+
+        `events` reports the guest as resumed only if the requests succeed. A guest that has lost
+        its NFS locks can never continue. It is killed instead, and is reported as fenced.
         """
         ...
 

@@ -208,7 +208,7 @@ class Storage(Protocol):
         ...
 
     def activate(
-        self, storage: StorageConfig, volumes: Mapping[str, bool]
+        self, storage: StorageConfig, volumes: Mapping[str, bool], *, is_exclusive: bool = False
     ) -> AbstractAsyncContextManager[None]:
         """Return a context manager during which processes on this host can open the images.
 
@@ -222,6 +222,8 @@ class Storage(Protocol):
 
         Raises:
             VdiMissing: A writable image does not exist.
+            DiskLocked: With `is_exclusive`, a process of this host has a writable image open. That
+                can be a killed guest whose last write is still queued.
             SrFull: A volume cannot be extended.
             XenApiError: Another host may still write to an image.
         """

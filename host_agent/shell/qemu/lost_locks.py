@@ -26,6 +26,7 @@ import anyio.to_thread
 import structlog
 
 from host_agent.shell.qemu.processes import find_guests, is_iso
+from shared.protocol.names import is_device
 
 PROBE_TIMEOUT_S: Final = 2.0
 _BLOCK_BYTES: Final = 4_096
@@ -93,13 +94,14 @@ def has_lost_locks(pid: int) -> bool:
 def _locked_images(pid: int) -> list[int]:
     """Return the file descriptors through which a process holds locks.
 
-    ISO images are excluded, because a guest survives their errors.
+    ISO images are excluded, because a guest survives their errors. Block devices are excluded,
+    because their locks are local, and a path to a SAN that comes and goes would look like a loss.
     """
     numbers = []
     for info in Path(f"/proc/{pid}/fdinfo").iterdir():
         with contextlib.suppress(FileNotFoundError):  # The descriptor was closed meanwhile.
             path = os.readlink(f"/proc/{pid}/fd/{info.name}")
-            if "OFDLCK" in info.read_text() and not is_iso(path):
+            if "OFDLCK" in info.read_text() and not is_iso(path) and not is_device(path):
                 numbers.append(int(info.name))
     return numbers
 

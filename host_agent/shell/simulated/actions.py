@@ -269,7 +269,13 @@ def observe_domain(domain: SimulatedDomain, vendor: str, features: str) -> Domai
         nics=tuple(nic.mac for nic in config.nics) if is_active else (),
         disks=disks if is_active else None,
         ended=None if is_active else domain.last_change,
+        disk_error=domain.disk_error if domain.state is DomainState.PAUSED else "",
     )
+
+
+def is_stalled(domain: SimulatedDomain) -> bool:
+    """Return whether a disk error has paused the domain, and its host can resume it."""
+    return bool(domain.disk_error) and domain.state is DomainState.PAUSED and not domain.is_frozen
 
 
 def guest_info(

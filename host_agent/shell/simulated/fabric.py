@@ -412,6 +412,29 @@ def after_stop(domain: SimulatedDomain, change: DomainChange) -> SimulatedDomain
     return record_change(replace(off, is_frozen=False), change)
 
 
+def after_disk_error(
+    domain: SimulatedDomain, device: str, *, is_full: bool = False
+) -> SimulatedDomain:
+    """Return the domain paused by a failed request to a disk, or unchanged if it is not running."""
+    if domain.state is not DomainState.RUNNING:
+        return domain
+    paused = replace(
+        domain,
+        state=DomainState.PAUSED,
+        disk_error=f"{device}: {'no space left' if is_full else 'I/O error'}",
+        full_devices=(device,) if is_full else (),
+    )
+    return record_change(paused, DomainChange.PAUSED)
+
+
+def after_resume(domain: SimulatedDomain) -> SimulatedDomain:
+    """Return the domain running, without a disk error or an undecided migration."""
+    resumed = replace(
+        domain, state=DomainState.RUNNING, is_undecided=False, disk_error="", full_devices=()
+    )
+    return record_change(resumed, DomainChange.RESUMED)
+
+
 def after_freeze(domain: SimulatedDomain) -> SimulatedDomain:
     """Return the domain frozen by self-fencing. An outgoing migration is aborted."""
     return replace(_without_migration(domain) if domain.moves_to else domain, is_frozen=True)

@@ -42,6 +42,8 @@ class SimulatedDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
         presses: The number of power button presses.
         dimms: The number of hot-plugged DIMMs. `config` includes their memory.
         is_frozen: Its host has self-fenced. The guest executes nothing, whatever its `state`.
+        disk_error: The disk error that has paused the guest, such as "vda: I/O error".
+        full_devices: The devices on which that error is a lack of space.
     """
 
     config: DomainConfig
@@ -60,6 +62,8 @@ class SimulatedDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
     watchdog_change: int = 0
     presses: int = 0
     is_frozen: bool = False
+    disk_error: str = ""
+    full_devices: tuple[str, ...] = ()
 
 
 class FabricStore(Protocol):

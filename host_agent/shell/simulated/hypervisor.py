@@ -19,6 +19,7 @@ from host_agent.shell.ports.hypervisor import (
     AS_SAVED,
     WHILE_PAUSED,
     DiskJob,
+    FullDisk,
     HostDescription,
     HypervisorUnavailable,
     Image,
@@ -27,6 +28,7 @@ from host_agent.shell.ports.hypervisor import (
     MigrationStatus,
     MirrorDisk,
     Progress,
+    StalledGuest,
     UseOverlays,
 )
 from host_agent.shell.ports.storage import CommandControl
@@ -35,6 +37,7 @@ from host_agent.shell.simulated.actions import (
     assert_has_job_disks,
     guest_filesystems,
     guest_info,
+    is_stalled,
     observe_domain,
     press_power_button,
     require_active,
@@ -49,6 +52,7 @@ from host_agent.shell.simulated.domain_changes import FabricChangeTracker
 from host_agent.shell.simulated.fabric import (
     SimulatedFabric,
     after_freeze,
+    after_resume,
     after_stop,
     record_change,
     with_disks,
@@ -282,12 +286,36 @@ class SimulatedHypervisor:
 
         def unpause(domain: SimulatedDomain | None) -> SimulatedDomain:
             found = require_active(domain, vm_uuid, incarnation)
-            if found.state is DomainState.RUNNING:
-                return found
-            resumed = replace(found, state=DomainState.RUNNING, is_undecided=False)
-            return record_change(resumed, DomainChange.RESUMED)
+            return found if found.state is DomainState.RUNNING else after_resume(found)
 
         return self._respond("unpause", self._change(vm_uuid, unpause))
+
+    async def stalled_guests(self) -> tuple[StalledGuest, ...]:
+        """Return the guests that `after_disk_error` has paused. The call takes no time."""
+        return tuple(
+            StalledGuest(
+                vm_uuid=domain.config.vm_uuid,
+                incarnation=domain.config.incarnation,
+                full_disks=tuple(
+                    FullDisk(disk=disk, written_bytes=domain.changes)
+                    for disk in domain.config.disks
+                    if disk.device in domain.full_devices
+                ),
+            )
+            for domain in self._fabric.domains(self._host)
+            if is_stalled(domain)
+        )
+
+    async def retry_io(self, vm_uuid: str, incarnation: int) -> None:
+        """Resume a guest that a disk error has paused. `events` reports that."""
+        await self._simulate_call("retry_io")
+
+        def retry(domain: SimulatedDomain | None) -> SimulatedDomain | None:
+            if domain and domain.config.incarnation == incarnation and is_stalled(domain):
+                return after_resume(domain)
+            return domain
+
+        self._fabric.change(self._host, vm_uuid, retry)
 
     async def request_shutdown(self, vm_uuid: str, incarnation: int) -> None:
         """Press the guest's power button, and return without waiting.

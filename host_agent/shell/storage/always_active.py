@@ -10,7 +10,7 @@ class AlwaysActive:
     """A base class for storage whose disks need no activation, and grow as they are written."""
 
     def activate(
-        self, storage: StorageConfig, volumes: Mapping[str, bool]
+        self, storage: StorageConfig, volumes: Mapping[str, bool], *, is_exclusive: bool = False
     ) -> AbstractAsyncContextManager[None]:
         """Return a context manager that does nothing."""
         return nullcontext()

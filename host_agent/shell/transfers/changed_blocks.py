@@ -6,7 +6,11 @@ from host_agent.core.images.blocks import Blocks
 from host_agent.shell.images.nbd import retry_during_merges
 from host_agent.shell.ports.images import Images
 from host_agent.shell.ports.storage import CommandControl, Storage
-from host_agent.shell.transfers.exported_images import backing_files, blocks_to_export
+from host_agent.shell.transfers.exported_images import (
+    activate_for_reading,
+    backing_files,
+    blocks_to_export,
+)
 from shared.protocol.storage import ExportDisk
 from shared.protocol.transfer import (
     CHUNK_BYTES_MAX,
@@ -49,9 +53,10 @@ class ChangedBlocksCache:
         return ChangedBlocks(size=len(bitmap), data=bitmap[request.offset : end])
 
     async def _find_changed_blocks(self, disk: ExportDisk, control: CommandControl) -> Blocks:
-        options = await self._storage.image_options(
-            disk.storage, disk.location, disk.format, disk.layers
-        )
-        return await blocks_to_export(
-            self._storage, options, disk.size, disk, control, images=self._images
-        )
+        async with activate_for_reading(self._storage, disk, disk.base):
+            options = await self._storage.image_options(
+                disk.storage, disk.location, disk.format, disk.layers
+            )
+            return await blocks_to_export(
+                self._storage, options, disk.size, disk, control, images=self._images
+            )

@@ -3,6 +3,8 @@
 No intermediate file is stored.
 """
 
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final
 
 from host_agent.core.images.blocks import Blocks
@@ -15,7 +17,7 @@ from host_agent.shell.images.image_map import QEMU_IMAGES, differing_blocks, rea
 from host_agent.shell.ports.images import Images, OpenImage
 from host_agent.shell.ports.storage import CommandControl, ImageOptions, Storage
 from shared.protocol.disk_images import RAW, VHD
-from shared.protocol.storage import ExportDisk
+from shared.protocol.storage import BaseDisk, ExportDisk
 from shared.xenapi.errors import VdiIoError
 
 # Below this number of changed blocks (16 MiB), sending discarded blocks as zeros costs less than
@@ -56,6 +58,18 @@ class ExportedImage:
 def backing_files(export: ExportDisk) -> tuple[str, ...]:
     """Return the backing files of the exported disk, and those of its base disk, if any."""
     return (*export.layers, *(export.base.layers if export.base else ()))
+
+
+@asynccontextmanager
+async def activate_for_reading(
+    storage: Storage, *disks: ExportDisk | BaseDisk | None
+) -> AsyncIterator[None]:
+    """Make the chains of these disks readable on this host while the block runs."""
+    async with AsyncExitStack() as holds:
+        for disk in filter(None, disks):
+            volumes = dict.fromkeys((disk.location, *disk.layers), False)
+            await holds.enter_async_context(storage.activate(disk.storage, volumes))
+        yield
 
 
 async def build_layout(

@@ -9,6 +9,7 @@ from pathlib import Path
 import structlog
 
 from host_agent.shell.ports.storage import Storage
+from host_agent.shell.transfers.exported_images import activate_for_reading
 from host_agent.shell.transfers.nbd_server import NbdServer
 from shared.process.tls import TlsSettings
 from shared.protocol.nbd import (
@@ -57,9 +58,11 @@ class NbdExports:
         disk = request.disk
         names = (disk.storage, disk.location, disk.format, disk.layers)
         find = partial(self._storage.image_options, *names)
-        await find()  # Raises if the disk does not exist.
+        activate = partial(activate_for_reading, self._storage, disk)
+        async with activate():
+            await find()  # Raises if the disk does not exist.
         port, name = await self._server.export(
-            find, request.session, layers=disk.layers, owner=request.owner
+            find, request.session, layers=disk.layers, owner=request.owner, activate=activate
         )
         certificate = await asyncio.to_thread(self._certificate.read_text)
         return NbdExported(

@@ -13,7 +13,7 @@ import secrets
 import ssl
 import struct
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -54,6 +54,8 @@ _UNSUPPORTED, _FORBIDDEN, _TLS_REQUIRED, _UNKNOWN = (2**31 + number for number i
 
 # Resolves a disk's current chain. Its images may be merged and deleted while it is exported.
 FindImage = Callable[[], Awaitable[ImageOptions]]
+# Makes the disk's images accessible for the duration of one connection.
+ActivateImage = Callable[[], AbstractAsyncContextManager[None]]
 
 log = structlog.get_logger(__name__)
 
@@ -70,6 +72,7 @@ class _Export:
     owner: str
     # From this time on, the export may be evicted while it has no connection.
     evictable_at: float
+    activate: ActivateImage
     writers: list[asyncio.StreamWriter] = field(default_factory=list)
 
 
@@ -109,7 +112,13 @@ class NbdServer:
         self._expiry_timer: asyncio.TimerHandle | None = None
 
     async def export(
-        self, find: FindImage, session: str, *, layers: tuple[str, ...] = (), owner: str = POOL
+        self,
+        find: FindImage,
+        session: str,
+        *,
+        layers: tuple[str, ...] = (),
+        owner: str = POOL,
+        activate: ActivateImage = nullcontext,
     ) -> tuple[int, str]:
         """Create an export for an API session, and return the TCP port and the export's name.
 
@@ -129,7 +138,7 @@ class NbdServer:
         name = secrets.token_hex(32)
         now = asyncio.get_running_loop().time()
         self._exports[name] = _Export(
-            name, find, layers, session, now + EXPORT_TTL_S, owner, now + EXPORT_TTL_S
+            name, find, layers, session, now + EXPORT_TTL_S, owner, now + EXPORT_TTL_S, activate
         )
         if is_first:
             self.expire_exports()
@@ -193,7 +202,8 @@ class NbdServer:
             if (chosen := await self._negotiate(client)) is not None:
                 with self._connections.slot(chosen[0].owner):
                     connection.mark_authenticated()
-                    await _serve(client, *chosen)
+                    async with chosen[0].activate():
+                        await _serve(client, *chosen)
         except XenApiError as error:
             log.info("nbd.connection_ended", why=str(error))
         finally:

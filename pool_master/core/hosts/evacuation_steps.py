@@ -221,19 +221,21 @@ def _begin_migrations(draft: Draft, evacuation: Evacuation) -> None:
         vm, destination = draft.pool.vms[ref], plan.destinations[ref]
         if _is_busy(draft.pool, vm) or _is_backing_off(evacuation, ref, draft.context):
             continue
-        move = partial(_accept_migration_subtask, vm, destination, evacuation.task, draft.context)
+        move = partial(_accept_migration_subtask, draft, vm, destination, evacuation.task)
         if accepted := isolate(draft, step_of_vm("migration", vm), move, None):
             draft.add(accepted)
             free_slots -= 1
 
 
 def _accept_migration_subtask(
-    vm: Vm, destination: HostRef, task: TaskRef, context: Context
+    draft: Draft, vm: Vm, destination: HostRef, task: TaskRef
 ) -> ev.OperationAccepted:
+    context = draft.context
     subtask_context = replace(
         context, command_id=f"{context.command_id}/{vm.uuid}", label="VM.pool_migrate"
     )
-    return with_changes(accept_migration(vm, destination, subtask_context), subtask_of=task)
+    accepted = accept_migration(draft.pool, vm, destination, subtask_context)
+    return with_changes(accepted, subtask_of=task)
 
 
 def _is_busy(pool: Pool, vm: Vm) -> bool:

@@ -256,7 +256,7 @@ def _begin_return(draft: Draft, vm: Vm, host: Host) -> list[ev.Event]:
 
 def _migrate(pool: Pool, context: Context, vm: Vm, host: Host) -> list[ev.Event]:
     check_destination(pool, vm, host.ref)
-    return [accept_migration(vm, host.ref, context)]
+    return [accept_migration(pool, vm, host.ref, context)]
 
 
 def _start(pool: Pool, context: Context, vm: Vm, host: Host) -> list[ev.Event]:

@@ -76,9 +76,15 @@ class Crash(Arguments, frozen=True):
 
 
 class Migration(Arguments, frozen=True):
-    """Arguments of a migration within the pool: the client's options, unchanged."""
+    """Arguments of a migration within the pool.
+
+    Attributes:
+        options: the client's options, unchanged.
+        activates_disks: the destination must activate the VM's disks before the guest is sent.
+    """
 
     options: StringMap
+    activates_disks: bool = False
 
 
 class DiskMigration(Arguments, frozen=True):
@@ -90,12 +96,14 @@ class DiskMigration(Arguments, frozen=True):
         returns: the reference that the task returns.
         above: for each source disk, the backing image whose content the destination already has as
             a backing image. Only the data above it is copied.
+        activates_disks: as in `Migration`.
     """
 
     options: StringMap = field(default_factory=dict)
     vdis: dict[VdiRef, VdiRef] = field(default_factory=dict)
     returns: str = ""
     above: dict[VdiRef, VdiRef] = field(default_factory=dict)
+    activates_disks: bool = False
 
 
 class Outgoing(Arguments, frozen=True):

@@ -1,5 +1,9 @@
 """Builds the SR and disk configurations that are sent to a host's agent."""
 
+from typing import Final
+
+from msgspec.structs import replace
+
 from pool_master.core.rules.disks import (
     backing_locations,
     device_names,
@@ -9,6 +13,7 @@ from pool_master.core.rules.disks import (
     pbd_of,
     vbds_of_vm,
 )
+from pool_master.core.rules.sr_types import type_of
 from pool_master.core.rules.vifs import nics_on
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd, Vdi
@@ -16,12 +21,20 @@ from pool_master.core.state.vm import Vm
 from shared.protocol.disk_names import boot_image
 from shared.protocol.migration import IncomingVmPermit
 from shared.protocol.ranges import SPACE_RESERVE_RANGE
-from shared.protocol.sr_locations import rbd_access, sr_location
+from shared.protocol.sr_locations import (
+    CHAP_PASSWORD,
+    CHAP_SECRET,
+    CHAP_USER,
+    rbd_access,
+    sr_location,
+)
 from shared.protocol.sr_types import QCOW2, RAW
 from shared.protocol.storage import DiskConfig, DiskSpec, StorageConfig
 from shared.xenapi.enums import VbdMode, VbdType
 from shared.xenapi.refs import HostRef, SrRef, VmRef
 from shared.xenapi.virtual_hardware import has_current_hardware
+
+_LOGIN: Final = (CHAP_USER, CHAP_PASSWORD, CHAP_SECRET)
 
 
 def storage_config(pool: Pool, ref: SrRef, host: HostRef) -> StorageConfig | None:
@@ -143,7 +156,26 @@ def disk_config(pool: Pool, vbd: Vbd, vdi: Vdi | None, host: HostRef, device: st
         rbd=rbd_access(sr_type, device_config) if pbd else None,
         layers=layers,
         serial=_serial(pool, vbd),
+        storage=_storage_to_activate(pool, vdi, host) if vdi else None,
     )
+
+
+def needs_activation(pool: Pool, vm: VmRef) -> bool:
+    """Return whether a host must activate one of the VM's attached disks before it can open it."""
+    vdis = (pool.vdis.get(vbd.config.VDI) for vbd in vbds_of_vm(pool, vm) if vbd.currently_attached)
+    return any(type_of(pool.srs[vdi.config.SR]).needs_activation for vdi in vdis if vdi)
+
+
+def _storage_to_activate(pool: Pool, vdi: Vdi, host: HostRef) -> StorageConfig | None:
+    """Return the configuration of the disk's SR if its disks need activation, otherwise None.
+
+    The login is omitted, because the result is stored in domain definitions and memory images.
+    """
+    storage = storage_config(pool, vdi.config.SR, host)
+    if storage is None or not storage.kind.needs_activation:
+        return None
+    settings = {key: value for key, value in storage.device_config.items() if key not in _LOGIN}
+    return replace(storage, device_config=settings)
 
 
 def _serial(pool: Pool, vbd: Vbd) -> str:

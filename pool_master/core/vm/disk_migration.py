@@ -36,6 +36,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, Sr, StorageTask, Vbd, Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.disk_configs import needs_activation
 from pool_master.core.storage.operations import accept_storage, host_for_srs
 from pool_master.core.storage.sr import guard_new_disk
 from pool_master.core.storage.vdi import copied_disk, created_vdi, guard_vdi, validate_disk_size
@@ -349,16 +350,18 @@ def _accept_live_move(
                 is_incomplete=True,
             )
         )
+    activates_disks = host != vm.resident_on and needs_activation(pool, vm.ref)
     accepted = accept(
         vm,
         VmOperation.MIGRATE_SEND,
         context,
-        host=host if moves else vm.resident_on,
+        host=host if moves or activates_disks else vm.resident_on,
         arguments=args.DiskMigration(
             options=options,
             vdis=vdis,
             returns=result_ref,
             above={vdi: images.source for vdi, images in bases.items()},
+            activates_disks=activates_disks,
         ),
     )
     return [*created, with_changes(accepted, destination=host)]

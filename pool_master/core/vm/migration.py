@@ -16,6 +16,7 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.disk_configs import needs_activation
 from pool_master.core.vm.operations import accept
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import OperationNotAllowed, VmIncompatibleWithThisHost, XenApiError
@@ -99,14 +100,20 @@ def check_destination(
 
 
 def accept_migration(
-    vm: Vm, destination: HostRef, context: Context, *, options: dict[str, str] = EMPTY_MAP
+    pool: Pool,
+    vm: Vm,
+    destination: HostRef,
+    context: Context,
+    *,
+    options: dict[str, str] = EMPTY_MAP,
 ) -> ev.OperationAccepted:
     """Return the event that accepts the migration of a running VM."""
+    activates_disks = destination != vm.resident_on and needs_activation(pool, vm.ref)
     accepted = accept(
         vm,
         VmOperation.POOL_MIGRATE,
         context,
-        host=vm.resident_on,
-        arguments=args.Migration(options=options),
+        host=destination if activates_disks else vm.resident_on,
+        arguments=args.Migration(options=options, activates_disks=activates_disks),
     )
     return with_changes(accepted, destination=destination)

@@ -7,8 +7,9 @@ this protocol. Cross-pool migrations use the same phases.
 
 A host's result ends each phase:
 
-- PREPARE (only if disks move): the destination creates the new disks. The guest runs on the source,
-  and keeps running there if this phase fails or is cancelled.
+- PREPARE (only if disks move or need activation): the destination creates the new disks, and
+  activates the guest's volumes. The guest runs on the source, and keeps running there if this phase
+  fails or is cancelled.
 - MOVE: the source sends the guest. The instance on the destination stays paused. Rollback is
   possible as long as any part of the guest remains on the source.
 - SETTLE: nothing remains on the source, and rollback is impossible. The command to resume the guest
@@ -95,15 +96,20 @@ MIGRATION_OPERATIONS: Final = operations_with(Trait.MIGRATES)
 class Phase(IntEnum):
     """The phase of a migration. Entering SETTLE is the commit point."""
 
-    PREPARE = 0  # the destination creates the new disks; a destination pool also creates the VM
+    PREPARE = 0  # the destination creates and activates disks; another pool also creates the VM
     MOVE = 1  # the source migrates the guest
     SETTLE = 2  # the destination resumes the guest
 
 
 def phase_of(operation: Operation) -> Phase:
-    """Return the migration's phase. Within a pool, PREPARE is skipped if no disks move."""
-    needs_preparation = destination_vdis(operation) or isinstance(
-        operation.arguments, _CROSS_POOL_ARGUMENTS
+    """Return the migration's phase. Within a pool, PREPARE is skipped if it has nothing to do."""
+    arguments = operation.arguments
+    needs_preparation = (
+        destination_vdis(operation)
+        or isinstance(arguments, _CROSS_POOL_ARGUMENTS)
+        or (
+            isinstance(arguments, args.Migration | args.DiskMigration) and arguments.activates_disks
+        )
     )
     first = Phase.PREPARE if needs_preparation else Phase.MOVE
     return Phase(min(first + operation.step, Phase.SETTLE))
@@ -120,7 +126,7 @@ def is_migration_committed(operation: Operation) -> bool:
 def create_disks_action(
     pool: Pool, operation: Operation, vm: Vm, contents: Mapping[VdiRef, str] = EMPTY_MAP
 ) -> MakeDisks | None:
-    """Return the action with which the destination host creates the new disks.
+    """Return the action with which the destination host creates and activates disks.
 
     The result is None if that host has no storage configuration for one of the SRs. `contents` maps
     each new disk to the URL of its data, for a halted VM from another pool.
@@ -150,7 +156,23 @@ def create_disks_action(
                 base=base.location,
             )
         specs.append(spec)
-    return MakeDisks(orders=tuple(specs))
+    incoming = () if contents else _disks_to_activate(pool, operation, vm)
+    return MakeDisks(orders=tuple(specs), incoming=incoming)
+
+
+def _disks_to_activate(pool: Pool, operation: Operation, vm: Vm) -> tuple[DiskConfig, ...]:
+    """Return the disks that the destination must activate before the guest can arrive."""
+    is_from_other_pool = isinstance(operation.arguments, args.Incoming)
+    if operation.destination == vm.resident_on and not is_from_other_pool:
+        return ()
+    moves = moves_of(operation)
+    vdis = (
+        (vbd, pool.vdis.get(moves.get(vbd.config.VDI, vbd.config.VDI)))
+        for vbd in vbds_of_vm(pool, vm.ref)
+        if vbd.currently_attached or is_from_other_pool
+    )
+    disks = (disk_config(pool, vbd, vdi, operation.destination, vbd.device) for vbd, vdi in vdis)
+    return tuple(disk for disk in disks if disk.storage is not None)
 
 
 def _incoming_bytes(pool: Pool, operation: Operation, vm: Vm, copy: VdiRef) -> int:

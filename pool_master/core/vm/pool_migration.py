@@ -64,13 +64,13 @@ def pool_migrate(
         raise error
     if vm.resident_on == host.ref:
         # Nothing moves, but the pool must record that the user wants the VM on this host.
-        accepted = accept_migration(vm, host.ref, context, options=options)
+        accepted = accept_migration(pool, vm, host.ref, context, options=options)
         return [accepted, ev.TaskSucceeded(task=context.task)]
     if migration := _migrate_to_replica_host(pool, context, vm, host.ref, options):
         return migration
     check_destination(pool, vm, host.ref, is_forced=force)
     guard_migration_failover_plan(pool, vm, host.ref, context)
-    return [accept_migration(vm, host.ref, context, options=options)]
+    return [accept_migration(pool, vm, host.ref, context, options=options)]
 
 
 def _migrate_to_replica_host(

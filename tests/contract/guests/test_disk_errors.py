@@ -13,7 +13,6 @@ from typing import Final
 
 import pytest
 
-from host_agent.shell.libvirt import domain_changes
 from host_agent.shell.qemu import lost_locks
 from shared.protocol.messages import DomainChange, DomainState
 from shared.protocol.storage import DiskConfig
@@ -38,10 +37,7 @@ def disk_that_writes(path: Path) -> None:
     os.truncate(path, 24 * MIB)
 
 
-async def test_a_guest_with_a_full_disk_pauses_and_resumes_when_there_is_space(
-    small: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(domain_changes, "_DISK_RETRY_INTERVAL_S", 0.0)
+async def test_a_guest_with_a_full_disk_pauses_and_resumes_when_there_is_space(small: Path) -> None:
     disk_that_writes(small / "disk")
     filler = small / "filler"
     filler.write_bytes(b"\1" * (SMALL_FILESYSTEM_BYTES - 4 * MIB))
@@ -54,7 +50,12 @@ async def test_a_guest_with_a_full_disk_pauses_and_resumes_when_there_is_space(
         assert stopped.change is DomainChange.PAUSED
         assert stopped.observation.disk_error == "vda: no space left"
 
+        (stalled,) = await hypervisor.stalled_guests()
+        assert [full.disk for full in stalled.full_disks] == list(wanted.disks)
+        assert stalled.full_disks[0].written_bytes > MIB
+
         filler.unlink()
+        await hypervisor.retry_io(wanted.vm_uuid, 1)
         goes_on = await anext(events)
         assert goes_on.change is DomainChange.RESUMED
         assert goes_on.observation.state is DomainState.RUNNING
@@ -62,6 +63,7 @@ async def test_a_guest_with_a_full_disk_pauses_and_resumes_when_there_is_space(
 
         # A guest that a user has paused is not resumed.
         await hypervisor.pause(wanted.vm_uuid, 1)
+        await hypervisor.retry_io(wanted.vm_uuid, 1)
         seen = await hypervisor.observe(wanted.vm_uuid)
         assert seen is not None
         assert (seen.state, seen.disk_error) == (DomainState.PAUSED, "")
@@ -74,7 +76,6 @@ async def test_a_stopped_guest_that_has_lost_its_locks_is_killed_and_reported_as
         """Fail like an NFS client: only on the descriptors that held locks."""
         return errno.EIO if "OFDLCK" in Path(f"/proc/self/fdinfo/{descriptor}").read_text() else 0
 
-    monkeypatch.setattr(domain_changes, "_DISK_RETRY_INTERVAL_S", 0.0)
     monkeypatch.setattr(lost_locks, "_read_errno", read_errno)
     disk_that_writes(small / "disk")
     (small / "filler").write_bytes(b"\1" * (SMALL_FILESYSTEM_BYTES - 4 * MIB))
@@ -84,6 +85,7 @@ async def test_a_stopped_guest_that_has_lost_its_locks_is_killed_and_reported_as
         await hypervisor.start(wanted, paused=False)
         events = hypervisor.events()
         assert (await anext(events)).change is DomainChange.PAUSED
+        await hypervisor.retry_io(wanted.vm_uuid, 1)
         killed = await anext(events)
         assert (killed.change, killed.observation.domid) == (DomainChange.FENCED, -1)
         assert killed.observation.disk_error

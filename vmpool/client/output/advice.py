@@ -247,13 +247,14 @@ ADVICE: Final[dict[str, str]] = {
         "suspended, plug the SR, or share suspend_folder between the hosts."
     ),
     "VM_NO_SUSPEND_SR": (
-        "there is no storage for the VM's memory: specify an SR that is plugged on its host "
+        "there is no storage for the VM's memory: it needs an SR with files, so a SAN, LVM or Ceph "
+        "cannot hold it. Specify a directory or NFS SR that is plugged on the VM's host "
         "(suspend_SR of the VM, or suspend_image_SR or default_SR of the pool), or set "
         "suspend_folder in the agent's configuration."
     ),
     "VM_NO_CRASHDUMP_SR": (
-        "there is no storage for a crash dump: specify an SR that is plugged on the VM's host "
-        "(crash_dump_SR or default_SR of the pool)."
+        "there is no storage for a crash dump: specify a directory or NFS SR that is plugged on "
+        "the VM's host (crash_dump_SR or default_SR of the pool)."
     ),
     "SR_SUSPEND_SPACE_INSUFFICIENT": (
         "the guest's memory needs {2:size}, but the SR has only {3:size} above its reserve: free "

@@ -1,0 +1,74 @@
+"""Resumes guests that a disk error has paused, and first extends their volumes if these are full.
+
+QEMU pauses a guest when a request fails: its SR is full or unreachable, or its host is fenced from
+the LUN. When the guest is resumed, QEMU repeats the request, so the guest notices only a delay. If
+the request fails again, the guest is paused again. Resuming it is therefore always safe.
+
+A thin-provisioned array that is full causes the same error as a full volume. A volume is therefore
+extended a second time only if its guest has written further since the first time.
+"""
+
+from contextlib import suppress
+from typing import Final
+
+import anyio
+import structlog
+
+from host_agent.shell.ports.hypervisor import (
+    FullDisk,
+    Hypervisor,
+    HypervisorUnavailable,
+    StalledGuest,
+)
+from host_agent.shell.ports.storage import Storage
+from shared.protocol.disk_images import QCOW2
+from shared.xenapi.errors import XenApiError
+
+RETRY_INTERVAL_S: Final = 10.0
+
+log = structlog.get_logger(__name__)
+
+
+class DiskErrorWatch:
+    """Retries the failed disk requests of one host's guests."""
+
+    def __init__(self, hypervisor: Hypervisor, storage: Storage) -> None:
+        self._hypervisor = hypervisor
+        self._storage = storage
+        # By path, the end of the written data at the time of the volume's last extension.
+        self._extended_at: dict[str, int] = {}
+
+    async def run(self) -> None:
+        """Call `recover` every RETRY_INTERVAL_S, until cancelled."""
+        while True:
+            await anyio.sleep(RETRY_INTERVAL_S)
+            with suppress(HypervisorUnavailable):
+                await self.recover()
+
+    async def recover(self) -> None:
+        """Try once to resume each guest that a disk error has paused, all of them concurrently."""
+        guests = await self._hypervisor.stalled_guests()
+        full = {each.disk.source for guest in guests for each in guest.full_disks}
+        self._extended_at = {path: end for path, end in self._extended_at.items() if path in full}
+        async with anyio.create_task_group() as tasks:
+            for guest in guests:
+                tasks.start_soon(self._recover, guest)
+
+    async def _recover(self, guest: StalledGuest) -> None:
+        for full in guest.full_disks:
+            try:
+                await self._extend(full)
+            except (OSError, XenApiError) as error:
+                log.warning("volume.not_extended", volume=full.disk.source, why=str(error))
+        with suppress(HypervisorUnavailable):
+            await self._hypervisor.retry_io(guest.vm_uuid, guest.incarnation)
+
+    async def _extend(self, full: FullDisk) -> None:
+        """Extend the volume of a qcow2 image. A raw image never needs more than its volume."""
+        disk, sr = full.disk, full.disk.storage
+        if sr is None or disk.format != QCOW2 or disk.source != f"{sr.location}/{disk.location}":
+            return
+        if full.written_bytes > self._extended_at.get(disk.source, -1):
+            await self._storage.extend(sr, disk.location, image_format=disk.format, size=0)
+            self._extended_at[disk.source] = full.written_bytes
+            log.info("volume.extended", volume=disk.source)
