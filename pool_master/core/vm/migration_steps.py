@@ -322,12 +322,30 @@ def _handle_result(
     match phase_of(operation):
         case Phase.PREPARE if isinstance(result, CommandFailed):
             return roll_back_migration(pool, operation, vm, result)
+        case Phase.PREPARE if not pool.may_run(vm.ref, vm.resident_on):
+            return _fail_without_source(pool, operation, vm)
         case Phase.PREPARE:
             return [advance_operation(operation, vm.resident_on)]
         case Phase.MOVE:
             return _handle_send_result(pool, operation, vm, result)
         case Phase.SETTLE:
             return _handle_commit_result(pool, operation, vm, result)
+
+
+def _fail_without_source(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event]:
+    """Return the events that fail a migration whose source was declared dead during PREPARE.
+
+    The destination is told to forget the guest, so that it releases the guest's volumes.
+    """
+    error = HostOffline(vm.resident_on)
+    return [
+        ev.TaskFailed(task=operation.task, error_info=tuple(error.description)),
+        *release_waiting(pool, operation, vm, vm.resident_on),
+        ev.StaleDomainFound(
+            host=operation.destination, vm_uuid=vm.uuid, incarnation=operation.incarnation
+        ),
+        *_discard_new_disks(pool, operation),
+    ]
 
 
 def _handle_send_result(
