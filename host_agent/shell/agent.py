@@ -157,9 +157,9 @@ class Agent:
         self._reporter = self._create_reporter(wall_clock)
         self.filesystems = FilesystemUsage(hypervisor, period_s=config.guest_period_s)
         self._guests, self._rtc_watch = self._create_guest_watch(), self._create_rtc_watch()
-        self._storage_watch = StorageWatch(
-            guest_files.mounts if guest_files else dict, self._reporter.report
-        )
+        mounts = guest_files.mounts if guest_files else dict
+        self._storage_watch = StorageWatch(mounts, self._reporter.report)
+        self._disk_errors = DiskErrorWatch(hypervisor, storage)
         self.lease = self._create_lease_keeper(watchdog, heartbeat_store, wall_clock)
         self.transfers = self._create_disk_transfers(storage, images, files)
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
@@ -194,7 +194,7 @@ class Agent:
                     self._rtc_watch.run,
                     self._volumes.sweep_idle,
                     partial(self._volumes.expire_arrivals, self.lease.query_arrivals),
-                    DiskErrorWatch(self._hypervisor, self._storage).run,
+                    self._disk_errors.run,
                     self._hypervisor.clocks.correct_after_pauses,
                     *self._machine_watches(),
                     partial(self._receive_commands, vm_queues, tasks),
@@ -486,6 +486,7 @@ class Agent:
                         ):
                             await self._report_firmware_state(seen.vm_uuid, seen.incarnation)
                     self._guests.note_change(changed)
+                    self._disk_errors.note_change(changed)
                     if not self._guests.defer_if_rate_limited(changed):
                         await self._reporter.report(changed)
             except HypervisorUnavailable as error:

@@ -273,7 +273,10 @@ class Hypervisor(Protocol):
         ...
 
     async def stalled_guests(self) -> tuple[StalledGuest, ...]:
-        """Return the guests that a disk error has paused. The call is cheap if there are none."""
+        """Return the guests that a disk error has paused.
+
+        The call is cheap if there are none, and does not raise HypervisorUnavailable.
+        """
         ...
 
     async def retry_io(self, vm_uuid: str, incarnation: int) -> None:

@@ -20,11 +20,15 @@ from host_agent.shell.ports.hypervisor import (
     HypervisorUnavailable,
     StalledGuest,
 )
+from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import Storage
 from shared.protocol.disk_images import QCOW2
+from shared.protocol.messages import DomainChanged
 from shared.xenapi.errors import XenApiError
 
 RETRY_INTERVAL_S: Final = 10.0
+# A guest that is paused again within this time waits for the next periodic retry.
+RETRY_INTERVAL_S_MIN: Final = 5.0
 
 log = structlog.get_logger(__name__)
 
@@ -35,33 +39,44 @@ class DiskErrorWatch:
     def __init__(self, hypervisor: Hypervisor, storage: Storage) -> None:
         self._hypervisor = hypervisor
         self._storage = storage
+        self._paused = Notifier()
+        self._recovering: set[str] = set()
         # By path, the end of the written data at the time of the volume's last extension.
         self._extended_at: dict[str, int] = {}
 
-    async def run(self) -> None:
-        """Call `recover` every RETRY_INTERVAL_S, until cancelled."""
-        while True:
-            await anyio.sleep(RETRY_INTERVAL_S)
-            with suppress(HypervisorUnavailable):
-                await self.recover()
+    def note_change(self, changed: DomainChanged) -> None:
+        """Start the recovery of a guest immediately if a disk error has just paused it."""
+        if changed.observation.disk_error:
+            self._paused.notify()
 
-    async def recover(self) -> None:
-        """Try once to resume each guest that a disk error has paused, all of them concurrently."""
-        guests = await self._hypervisor.stalled_guests()
-        full = {each.disk.source for guest in guests for each in guest.full_disks}
-        self._extended_at = {path: end for path, end in self._extended_at.items() if path in full}
+    async def run(self) -> None:
+        """Try to resume each guest that a disk error has paused, until cancelled.
+
+        Each guest has its own task, so that one unreachable SR does not delay the others.
+        """
         async with anyio.create_task_group() as tasks:
-            for guest in guests:
-                tasks.start_soon(self._recover, guest)
+            while True:
+                await self._paused.wait(timeout_s=RETRY_INTERVAL_S)
+                guests = await self._hypervisor.stalled_guests()
+                full = {each.disk.source for guest in guests for each in guest.full_disks}
+                self._extended_at = {x: end for x, end in self._extended_at.items() if x in full}
+                for guest in guests:
+                    if guest.vm_uuid not in self._recovering:
+                        self._recovering.add(guest.vm_uuid)
+                        tasks.start_soon(self._recover, guest)
 
     async def _recover(self, guest: StalledGuest) -> None:
-        for full in guest.full_disks:
-            try:
-                await self._extend(full)
-            except (OSError, XenApiError) as error:
-                log.warning("volume.not_extended", volume=full.disk.source, why=str(error))
-        with suppress(HypervisorUnavailable):
-            await self._hypervisor.retry_io(guest.vm_uuid, guest.incarnation)
+        try:
+            for full in guest.full_disks:
+                try:
+                    await self._extend(full)
+                except (OSError, XenApiError) as error:
+                    log.warning("volume.not_extended", volume=full.disk.source, why=str(error))
+            with suppress(HypervisorUnavailable):
+                await self._hypervisor.retry_io(guest.vm_uuid, guest.incarnation)
+            await anyio.sleep(RETRY_INTERVAL_S_MIN)
+        finally:
+            self._recovering.discard(guest.vm_uuid)
 
     async def _extend(self, full: FullDisk) -> None:
         """Extend the volume of a qcow2 image. A raw image never needs more than its volume."""
