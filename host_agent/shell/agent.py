@@ -55,6 +55,7 @@ from host_agent.shell.reports.usage_watch import watch_usage
 from host_agent.shell.storage.guest_volumes import GuestVolumes
 from host_agent.shell.storage.incoming_disks import IncomingDisks
 from host_agent.shell.storage.isos import IsoLibraries
+from host_agent.shell.storage.pool_coordinator import PoolCoordinator, SrRequestSender
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.transfers.disks import DiskTransfers
 from shared.messaging.bus import Bus, serve_until_cancelled
@@ -106,6 +107,7 @@ class Agent:
         heartbeat_store: the shared storage for storage heartbeats, or None if there is none.
         machine: the hardware identity and boot ID that the agent reports.
         foreign: the CAs of other pools that are trusted during cross-pool migrations.
+        coordinator: the coordinator of the driver for shared LUNs, or None if there is no driver.
 
     Attributes:
         has_old_journal: the leader has rejected the command journal as outdated, so the next agent
@@ -114,6 +116,7 @@ class Agent:
 
     has_old_journal = False
     _leader_report_version = 0
+    _inventory_term, _last_reply_at = 0, -1.0
 
     def __init__(
         self,
@@ -136,6 +139,7 @@ class Agent:
         heartbeat_store: HeartbeatStore | None = None,
         machine: MachineIdentity = MachineIdentity(),
         foreign: ForeignAuthorities = NO_FOREIGN_CAS,
+        coordinator: PoolCoordinator | None = None,
     ) -> None:
         self._config, self._bus, self._journal = config, bus, journal
         self._hypervisor, self._peers, self._topics = hypervisor, peers, Topics(config.pool)
@@ -145,7 +149,6 @@ class Agent:
         self._storage_lister = StorageLister(config, self._libraries)
         self._domains_changed, self._inventory_requested = Notifier(), Notifier()
         self._is_inventory_due, self._is_first_inventory = True, True
-        self._inventory_term, self._last_reply_at = 0, -1.0
         self._stopping, self._progress_changed = anyio.Event(), Notifier()
         self._departure_cleanups, self._incoming_disks = DepartureCleanups(), IncomingDisks()
         self._progress: dict[str, tuple[HostCommand, float]] = {}
@@ -164,7 +167,7 @@ class Agent:
         self.transfers = self._create_disk_transfers(storage, images, files)
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
         self._storage, self._volumes = storage, GuestVolumes(storage)
-        self._runner = self._create_command_runner(storage)
+        self._runner, self._coordinator = self._create_command_runner(storage), coordinator
 
     async def run(self, *extra_loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run the agent until `stop` is called or a fatal error occurs.
@@ -197,6 +200,7 @@ class Agent:
                     self._disk_errors.run,
                     self._hypervisor.clocks.correct_after_pauses,
                     *self._machine_watches(),
+                    self._coordinate_shared_luns,
                     partial(self._receive_commands, vm_queues, tasks),
                     *extra_loops,
                 )
@@ -243,6 +247,13 @@ class Agent:
         if not await self._power.is_stopping():
             await self._power.stop(request)
         self._may_stop.set()
+
+    async def _coordinate_shared_luns(self) -> None:
+        if self._coordinator is None:
+            return
+        topic, boot_id = self._topics.reports(self._config.host_uuid), self._machine.boot_id
+        sender = SrRequestSender(self._bus, topic, journal=self._journal, boot_id=boot_id)
+        await self._coordinator.run(sender, lambda: loop_time() < self.lease.guard.valid_until)
 
     def _machine_watches(self) -> list[Callable[[], Awaitable[None]]]:
         """Return the loops that monitor storage outages, disk usage, incoming disks and MTUs.
@@ -567,6 +578,8 @@ class Agent:
         if was_unreachable or is_requested or reply.term > self._inventory_term:
             self._inventory_term = max(reply.term, self._inventory_term)
             self._request_inventory()
+            if self._coordinator is not None:
+                self._coordinator.wake()
         self._last_reply_at = now
 
     def _request_inventory(self) -> None:

@@ -51,6 +51,7 @@ from shared.protocol.power import MachineStops as MachineStops
 from shared.protocol.power import StopMachine as StopMachine
 from shared.protocol.quotas import POOL
 from shared.protocol.rtc import RtcOffsetSeen as RtcOffsetSeen
+from shared.protocol.sr_access import SrRequest
 from shared.protocol.storage import (
     ConfiguredStorage,
     DiskConfig,
@@ -523,11 +524,13 @@ REPORTS_PER_MESSAGE_MAX: Final = 1_000
 class ReportBatch(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Consecutive reports of one host, sent together so that they share one write to disk.
 
-    `boot_id` is the boot ID of the sending machine.
+    `boot_id` is the boot ID of the sending machine. A batch with an `sr_request` has no reports,
+    and is answered with an `SrResponse`.
     """
 
     reports: tuple[HostReport, ...]
     boot_id: str = ""
+    sr_request: SrRequest | None = None
 
 
 class CommandBatch(Struct, frozen=True, kw_only=True, omit_defaults=True):

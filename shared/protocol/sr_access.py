@@ -5,32 +5,22 @@ requests, so a lost message needs no recovery. The response is the leader's comm
 the host may register, the keys that it must preempt, and the requests that are granted.
 """
 
+from itertools import chain
 from typing import Final
 
 from msgspec import Struct
 
+from shared.protocol.luns import Reservation
+
 # The volume of the storage heartbeat. All hosts write to it, each to its own slot.
 HEARTBEAT_VOLUME: Final = "heartbeat"
-# With this key of `device_config` set to "true", the first host that attaches an SR preempts the
-# keys of another pool.
+# With this key of `device_config`, a host that attaches an SR preempts the keys of another pool.
 CLEAR_KEYS: Final = "clear_keys"
 # The limits on the volumes and on the keys in one request.
 VOLUMES_MAX: Final = 20_000
 KEYS_MAX: Final = 1_024
-
-
-class LunKeys(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The SCSI-3 persistent reservation of a LUN, as a host has read it.
-
-    Attributes:
-        is_supported: The LUN implements persistent reservations.
-        is_reserved: The LUN has a reservation of type 7, so only registered hosts can write.
-        keys: The distinct registered keys.
-    """
-
-    is_supported: bool = True
-    is_reserved: bool = False
-    keys: tuple[int, ...] = ()
+# LVM's limit for the name of a volume.
+NAME_CHARACTERS_MAX: Final = 127
 
 
 class SrRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -42,22 +32,24 @@ class SrRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         epoch: The number of times that the agent has started with this journal.
         serial: The number of the request in this run of the agent. The leader ignores a request
             that another has overtaken.
+        key: The key that this run of the agent has last seen registered for the host, or 0.
         lun: The reservation, or None if the host cannot read it.
         revoked: The `SrResponse.revoked` that the host had received before it read `lun`.
         active: The volumes that are or may be mapped, each with whether it may be written.
         claims: The volumes that the host waits for, in groups that are granted as a whole.
         holds_lock: An LVM process on the host may be changing the metadata.
         wants_lock: The host waits for the metadata lock.
-        frees: The volumes that the host removes or shrinks under that lock.
-        is_leaving: The host has unregistered its key, and detaches the SR.
+        frees: The volumes that the host removes or resizes under that lock.
+        is_leaving: The host detaches the SR, and wants to unregister its key.
     """
 
     sr_uuid: str
     term: int
-    journal: str
-    epoch: int
-    serial: int
-    lun: LunKeys | None = None
+    journal: str = ""
+    epoch: int = 0
+    serial: int = 0
+    key: int = 0
+    lun: Reservation | None = None
     revoked: tuple[int, ...] = ()
     active: dict[str, bool] = {}
     claims: tuple[dict[str, bool], ...] = ()
@@ -65,6 +57,14 @@ class SrRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     wants_lock: bool = False
     frees: tuple[str, ...] = ()
     is_leaving: bool = False
+
+    @property
+    def is_within_limits(self) -> bool:
+        """Whether the numbers of keys and volumes, and the lengths of the names, are acceptable."""
+        names = [self.sr_uuid, *self.active, *self.frees, *chain.from_iterable(self.claims)]
+        keys = len(self.revoked) + (len(self.lun.keys) if self.lun else 0)
+        is_small = len(names) + len(self.claims) <= VOLUMES_MAX and keys <= KEYS_MAX
+        return is_small and all(0 < len(name) <= NAME_CHARACTERS_MAX for name in names)
 
 
 class Verdict(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -92,7 +92,7 @@ class SrResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
         stale: The volumes that the host must deactivate before it gets a new key.
         claims: The decision on each group of `SrRequest.claims`.
         lock: The decision on the metadata lock, if the host wants it.
-        is_unknown: The pool has no such SR.
+        is_unknown: The pool has no PBD that connects the host to this SR.
     """
 
     term: int

@@ -700,6 +700,15 @@ class DiskLocked(SrBackendFailure):
         super().__init__(self.status, image, why)
 
 
+class SrBusy(SrBackendFailure):
+    """SR_BACKEND_FAILURE [SR_BUSY, "", why]: the host may not write to a shared LUN at the moment."""
+
+    status: Final = "SR_BUSY"
+
+    def __init__(self, why: str) -> None:
+        super().__init__(self.status, "", why)
+
+
 class PbdExists(XenApiError):
     """PBD_EXISTS [sr, host, pbd]."""
 

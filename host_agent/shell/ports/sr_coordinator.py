@@ -12,41 +12,12 @@ from typing import Protocol
 from shared.protocol.storage import StorageConfig
 
 
-class LocalVolumes(Protocol):
-    """The view of this host's volumes that the driver gives to its coordinator.
-
-    The methods must work while the LUN is unreachable, and before the SR is attached.
-    """
-
-    async def has_orphans(self, storage: StorageConfig) -> bool:
-        """Return whether an LVM process for which no caller waits may still change the SR.
-
-        An earlier agent has started such a process, or this agent has stopped waiting for it.
-        """
-        ...
-
-    async def active_volumes(self, storage: StorageConfig) -> dict[str, bool]:
-        """Return the volumes that the kernel has mapped, each with whether it may be written."""
-        ...
-
-    async def deactivate_unused(self, storage: StorageConfig) -> None:
-        """Deactivate and release each volume that no guest and no running command uses.
-
-        A volume that is still open stays active, and is no error.
-        """
-        ...
-
-
 class SrCoordinator(Protocol):
     """Grants this host the use of an SR's volumes and metadata.
 
     Every wait is bounded. A request that is not granted in time raises a XenApiError that names
     the obstacle, and leaves nothing behind.
     """
-
-    def bind(self, volumes: LocalVolumes) -> None:
-        """Set the driver's view of the local volumes. The driver calls this once, first."""
-        ...
 
     async def join(self, storage: StorageConfig) -> None:
         """Return when this host may write to the connected LUN, because it has a key.
@@ -64,11 +35,15 @@ class SrCoordinator(Protocol):
 
         Call this for every new user of a volume, even if the volume is already active, and before
         a volume that was claimed for reading is written. The volumes need not exist yet. Claims
-        are not counted: one `release` ends all claims of a volume.
+        are not counted: a volume stays writable until one `release` ends all its claims.
         """
         ...
 
-    async def release(self, storage: StorageConfig, names: Collection[str]) -> None:
+    def claims(self) -> dict[str, tuple[str, ...]]:
+        """Return the volumes that are claimed and not yet released, by the UUID of their SR."""
+        ...
+
+    async def release(self, sr_uuid: str, names: Collection[str]) -> None:
         """Record that the volumes are no longer mapped, or that their activation has failed.
 
         The call does not wait for the leader, which is notified in the background.
@@ -78,13 +53,13 @@ class SrCoordinator(Protocol):
     def metadata_change(
         self, storage: StorageConfig, *, frees: Collection[str] = ()
     ) -> AbstractAsyncContextManager[None]:
-        """Hold the SR's metadata lock while the block runs, and afterwards while it has orphans.
+        """Hold the SR's metadata lock while the block runs, and until LVM has exited.
 
         The lock is not reentrant. The block must be short, and must not copy data.
 
         Args:
             storage: the SR.
-            frees: the volumes that the block removes, shrinks or renames. No other host has them
+            frees: the volumes that the block removes, resizes or renames. No other host has them
                 active while the block runs.
 
         Raises:

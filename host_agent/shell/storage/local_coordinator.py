@@ -5,7 +5,6 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import asynccontextmanager
 
-from host_agent.shell.ports.sr_coordinator import LocalVolumes
 from shared.protocol.storage import StorageConfig
 
 
@@ -18,9 +17,6 @@ class LocalCoordinator:
     def __init__(self) -> None:
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
-    def bind(self, volumes: LocalVolumes) -> None:
-        """Do nothing, because no other host needs to know the active volumes."""
-
     async def join(self, storage: StorageConfig) -> None:
         """Do nothing, because a local disk needs no key."""
 
@@ -30,7 +26,11 @@ class LocalCoordinator:
     async def claim(self, storage: StorageConfig, volumes: Mapping[str, bool]) -> None:
         """Grant the claim immediately."""
 
-    async def release(self, storage: StorageConfig, names: Collection[str]) -> None:
+    def claims(self) -> dict[str, tuple[str, ...]]:
+        """Return no claims, because they are not recorded."""
+        return {}
+
+    async def release(self, sr_uuid: str, names: Collection[str]) -> None:
         """Do nothing, because claims are not recorded."""
 
     @asynccontextmanager

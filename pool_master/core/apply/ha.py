@@ -278,6 +278,7 @@ def _(
     hosts = [pool.hosts[ref] for ref in event.hosts if ref in pool.hosts]
     touched = pool.put(with_changes(record, unconfirmed_hosts=tuple(host.ref for host in hosts)))
     pool.stale_domains.clear()
+    pool.sr_access.clear()
     for vm in list(pool.vms.values()):
         pool.put(with_changes(vm, last_incarnation=vm.last_incarnation + INCARNATIONS_SKIPPED))
     for host in hosts:

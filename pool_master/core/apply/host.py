@@ -10,6 +10,7 @@ from pool_master.core.apply.control_domain import (
 )
 from pool_master.core.apply.operation_task import move_task
 from pool_master.core.apply.pool import update_master_host
+from pool_master.core.apply.sr_access import forget_host_access
 from pool_master.core.apply.state_keys import update_state_after_edit, update_state_after_rename
 from pool_master.core.apply.storage_operation import schedule_scans_for_dead_host
 from pool_master.core.apply.usb import forget_usb_devices, sync_usb_devices
@@ -87,6 +88,7 @@ def _(pool: Pool, event: ev.HostForgotten, _recorded: ev.RecordedEvent, gone: Ho
     pool.residents.pop(gone.ref, None)
     pool.host_usage[gone.ref] = UNKNOWN_USAGE
     mark_host_confirmed(pool, gone.ref)
+    forget_host_access(pool, gone.ref)
     for stale in list(pool.stale_domains.values()):
         if stale.host == gone.ref:
             del pool.stale_domains[stale.key]

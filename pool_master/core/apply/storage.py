@@ -10,6 +10,7 @@ from pool_master.core.apply.plugging import (
     touched_by_disk,
     transfer_snapshots,
 )
+from pool_master.core.apply.sr_access import forget_sr_access
 from pool_master.core.apply.state_keys import method_of, new_object_state
 from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import RecordedEvent
@@ -53,6 +54,7 @@ def _(pool: Pool, event: ev.SrPromised, _recorded: RecordedEvent, sr: Sr) -> Tou
 def _(pool: Pool, event: ev.SrForgotten, _recorded: RecordedEvent) -> Touched:
     if event.sr not in pool.srs:
         return []
+    forget_sr_access(pool, pool.srs[event.sr].uuid)
     touched = _forget_as_default(pool, event.sr) + pool.drop("SR", event.sr)
     for vdi in pool.linked_refs("SR.VDIs", event.sr):
         touched += _drop_vdi(pool, VdiRef(vdi))

@@ -16,8 +16,10 @@ running again.
 from pool_master.core.ha.bindings import is_bound
 from pool_master.core.log.events import Event
 from pool_master.core.log.ha_events import FenceDeviceFailed, FenceDeviceVerified
+from pool_master.core.rules.sr_access import accesses_without_key
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.sr_access import KeyState
 from shared.xenapi.refs import HostRef
 
 
@@ -60,8 +62,10 @@ def needs_power_status(pool: Pool, host: Host) -> bool:
     operator can declare a host dead that has not reported yet.
 
     The result is True only if the host may still run guests, or if the restart storm protection is
-    waiting for it.
+    waiting for it. It is always True if an operation waits for the host's fencing from a LUN.
     """
+    if _blocks_storage(pool, host):
+        return True
     is_unconfirmed = pool.may_run_guests(host.ref) or host.ref in pool.record.ha_awaited_hosts
     return pool.record.is_ha_active and is_unconfirmed and host.ref not in pool.unconfirmed_hosts
 
@@ -74,7 +78,12 @@ def needs_power_cut(pool: Pool, host: Host) -> bool:
     Only VMs that are bound to the host's lease count. The result is False for a host that is
     already declared dead, unless the restart storm protection is waiting for it. It is also False
     for a host that has not reported since a restore of the pool.
+
+    While HA is active, the power is also cut if an operation waits for the host's fencing from a
+    LUN without persistent reservations.
     """
+    if pool.record.is_ha_active and _blocks_storage(pool, host):
+        return True
     # An awaited host was declared lost with many others, and its VMs wait for stronger proof.
     is_pending = not pool.is_lost(host.ref) or host.ref in pool.record.ha_awaited_hosts
     return (
@@ -82,3 +91,9 @@ def needs_power_cut(pool: Pool, host: Host) -> bool:
         and host.ref not in pool.unconfirmed_hosts
         and any(is_bound(pool, pool.vms[ref]) for ref in pool.residents_of(host.ref))
     )
+
+
+def _blocks_storage(pool: Pool, host: Host) -> bool:
+    """Return whether a dead host must be fenced from a LUN that has no persistent reservations."""
+    records = accesses_without_key(pool, host.ref)
+    return pool.is_lost(host.ref) and any(x.state is KeyState.REVOKED for x in records)

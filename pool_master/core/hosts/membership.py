@@ -12,6 +12,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.host_operations import UNREACHABLE, enable_error, live_error
 from pool_master.core.rules.placement import memory_available
+from pool_master.core.rules.sr_access import accesses_without_key
 from pool_master.core.schema.datamodel import (
     INT,
     STRING,
@@ -105,13 +106,16 @@ def _forget_empty_local_srs(pool: Pool, host: Host) -> Iterator[ev.Event]:
 def host_not_dead_error(pool: Pool, host: HostRef) -> HostIsLive | None:
     """Return a HOST_IS_LIVE error, or None if the host is known to run no guests.
 
-    A host for which the pool waits after simultaneous failures also gives the error.
+    A host for which the pool waits after simultaneous failures also gives the error, and so does a
+    host that may still write to a LUN without persistent reservations.
     """
     if pool.may_run_guests(host):
         return live_error(pool, host)
     # Removing an awaited host could end the restart storm protection, although no operator has
     # confirmed that the host is off.
-    return HostIsLive(host, UNREACHABLE) if host in awaited_hosts(pool) else None
+    is_awaited = host in awaited_hosts(pool)
+    may_write = any(x.can_do_harm for x in accesses_without_key(pool, host))
+    return HostIsLive(host, UNREACHABLE) if is_awaited or may_write else None
 
 
 @call(command, role=Role.POOL_OPERATOR)

@@ -44,6 +44,7 @@ from pool_master.core.state.pool import AnyOperation, HostOperationRecord, Pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
+from pool_master.core.storage.sr_access import decide_fenced_without_key
 from pool_master.core.vm.migration_steps import is_migration_committed
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import Role
@@ -164,14 +165,15 @@ def decide_host_dead(pool: Pool, ref: HostRef, evidence: str) -> list[ev.Event]:
 
     The host may already have been declared dead because its lease expired. Only the confirmation is
     then recorded. `evidence` is a text for the event log. Otherwise the events of
-    `decide_host_lost` precede the confirmation. The result is empty if the host is unknown, or
-    known to run no guests on other evidence.
+    `decide_host_lost` precede the confirmation. There is no confirmation if the host is unknown, or
+    known to run no guests on other evidence. The host is also fenced from LUNs without persistent
+    reservations.
     """
     events = decide_host_lost(pool, ref, evidence)
     host = pool.hosts.get(ref)
     if events or (host is not None and host.lost_by_silence_at != EPOCH):
         events.append(HostDeathConfirmed(host=ref, evidence=evidence))
-    return events
+    return [*events, *decide_fenced_without_key(pool, ref, evidence)]
 
 
 def decide_power_fenced(

@@ -30,6 +30,7 @@ from pool_master.core.state.network import Bond, Network, Pif, PifMetrics, Vif, 
 from pool_master.core.state.pool_record import Certificate, PoolRecord
 from pool_master.core.state.restart import Restart
 from pool_master.core.state.schedule import PowerOrder, SnapshotRun, Vmss
+from pool_master.core.state.sr_access import SrAccess
 from pool_master.core.state.storage import Crashdump, Pbd, Sm, Sr, StorageOperationRecord, Vbd, Vdi
 from pool_master.core.state.subject import Subject
 from pool_master.core.state.table import UNSPLIT_ENTRIES_MAX, Fork, Records, Table
@@ -211,6 +212,8 @@ class Pool:
     links: Records[tuple[str, str], tuple[str, ...]] = attribute(default_factory=Table)
     operations: Records[TaskRef, AnyOperation] = attribute(default_factory=Table)
     stale_domains: Records[str, StaleDomain] = attribute(default_factory=Table)
+    # By the UUID of each SR on a shared LUN.
+    sr_access: Records[str, tuple[SrAccess, ...]] = attribute(default_factory=Table)
     restarts: Records[VmRef, Restart] = attribute(default_factory=Table)
     power_orders: Records[VmRef, PowerOrder] = attribute(default_factory=Table)
     residents: Records[HostRef, tuple[VmRef, ...]] = attribute(default_factory=Table)

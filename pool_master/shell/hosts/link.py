@@ -44,6 +44,7 @@ from pool_master.shell.hosts.fencing import NO_FENCING, Fencing
 from pool_master.shell.hosts.heartbeat_monitor import HeartbeatMonitor
 from pool_master.shell.hosts.peer_directory import PeerDirectory
 from pool_master.shell.hosts.rejected_hosts import RejectedHosts
+from pool_master.shell.hosts.sr_requests import SrRequests
 from pool_master.shell.hosts.unbound_lists import UnboundLists
 from pool_master.shell.log.writer import Commit, Proposal, Writer
 from pool_master.shell.process.metrics import Metrics
@@ -145,6 +146,7 @@ class HostLink:
         # By uuid: each host's wall clock, and the loop time of the lease request that carried it.
         self.clock_readings: dict[str, tuple[int, float]] = {}
         self.unbound = UnboundLists(writer)
+        self._sr_requests = SrRequests(writer)
         self.rejected_hosts = RejectedHosts()
         self.heartbeats = HeartbeatMonitor(writer, leases)
         writer.listeners.append(self._on_commit)
@@ -188,13 +190,17 @@ class HostLink:
         stopped. The host then resends the batch, to this leader or the next.
         """
         host = host_of(topic)
-        if host in self._reporting:
+        batch = self._decode_reports(host, data)
+        if not self._machine_of(host).is_same_boot(batch.boot_id):
+            return None  # A new boot may report only after its lease request is accepted.
+        # A request for an SR does not wait for the host's reports, or for its other SRs.
+        sender = host if batch.sr_request is None else f"{host}/{batch.sr_request.sr_uuid}"
+        if sender in self._reporting:
             return None
-        self._reporting.add(host)
+        self._reporting.add(sender)
         try:
-            batch = self._decode_reports(host, data)
-            if not self._machine_of(host).is_same_boot(batch.boot_id):
-                return None  # A new boot may report only after its lease request is accepted.
+            if batch.sr_request is not None:
+                return await self._sr_requests.answer(host, batch.boot_id, batch.sr_request)
             reports = batch.reports
             await self._writer.wait_for_capacity(len(reports))
             # The reports are enqueued together, so that they are decided in the host's order.
@@ -205,7 +211,7 @@ class HostLink:
         else:
             return ACKNOWLEDGEMENT
         finally:
-            self._reporting.discard(host)
+            self._reporting.discard(sender)
 
     def _decode_reports(self, sender: str, data: bytes) -> ReportBatch:
         """Decode a batch of reports; record an invalid one as rejected, and return it empty."""

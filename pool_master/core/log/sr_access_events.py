@@ -1,0 +1,93 @@
+"""Events about the hosts' access to SRs on shared LUNs (ADR 92). The rules in events.py apply.
+
+Each event refers to one boot of a host. The SR is identified by its UUID, because a host needs a
+key before the pool has a record of a new SR.
+"""
+
+from pool_master.core.schema.event import Event
+from shared.xenapi.refs import HostRef
+
+
+class SrKeyIssued(Event, frozen=True, kw_only=True):
+    """The host may use the SR with this reservation key, which is 0 on a LUN without keys.
+
+    `was_lost` means that the LUN has lost the host's previous key, which nobody had revoked.
+    """
+
+    host: HostRef
+    sr_uuid: str
+    boot_id: str = ""
+    key: int = 0
+    was_lost: bool = False
+
+
+class SrKeyRevoked(Event, frozen=True, kw_only=True):
+    """The host must be fenced from the SR. It can write until `SrHostFenced` follows."""
+
+    host: HostRef
+    sr_uuid: str
+    boot_id: str = ""
+    key: int = 0
+    reason: str = ""
+
+
+class SrHostFenced(Event, frozen=True, kw_only=True):
+    """No write of the host can reach the SR until the host gets a new key."""
+
+    host: HostRef
+    sr_uuid: str
+    boot_id: str = ""
+    evidence: str = ""
+
+
+class SrHostLeft(Event, frozen=True, kw_only=True):
+    """The host has neither a key nor volumes in the SR, and its record is deleted."""
+
+    host: HostRef
+    sr_uuid: str
+    boot_id: str = ""
+
+
+class VolumesActivated(Event, frozen=True, kw_only=True):
+    """The host may map these volumes. The values say whether it may write to them."""
+
+    host: HostRef
+    sr_uuid: str
+    boot_id: str = ""
+    volumes: dict[str, bool]
+
+
+class VolumesDeactivated(Event, frozen=True, kw_only=True):
+    """The host has unmapped these volumes, or is fenced and must unmap them to get a new key."""
+
+    host: HostRef
+    sr_uuid: str
+    boot_id: str = ""
+    volumes: tuple[str, ...]
+
+
+class SrMetadataLocked(Event, frozen=True, kw_only=True):
+    """Only this host may change the SR's metadata. It may remove or resize the volumes `frees`."""
+
+    host: HostRef
+    sr_uuid: str
+    boot_id: str = ""
+    frees: tuple[str, ...] = ()
+
+
+class SrMetadataUnlocked(Event, frozen=True, kw_only=True):
+    """The host's change of the SR's metadata has ended, or the host is fenced."""
+
+    host: HostRef
+    sr_uuid: str
+    boot_id: str = ""
+
+
+AccessChange = (
+    SrKeyRevoked
+    | SrHostFenced
+    | VolumesActivated
+    | VolumesDeactivated
+    | SrMetadataLocked
+    | SrMetadataUnlocked
+)

@@ -1,0 +1,44 @@
+"""The record of a host's access to an SR on a shared LUN: its key, its volumes and its lock."""
+
+from enum import StrEnum
+
+from msgspec import Struct
+
+from shared.xenapi.refs import HostRef
+
+
+class KeyState(StrEnum):
+    """Whether a host can write to a LUN."""
+
+    VALID = "valid"
+    # The pool has ordered the host's fencing, but the host may still be able to write.
+    REVOKED = "revoked"
+    FENCED = "fenced"
+
+
+class SrAccess(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The access of one boot of a host to one SR.
+
+    The record outlives the boot, the PBD and the host, because a write can arrive after all three
+    have ended.
+
+    Attributes:
+        key: the host's reservation key, or 0 if the LUN has no persistent reservations.
+        volumes: the volumes that the host may have mapped, each with whether it may write to it.
+        holds_lock: the host has the SR's metadata lock.
+        frees: the volumes that the host removes or resizes under that lock.
+    """
+
+    sr_uuid: str
+    host: HostRef
+    boot_id: str = ""
+    key: int = 0
+    state: KeyState = KeyState.VALID
+    volumes: dict[str, bool] = {}
+    holds_lock: bool = False
+    frees: tuple[str, ...] = ()
+
+    @property
+    def can_do_harm(self) -> bool:
+        """Whether a write of this host can still change a volume or the metadata."""
+        return self.state is not KeyState.FENCED and (self.holds_lock or bool(self.volumes))

@@ -1,0 +1,113 @@
+"""Decides which keys of a LUN's persistent reservation are valid, and which must be preempted.
+
+A key has 64 bits. The upper half identifies the pool and the host. The lower half is the event
+sequence at which the key was issued, so that a host never gets a key twice.
+
+Safety (I41, I42): a key that the event log does not record as valid can write to volumes that the
+log considers free. Nothing is granted while such a key is on the LUN. The key is preempted, unless
+it may belong to a live host whose record was lost in a restore of the log.
+"""
+
+from typing import Final, NamedTuple
+
+from pool_master.core.rules.sr_access import access_of
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.sr_access import KeyState
+from pool_master.core.state.storage import Pbd
+from shared.protocol.codec import EPOCH
+from shared.protocol.luns import Reservation
+from shared.xenapi.refs import HostRef, PbdRef, derive
+
+_SERIAL_BITS: Final = 32
+# Keys stay below 2**63, so that clients can read them as signed numbers.
+_HOST_MASK: Final = 0x7FFF_FFFF
+
+
+class KeyCheck(NamedTuple):
+    """The result of comparing a LUN's keys with the event log.
+
+    Attributes:
+        preempt: the keys to preempt.
+        has_strays: some of these keys were never revoked, or are back after their preemption.
+        unreported: the hosts that can write, although the log does not know their volumes.
+    """
+
+    preempt: tuple[int, ...]
+    has_strays: bool
+    unreported: tuple[HostRef, ...]
+
+
+def new_key(pool: Pool, host: HostRef) -> int:
+    """Return the key to issue to a host with the next event."""
+    serial = pool.sequence % ((1 << _SERIAL_BITS) - 1) + 1
+    return _host_number(pool, pool.hosts[host].uuid) << _SERIAL_BITS | serial
+
+
+def keys_of_host(pool: Pool, host: HostRef, lun: Reservation) -> list[int]:
+    """Return the keys on the LUN that this pool has issued to the host."""
+    number = _host_number(pool, pool.hosts[host].uuid)
+    return [key for key in lun.keys if key >> _SERIAL_BITS == number]
+
+
+def keys_in_state(pool: Pool, sr_uuid: str, state: KeyState) -> tuple[int, ...]:
+    """Return the keys of an SR that the log records with this state."""
+    return tuple(x.key for x in pool.sr_access.get(sr_uuid, ()) if x.key and x.state is state)
+
+
+def belongs_to_others(pool: Pool, sr_uuid: str, lun: Reservation) -> bool:
+    """Return whether the LUN has keys, and this pool has issued none of them.
+
+    Another pool or cluster then uses the LUN, or has taken it over.
+    """
+    recorded = frozenset(x.key for x in pool.sr_access.get(sr_uuid, ()))
+    if not lun.keys or not recorded.isdisjoint(lun.keys):
+        return False
+    uuids = (*(host.uuid for host in pool.hosts.values()), *pool.record.forgotten_hosts)
+    numbers = frozenset(_host_number(pool, uuid) for uuid in uuids)
+    return all(key >> _SERIAL_BITS not in numbers for key in lun.keys)
+
+
+def check_keys(pool: Pool, sr_uuid: str, lun: Reservation) -> KeyCheck:
+    """Compare the keys that a host has read with the keys in the log.
+
+    A key that was issued after the reading is not in `lun`, so a valid key is never preempted.
+    """
+    unknown = [
+        pbd.host
+        for pbd in _pbds_of(pool, sr_uuid)
+        if pbd.currently_attached
+        and all(x.host != pbd.host for x in pool.sr_access.get(sr_uuid, ()))
+    ]
+    if not lun.is_supported:
+        return KeyCheck((), False, tuple(x for x in unknown if not _is_off(pool, x)))
+    spared = {x: keys_of_host(pool, x, lun) for x in unknown if not pool.is_lost(x)}
+    valid = frozenset(keys_in_state(pool, sr_uuid, KeyState.VALID)).union(*spared.values())
+    preempt = tuple(key for key in lun.keys if key not in valid)
+    revoked = keys_in_state(pool, sr_uuid, KeyState.REVOKED)
+    has_strays = any(key not in revoked for key in preempt)
+    return KeyCheck(preempt, has_strays, tuple(host for host, keys in spared.items() if keys))
+
+
+def must_keep_key(pool: Pool, sr_uuid: str, host: HostRef, lun: Reservation) -> bool:
+    """Return whether a host that detaches the SR must leave its key on the LUN.
+
+    The reservation ends with its last key, and a fenced host could then write again.
+    """
+    own = access_of(pool, sr_uuid, host)
+    valid = keys_in_state(pool, sr_uuid, KeyState.VALID)
+    is_last = own is not None and [key for key in lun.keys if key in valid] == [own.key]
+    return is_last and any(x.state is not KeyState.VALID for x in pool.sr_access[sr_uuid])
+
+
+def _is_off(pool: Pool, host: HostRef) -> bool:
+    """Return whether the host was declared dead on more evidence than missing heartbeats."""
+    return not pool.may_run_guests(host) and pool.hosts[host].lost_by_silence_at == EPOCH
+
+
+def _pbds_of(pool: Pool, sr_uuid: str) -> list[Pbd]:
+    refs = pool.linked_refs("SR.PBDs", pool.uuids.get(("SR", sr_uuid), ""))
+    return [pool.pbds[PbdRef(ref)] for ref in refs]
+
+
+def _host_number(pool: Pool, host_uuid: str) -> int:
+    return int(derive(pool.record.uuid, f"key/{host_uuid}")[:8], 16) & _HOST_MASK

@@ -1,0 +1,496 @@
+"""Tests of the leader's decisions about keys, volumes and the metadata lock on a shared LUN."""
+
+from typing import Any, Final
+
+import pytest
+
+from pool_master.core.ha.fence_devices import needs_power_cut, needs_power_status
+from pool_master.core.log import events as ev
+from pool_master.core.log import sr_access_events as aev
+from pool_master.core.log import storage_events as sev
+from pool_master.core.log.ha_events import HostBootAccepted, HostSilent
+from pool_master.core.reconciler.host_death import decide_host_dead
+from pool_master.core.rules.sr_access import access_of
+from pool_master.core.state.sr_access import KeyState
+from pool_master.core.storage.sr_access import decide_sr_request
+from shared.protocol.luns import Reservation
+from shared.protocol.machine import MachineIdentity
+from shared.protocol.sr_access import CLEAR_KEYS, HEARTBEAT_VOLUME, SrRequest, SrResponse, Verdict
+from shared.xenapi.enums import VmOperation
+from tests.support.facts import (
+    OTHER_VM,
+    OTHER_VM_UUID,
+    POOL,
+    VM,
+    a_pool,
+    host_ref,
+    operation_accepted,
+    vm_created,
+    vm_started,
+)
+from tests.support.spec import given
+from tests.support.storage import (
+    OTHER_VBD,
+    OTHER_VDI,
+    SR,
+    SR_UUID,
+    an_sr,
+    pbd_ref,
+    vbd_created,
+    vdi_created,
+)
+
+DISK: Final = vdi_created().location
+OTHER_DISK: Final = vdi_created(OTHER_VDI).location
+GRANTED: Final = Verdict()
+FOREIGN_KEY: Final = 0xABC
+
+
+def booted(number: int, boot_id: str) -> ev.Event:
+    return HostBootAccepted(host=host_ref(number), machine=MachineIdentity(boot_id=boot_id))
+
+
+def lost(number: int, *survivors: Any) -> ev.Event:
+    return ev.HostLost(host=host_ref(number), evidence="no lease", survivors=survivors)
+
+
+def alive(number: int) -> ev.Event:
+    return ev.HostCameAlive(host=host_ref(number))
+
+
+class San:
+    """A pool of three hosts with one LUN, in which a test sends each host's requests.
+
+    Attributes:
+        keys: the key that each host has registered on the LUN.
+        active: the volumes that each host reports as mapped. Granted claims are added.
+        events: the events of the last request.
+    """
+
+    def __init__(self, *, has_keys: bool = True, joins: bool = True, **disk: Any) -> None:
+        self.example = given(
+            *a_pool(3),
+            *(booted(number, "first") for number in (1, 2, 3)),
+            *an_sr(1, 2, 3, type="lvmoiscsi"),
+            *(vdi_created(**disk), vm_created(), vbd_created()),
+            *(vdi_created(OTHER_VDI), vm_created(OTHER_VM, OTHER_VM_UUID)),
+            vbd_created(OTHER_VBD, vm=OTHER_VM, vdi=OTHER_VDI),
+        )
+        self.pool, self.has_keys = self.example.pool, has_keys
+        self.keys: dict[int, int] = {}
+        self.active: dict[int, dict[str, bool]] = {1: {}, 2: {}, 3: {}}
+        self.events: list[ev.Event] = []
+        for number in (1, 2, 3) if joins else ():
+            self.obey(number)
+
+    def given(self, *events: ev.Event) -> None:
+        self.example.and_given(*events)
+
+    def ask(self, number: int, **fields: Any) -> SrResponse:
+        keys = tuple(self.keys.values())
+        lun = Reservation(is_supported=self.has_keys, keys=keys, is_held=bool(keys))
+        defaults = {"term": self.pool.term, "lun": lun, "active": self.active[number]}
+        request = SrRequest(sr_uuid=SR_UUID, **(defaults | fields))
+        context = self.example.next_context("SrRequest")
+        self.events, response = decide_sr_request(self.pool, host_ref(number), request, context)
+        self.example.record(self.events)
+        return response
+
+    def obey(self, number: int) -> SrResponse:
+        """Let a host register and preempt keys as the leader commands, and report the result."""
+        response = self.ask(number)
+        if response.key:
+            self.keys[number] = response.key
+        self.keys = {x: key for x, key in self.keys.items() if key not in response.preempt}
+        return self.ask(number, revoked=response.revoked)
+
+    def claim(self, number: int, name: str = DISK, *, writes: bool = True) -> Verdict:
+        response = self.ask(number, claims=({name: writes},))
+        verdict = response.claims[0] if response.claims else response.access
+        assert verdict is not None
+        if verdict == GRANTED:
+            self.active[number] = {**self.active[number], name: writes}
+        return verdict
+
+    def release(self, number: int, name: str = DISK) -> None:
+        self.active[number] = {x: mode for x, mode in self.active[number].items() if x != name}
+        self.ask(number)
+
+    def lock(self, number: int, *frees: str) -> Verdict:
+        response = self.ask(number, wants_lock=True, frees=frees)
+        verdict = response.lock or response.access
+        assert verdict is not None
+        return verdict
+
+    def state(self, number: int) -> KeyState | None:
+        access = access_of(self.pool, SR_UUID, host_ref(number))
+        return None if access is None else access.state
+
+    def fence(self, *survivors: Any) -> None:
+        """Declare host 1 dead, and fence it because host 2 claims DISK."""
+        assert self.claim(1) == GRANTED
+        self.given(lost(1, *survivors))
+        assert self.claim(2).error
+        self.obey(2)
+        assert self.claim(2) == GRANTED
+
+    def restore(self) -> None:
+        hosts = tuple(host_ref(number) for number in (1, 2, 3))
+        self.given(ev.PoolRestored(pool=POOL, hosts=hosts))
+
+    def confirm(self, *numbers: int) -> None:
+        for number in numbers:
+            self.given(ev.HostConfirmed(host=host_ref(number), lost_count=0), alive(number))
+
+
+# --- I38: a volume has one writing host
+
+
+@pytest.mark.parametrize("writes", [True, False])
+def test_a_halted_vms_disk_is_not_opened_until_its_last_host_has_deactivated_it(
+    writes: bool,
+) -> None:
+    san = San()
+    assert san.claim(1) == GRANTED
+    refused = san.claim(2, writes=writes)
+    assert refused.error[:3] == ("SR_BACKEND_FAILURE", "DISK_LOCKED", DISK)
+    assert "host-1 has not deactivated" in refused.error[3]
+    assert (san.events, refused.is_final) == ([], False)
+    san.release(1)
+    assert san.claim(2, writes=writes) == GRANTED
+
+
+def test_a_reset_vm_starts_elsewhere_only_after_its_hosts_key_is_gone() -> None:
+    san = San()
+    san.given(vm_started())
+    san.claim(1)
+    san.given(lost(1))
+    san.example.when_called("VM.power_state_reset", VM).then_apply()
+    assert "has not been preempted" in san.claim(2).error[3]
+    assert san.ask(2).preempt == (san.keys[1],)
+    assert san.claim(2).error
+    san.obey(2)
+    assert san.claim(2) == GRANTED
+    assert [type(x) for x in san.events] == [aev.VolumesDeactivated, aev.VolumesActivated]
+
+
+def test_a_read_claim_does_not_downgrade_a_volume_that_may_have_writes_in_flight() -> None:
+    san = San()
+    san.claim(1)
+    assert san.claim(1, writes=False) == GRANTED
+    san.ask(1)
+    assert san.claim(2).error
+
+
+def test_only_the_two_hosts_of_a_live_migration_write_together() -> None:
+    san = San()
+    san.given(vm_started())
+    san.claim(1)
+    assert san.claim(2).error
+    san.given(operation_accepted(VmOperation.POOL_MIGRATE, destination=host_ref(2)))
+    assert san.claim(3).error
+    assert san.claim(2) == GRANTED
+
+
+def test_a_host_that_has_not_released_a_migrated_disk_cannot_reuse_its_old_claim() -> None:
+    san = San()
+    migration = operation_accepted(VmOperation.POOL_MIGRATE, destination=host_ref(2))
+    san.given(vm_started(), migration)
+    assert [san.claim(1), san.claim(2)] == [GRANTED, GRANTED]
+    san.given(ev.TaskSucceeded(task=migration.task), ev.VmHalted(vm=VM, reason="killed"))
+    assert san.claim(1).error
+
+
+def test_hosts_share_an_image_that_a_guest_reads_a_sharable_disk_and_the_heartbeat() -> None:
+    san = San(sharable=True)
+    san.given(vm_started(), vm_started(OTHER_VM))
+    for name, writes in ((DISK, True), (OTHER_DISK, False), (HEARTBEAT_VOLUME, True)):
+        assert [san.claim(1, name), san.claim(2, name, writes=writes)] == [GRANTED, GRANTED]
+
+
+def test_a_group_of_claims_is_granted_as_a_whole_or_not_at_all() -> None:
+    san = San()
+    san.claim(1)
+    response = san.ask(2, claims=({OTHER_DISK: True, DISK: True}, {"draft": True}))
+    assert [bool(verdict.error) for verdict in response.claims] == [True, False]
+    assert san.claim(3, OTHER_DISK) == GRANTED
+
+
+@pytest.mark.parametrize("sender", [{"term": 0}, {"epoch": 7}, {"journal": "old"}])
+def test_a_request_for_another_leader_or_from_another_agent_releases_nothing(sender: Any) -> None:
+    san = San()
+    san.claim(1)
+    assert san.ask(1, active={}, **sender).access is None
+    assert san.events == []
+
+
+# --- I39 and I40: the metadata lock
+
+
+def test_the_lock_of_a_live_host_never_times_out() -> None:
+    san = San()
+    assert san.lock(1) == GRANTED
+    san.example.after(86_400).and_given(HostSilent(host=host_ref(1), evidence="no watchdog"))
+    san.ask(1, holds_lock=True)
+    assert "host-1 has not finished" in san.lock(2).error[3]
+    assert san.state(1) is KeyState.VALID
+    san.ask(1)
+    assert san.lock(2) == GRANTED
+
+
+def test_the_lock_of_a_dead_host_ends_with_its_fencing() -> None:
+    san = San()
+    san.lock(1)
+    san.given(lost(1))
+    assert san.lock(2).error
+    san.obey(2)
+    assert san.lock(2) == GRANTED
+    san.given(alive(1))
+    assert san.ask(1, holds_lock=True).key == 0
+    assert san.ask(1).key != 0
+
+
+def test_a_volume_is_not_freed_while_another_host_has_it_mapped_even_for_reading() -> None:
+    san = San()
+    san.claim(1, writes=False)
+    assert san.lock(2, DISK).error[0] == "VDI_IN_USE"
+    assert san.lock(2, OTHER_DISK) == GRANTED
+    assert san.claim(3, OTHER_DISK, writes=False).error
+    san.release(1)
+    assert san.lock(2, DISK) == GRANTED
+
+
+def test_a_change_does_not_wait_for_a_volume_that_a_guest_uses() -> None:
+    san = San()
+    san.given(vm_started())
+    san.claim(1)
+    assert san.lock(2, DISK).is_final
+
+
+# --- I41 and I42: fencing
+
+
+def test_a_dead_host_keeps_its_key_while_nothing_waits_for_it() -> None:
+    san = San()
+    san.claim(1)
+    san.given(lost(1))
+    assert [san.claim(2, OTHER_DISK), san.lock(2)] == [GRANTED, GRANTED]
+    assert san.ask(2).preempt == ()
+
+
+def test_a_host_is_not_fenced_for_the_disk_of_a_guest_that_it_may_still_run() -> None:
+    san = San()
+    san.given(vm_started())
+    san.claim(1)
+    san.given(lost(1, VM))
+    assert san.claim(2).error
+    assert san.lock(2, DISK).error
+    assert san.state(1) is KeyState.VALID
+
+
+def test_a_missing_key_proves_fencing_only_in_a_later_reading_of_a_reserved_lun() -> None:
+    san = San()
+    san.claim(1)
+    san.given(lost(1))
+    san.claim(2)
+    key = san.keys.pop(1)
+    san.ask(2)
+    san.ask(2, revoked=(key,), lun=Reservation(keys=(san.keys[2],), is_held=False))
+    assert san.state(1) is KeyState.REVOKED
+    san.ask(2, revoked=(key,))
+    assert san.state(1) is KeyState.FENCED
+
+
+def test_nothing_is_granted_while_a_preempted_key_is_back_on_the_lun() -> None:
+    san = San()
+    key = san.keys[1]
+    san.fence()
+    san.keys[1] = key
+    assert "unknown reservation key" in san.claim(3, OTHER_DISK).error[3]
+    san.obey(3)
+    assert san.claim(3, OTHER_DISK) == GRANTED
+    assert 1 not in san.keys
+
+
+def test_a_key_that_the_lun_has_lost_is_replaced() -> None:
+    san = San()
+    san.claim(1)
+    old, san.keys = san.keys[1], {}
+    response = san.ask(1, key=old, claims=({OTHER_DISK: True},))
+    assert (response.key in {0, old}, response.claims) == (False, ())
+    assert san.obey(2).access == GRANTED
+    assert san.claim(2).error
+
+
+def test_the_volumes_of_an_ended_boot_are_free_once_its_key_is_gone() -> None:
+    san = San()
+    san.claim(1)
+    san.given(booted(1, "second"))
+    assert san.claim(2).error
+    san.obey(2)
+    assert san.claim(2) == GRANTED
+
+
+def test_a_new_boot_removes_the_key_and_the_record_of_the_previous_one() -> None:
+    san = San()
+    san.claim(1)
+    san.given(booted(1, "second"))
+    san.active[1], san.keys[9] = {}, san.keys.pop(1)
+    assert san.obey(1).access == GRANTED
+    assert (len(san.keys), len(san.pool.sr_access[SR_UUID])) == (3, 3)
+
+
+def test_a_removed_host_is_still_fenced_before_its_volumes_are_reused() -> None:
+    san = San()
+    san.claim(1)
+    san.given(lost(1))
+    san.example.when_called("host.destroy", host_ref(1)).then_apply()
+    assert san.claim(2).error
+    san.obey(2)
+    assert san.claim(2) == GRANTED
+    assert (1 in san.keys, len(san.pool.sr_access[SR_UUID])) == (False, 2)
+
+
+def test_the_keys_of_another_pool_are_cleared_only_on_request() -> None:
+    san = San(joins=False)
+    san.keys[9] = FOREIGN_KEY
+    refused = san.ask(1)
+    assert (refused.key, refused.preempt, san.claim(1).is_final) == (0, (), True)
+    config = {CLEAR_KEYS: "36001"}
+    san.given(ev.FieldSet(object_class="PBD", ref=pbd_ref(1), field="device_config", value=config))
+    assert san.obey(1).access == GRANTED
+    assert list(san.keys) == [1]
+
+
+def test_a_pool_does_not_take_back_a_lun_from_which_another_has_cleared_its_keys() -> None:
+    san = San()
+    old, san.keys = san.keys[1], {9: FOREIGN_KEY}
+    assert (san.ask(1, key=old).key, san.events) == (0, [])
+
+
+def test_a_host_without_a_pbd_gets_no_key() -> None:
+    san = San(joins=False)
+    san.given(sev.PbdDestroyed(pbd=pbd_ref(1)))
+    assert (san.ask(1).is_unknown, san.events) == (True, [])
+
+
+# --- I43: rejoining
+
+
+def test_a_fenced_host_gets_a_new_key_only_with_the_mappings_of_its_own_guests() -> None:
+    san = San()
+    san.given(vm_started(OTHER_VM))
+    old = san.keys[1]
+    for name in (OTHER_DISK, HEARTBEAT_VOLUME, f"tpm-{OTHER_VM_UUID}"):
+        san.claim(1, name)
+    san.fence(OTHER_VM)
+    assert san.ask(1).key == 0
+    san.given(alive(1))
+    refused = san.ask(1)
+    assert (refused.key, refused.stale) == (0, (DISK,))
+    san.release(1)
+    assert san.obey(1).access == GRANTED
+    assert san.keys[1] > old
+    assert san.claim(2, OTHER_DISK).error
+
+
+def test_a_stale_mapping_stays_stale_if_its_vm_is_sent_back_to_the_fenced_host() -> None:
+    san = San()
+    san.fence()
+    san.release(2)
+    san.given(alive(1), operation_accepted(VmOperation.START_ON))
+    assert san.ask(1).stale == (DISK,)
+
+
+def test_the_last_host_leaves_its_key_on_the_lun_while_another_is_fenced() -> None:
+    san = San()
+    san.fence()
+    assert san.ask(3, is_leaving=True).key == 0
+    del san.keys[3]
+    san.ask(3, is_leaving=True)
+    assert san.state(3) is None
+    san.release(2)
+    assert san.ask(2, is_leaving=True).key == san.keys[2]
+
+
+# --- LUNs without persistent reservations
+
+
+def test_without_reservations_only_a_confirmation_fences_a_host() -> None:
+    san = San(has_keys=False)
+    san.claim(1)
+    san.given(lost(1), ev.HaEnabled(pool=POOL))
+    assert not needs_power_status(san.pool, san.pool.hosts[host_ref(1)])
+    refused = san.claim(2)
+    assert (refused.is_final, "declare-dead host-1" in refused.error[3]) == (True, True)
+    assert san.obey(2).access == GRANTED
+    assert san.claim(2).error
+    assert needs_power_status(san.pool, san.pool.hosts[host_ref(1)])
+    assert needs_power_cut(san.pool, san.pool.hosts[host_ref(1)])
+    assert san.example.when_called("host.destroy", host_ref(1)).refusal is not None
+    san.given(*decide_host_dead(san.pool, host_ref(1), "it is off"))
+    assert san.claim(2) == GRANTED
+    assert not needs_power_cut(san.pool, san.pool.hosts[host_ref(1)])
+
+
+def test_without_reservations_a_new_boot_frees_the_volumes() -> None:
+    san = San(has_keys=False)
+    san.claim(1)
+    san.given(lost(1), booted(1, "second"))
+    san.claim(2)
+    assert san.claim(2) == GRANTED
+
+
+def test_a_confirmation_does_not_replace_the_preemption_of_a_key() -> None:
+    san = San()
+    san.claim(1)
+    san.given(*decide_host_dead(san.pool, host_ref(1), "it is off"))
+    assert san.claim(2).error
+
+
+# --- a restore of the log
+
+
+@pytest.mark.parametrize("has_keys", [True, False])
+def test_a_restored_pool_grants_nothing_until_every_host_has_reported(has_keys: bool) -> None:
+    san = San(has_keys=has_keys)
+    san.restore()
+    san.active[1] = {DISK: True}
+    assert san.claim(2).error
+    san.confirm(1, 2, 3)
+    san.ask(3)
+    assert "host-1 has not reported" in san.claim(2).error[3]
+    assert san.ask(2).preempt == ()
+    san.ask(1, holds_lock=True)
+    assert san.claim(2, OTHER_DISK) == GRANTED
+    assert san.claim(2).error
+    assert san.lock(2).error
+
+
+def test_a_restored_pool_preempts_the_key_of_a_dead_host_before_any_grant() -> None:
+    san = San()
+    san.restore()
+    san.confirm(2, 3)
+    san.given(*decide_host_dead(san.pool, host_ref(1), "it is off"))
+    san.ask(3)
+    assert san.claim(2).error
+    san.obey(2)
+    assert (san.claim(2), 1 in san.keys) == (GRANTED, False)
+
+
+def test_a_host_that_was_fenced_after_the_backup_must_remove_its_stale_mappings() -> None:
+    san = San()
+    san.given(vm_started(OTHER_VM))
+    san.restore()
+    san.confirm(1, 2, 3)
+    del san.keys[1]
+    san.active[1] = {DISK: True, OTHER_DISK: True, "removed": True}
+    refused = san.ask(1)
+    assert (refused.key, refused.stale) == (0, (DISK, "removed"))
+
+
+def test_an_sr_that_is_forgotten_retains_only_the_records_of_possible_writers() -> None:
+    san = San()
+    san.claim(1)
+    san.given(sev.SrForgotten(sr=SR))
+    assert [x.host for x in san.pool.sr_access[SR_UUID]] == [host_ref(1)]
