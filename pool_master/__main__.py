@@ -74,6 +74,7 @@ from pool_master.shell.server.oidc_login import oidc_login_routes
 from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import HttpServer, TcpListener, UnixListener, serve_http
 from pool_master.shell.sessions.accounts import LoginSecrets, User, read_users
+from pool_master.shell.sessions.chap_passwords import ChapPasswords
 from pool_master.shell.sessions.directory import LdapDirectory
 from pool_master.shell.sessions.oidc import OidcProvider
 from pool_master.shell.sessions.sessions import Sessions
@@ -463,9 +464,10 @@ def _alert_settings(config: MasterConfig, bus: NatsBus, topics: Topics) -> Alert
 
 
 def _secrets(bus: NatsBus, topics: Topics) -> PoolSecrets:
-    backups = CredentialStore(BACKUPS, _bucket_key(bus, topics, "backups"))
     return PoolSecrets(
-        backups=backups, sites=CredentialStore(SITES, _bucket_key(bus, topics, "sites"))
+        backups=CredentialStore(BACKUPS, _bucket_key(bus, topics, "backups")),
+        sites=CredentialStore(SITES, _bucket_key(bus, topics, "sites")),
+        chap=ChapPasswords(_bucket_key(bus, topics, "chap")),
     )
 
 

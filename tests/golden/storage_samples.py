@@ -55,6 +55,8 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
     sev.PbdDestroyed(pbd=PBD),
     sev.PbdAttached(pbd=PBD),
     sev.PbdDetached(pbd=PBD),
+    sev.PbdPlugScheduled(pbd=PBD, failures=2, obstacle="The host has no open-iscsi"),
+    sev.PbdPathsChanged(pbd=PBD, paths={"10.0.0.1:3260": True, "10.0.1.1:3260": False}),
     sev.VdiCreated(
         vdi=VDI,
         uuid="6a1e5f0c-0000-4000-8000-000000000004",

@@ -41,6 +41,7 @@ from pool_master.core.state.network import (
 )
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import Certificate, TlsCertificate
+from shared.protocol.sr_types import HBA_CAPABILITY
 from shared.xenapi.enums import CertificateType, HostOperation
 from shared.xenapi.refs import (
     NULL,
@@ -141,6 +142,12 @@ HOST_FIELDS: Final[tuple[Field, ...]] = (
     *(
         replace(field, path=(), derive=_capabilities) if field.name == "capabilities" else field
         for field in fields_of(Host)
+    ),
+    derived(
+        "multipathing",
+        bool,
+        "whether the host combines its paths to a shared LUN, which it does if it supports such SRs",
+        lambda _pool, host: HBA_CAPABILITY in host.capabilities,
     ),
     derived("PUSBs", tuple[PusbRef, ...], "the host's USB devices", back_reference("host.PUSBs")),
     derived(

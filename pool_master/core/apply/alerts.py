@@ -23,7 +23,12 @@ from pool_master.core.log.live_events import (
     VmGuestAgentSilent,
     VmWatchdogExpired,
 )
-from pool_master.core.log.storage_events import SrPromised, VdiChainMeasured
+from pool_master.core.log.storage_events import (
+    PbdPathsChanged,
+    PbdPlugScheduled,
+    SrPromised,
+    VdiChainMeasured,
+)
 from pool_master.core.rules.alerts import alerts_of, last_alert
 from pool_master.core.rules.disks import LAYERS_MAX
 from pool_master.core.rules.formatting import join_truncated
@@ -47,7 +52,7 @@ from pool_master.core.state.alert import (
 )
 from pool_master.core.state.host import is_emulating
 from pool_master.core.state.pool import Pool, Touched
-from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vdi
+from pool_master.core.state.storage import Pbd, StorageOperationRecord, StorageTask, Vdi
 from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
@@ -399,6 +404,8 @@ def _task_failed_alert(pool: Pool, event: ev.TaskFailed) -> MaybeAlert:
             return _image_alert(pool, merged_image, MERGE_FAILED, text) if text else None
         case (SrBackendFailure.code, *_, why):
             return _sr_attach_alert(pool, pool.operations.get(event.task), why)
+        case (code, _, why, _) if code.startswith(f"{SrBackendFailure.code}_"):
+            return _sr_attach_alert(pool, pool.operations.get(event.task), why)
         case (PifConfigurationError.code, _, why):
             return _pif_plug_alert(pool, pool.operations.get(event.task), why)
         case _:
@@ -450,6 +457,45 @@ def _sr_attach_alert(pool: Pool, operation: object, why: str) -> MaybeAlert:
     # An SR that the pool could not create gets a new UUID with each attempt.
     about = name if new else pool.srs[operation.sr].uuid
     return _host_fault_alert(pool, operation.host, NO_STORAGE, about, text)
+
+
+def _plug_obstacle_alert(pool: Pool, event: PbdPlugScheduled) -> MaybeAlert:
+    pbd = pool.pbds.get(event.pbd)
+    if pbd is None or not _has_host_and_sr(pool, pbd) or not event.obstacle:
+        return None
+    sr = pool.srs[pbd.SR]
+    text = f"cannot use {sr.name_label}. {event.obstacle}. It then connects automatically"
+    return _host_fault_alert(pool, pbd.host, NO_STORAGE, sr.uuid, text)
+
+
+def _has_host_and_sr(pool: Pool, pbd: Pbd) -> bool:
+    return pbd.host in pool.hosts and pbd.SR in pool.srs
+
+
+def _paths_alert(pool: Pool, event: PbdPathsChanged) -> MaybeAlert:
+    """Return the alert for a path to a LUN that has failed, or for the recovery of all paths.
+
+    The alerts are rate-limited like those of guests, because a path can fail repeatedly.
+    """
+    pbd = pool.pbds.get(event.pbd)
+    if pbd is None or not _has_host_and_sr(pool, pbd):
+        return None
+    sr, working = pool.srs[pbd.SR], sum(event.paths.values())
+    down = [name for name, is_up in event.paths.items() if not is_up]
+    about, worked = sr.uuid, sum(pbd.paths.values())
+    if working < worked or any(pbd.paths.get(name, True) for name in down):
+        name, priority = "MULTIPATH_PERIODIC_ALERT", 3
+        text = f"has {working} of {max(len(event.paths), worked)} paths to {sr.name_label}"
+        text += f". These paths have failed: {join_truncated(down, LISTED_VMS_MAX)}" if down else ""
+        if not working:
+            about, priority = f"{sr.uuid}/all", 2
+            text += ". Its guests with disks in this SR pause until a path returns"
+    elif not down and working > worked and worked < len(pbd.paths):
+        name, priority = "MULTIPATH_RESTORED", 4
+        text = f"has all {working} paths to {sr.name_label} again"
+    else:
+        return None
+    return _host_alert(pool, pbd.host, name, priority, text)._replace(about=about, is_by_guest=True)
 
 
 def _pif_plug_alert(pool: Pool, operation: object, why: str) -> MaybeAlert:
@@ -639,6 +685,8 @@ ALERTS: Final[dict[type, Callable[[Pool, Any], MaybeAlert]]] = {
     HostsAwaited: _hosts_awaited_alert,
     HaPaused: _ha_pause_alert,
     SrPromised: _sr_overcommit_alert,
+    PbdPlugScheduled: _plug_obstacle_alert,
+    PbdPathsChanged: _paths_alert,
     VdiChainMeasured: _deep_chain_alert,
     ev.MasterElected: _new_leader_alert,
     ev.PoolRestored: _pool_restored_alert,

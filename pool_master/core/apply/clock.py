@@ -49,7 +49,7 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
     GuestAlerts: ("filesystem_bucket_full_at", "address_bucket_full_at"),
     Host: ("well_since_us", "lost_by_silence_at", "returns_until"),
     MergeRetry: ("ended_at",),
-    Pbd: ("scan_due",),
+    Pbd: ("scan_due", "plug_due"),
     PoolRecord: ("ha_restarts_held_until", "ha_paused_until"),
     Replication: ("not_before",),
     Restart: ("due_at", "not_before", "tried_at", "waits_until", "locked_since"),

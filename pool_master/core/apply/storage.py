@@ -1,5 +1,6 @@
 """Applies events about SRs, PBDs, VDIs and VBDs."""
 
+from datetime import timedelta
 from typing import Final
 
 from pool_master.core.apply.alerts import NO_STORAGE, OVERCOMMITTED, clear_host_alerts
@@ -22,12 +23,16 @@ from pool_master.core.rules.unknown_disks import mark_changed_during_scan
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.storage import Pbd, Sr, Vbd, Vdi
 from pool_master.core.state.with_changes import with_changes
+from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fields import struct_from
 from shared.protocol.settings import DISK_SCOPE
+from shared.protocol.sr_locations import SCSI_ID
 from shared.xenapi.enums import VbdType
 from shared.xenapi.refs import NULL_SR, NULL_VDI, SrRef, VbdRef, VdiRef, VmRef
 
+PLUG_RETRY_DELAY_MIN_S: Final = 10.0
+PLUG_RETRY_DELAY_MAX_S: Final = 300.0
 _POOL_SRS: Final = ("default_SR", "suspend_image_SR", "crash_dump_SR")
 
 
@@ -94,12 +99,40 @@ def _(
     pool: Pool, event: ev.PbdAttached | ev.PbdDetached, _recorded: RecordedEvent, pbd: Pbd
 ) -> Touched:
     is_attached = isinstance(event, ev.PbdAttached)
+    pbd = with_changes(pbd, plug_due=EPOCH, plug_failures=0, plug_obstacle="")
+    pbd = pbd if is_attached or not pbd.paths else _with_paths(pbd, {})
     touched = pool.put(with_changes(pbd, currently_attached=is_attached))
     if is_attached and (sr := pool.srs.get(pbd.SR)):
         touched += clear_host_alerts(pool, pbd.host, NO_STORAGE, sr.uuid, sr.name_label)
     for vm in pool.residents_of(pbd.host):
         touched += pluggable_vbds(pool, pool.linked_refs("VM.VBDs", vm))
     return touched
+
+
+@applies
+def _(pool: Pool, event: ev.PbdPlugScheduled, recorded: RecordedEvent, pbd: Pbd) -> Touched:
+    due = datetime_from_us(recorded.time_us)
+    if event.failures:
+        delay_s = backoff_delay_s(
+            event.failures - 1, initial_s=PLUG_RETRY_DELAY_MIN_S, max_s=PLUG_RETRY_DELAY_MAX_S
+        )
+        due += timedelta(seconds=delay_s)
+    return pool.put(
+        with_changes(pbd, plug_due=due, plug_failures=event.failures, plug_obstacle=event.obstacle)
+    )
+
+
+@applies
+def _(pool: Pool, event: ev.PbdPathsChanged, _recorded: RecordedEvent, pbd: Pbd) -> Touched:
+    return pool.put(_with_paths(pbd, event.paths))
+
+
+def _with_paths(pbd: Pbd, paths: dict[str, bool]) -> Pbd:
+    """Return the PBD with these paths, and with the keys from which XenServer's clients read them."""
+    counts = f"[{sum(paths.values())}, {len(paths)}]"
+    keys = {"multipathed": "true", f"mpath-{pbd.device_config.get(SCSI_ID, '')}": counts}
+    others = {key: value for key, value in pbd.other_config.items() if key not in keys}
+    return with_changes(pbd, paths=paths, other_config=others | keys if paths else others)
 
 
 @applies

@@ -22,6 +22,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.disks import can_access_sr
 from pool_master.core.rules.placement import config_error, memory_available, memory_needed
+from pool_master.core.rules.sr_types import type_of
 from pool_master.core.rules.vifs import DEVICES, new_vif
 from pool_master.core.rules.virtual_hardware import firmware_error
 from pool_master.core.schema.datamodel import STRING, map_of, operation, shell_call
@@ -43,7 +44,7 @@ from shared.protocol.found_domains import HARDWARE, FoundDisk, FoundDomain, Foun
 from shared.protocol.messages import CommandFailed, CommandSucceeded, DomainState
 from shared.protocol.names import is_image_format, is_uuid
 from shared.protocol.ranges import BYTES_RANGE, INCARNATION_RANGE
-from shared.protocol.sr_locations import DIRECTORY_SR_TYPES, sr_location
+from shared.protocol.sr_locations import sr_location
 from shared.xenapi.enums import (
     OnCrashBehaviour,
     OnNormalExit,
@@ -294,9 +295,7 @@ def _sr_at(pool: Pool, host: HostRef, directory: str) -> Sr | None:
     for ref in pool.linked_refs("host.PBDs", host):
         pbd = pool.pbds[PbdRef(ref)]
         sr = pool.srs[pbd.SR]
-        is_match = (
-            sr.type in DIRECTORY_SR_TYPES and sr_location(sr.type, pbd.device_config) == directory
-        )
+        is_match = type_of(sr).has_files and sr_location(sr.type, pbd.device_config) == directory
         if is_match and can_access_sr(pool, host, sr.ref):
             return sr
     return None

@@ -61,6 +61,7 @@ class HostDescribed(Event, frozen=True, kw_only=True):
     free_interfaces: StringMap = field(default_factory=dict)
     machine: MachineIdentity = MachineIdentity()
     usb_devices: tuple[UsbDevice, ...] = ()
+    iscsi_iqn: str = ""
 
 
 class HostAgentStarted(Event, frozen=True, kw_only=True):

@@ -89,6 +89,26 @@ class PbdDetached(Event, frozen=True, kw_only=True):
     pbd: PbdRef
 
 
+class PbdPlugScheduled(Event, frozen=True, kw_only=True):
+    """The pool plugs the PBD automatically, until that succeeds or the PBD is unplugged.
+
+    Attributes:
+        failures: the number of failed attempts, which determines the delay before the next one.
+        obstacle: the reason why the host must not connect now, or "".
+    """
+
+    pbd: PbdRef
+    failures: int = 0
+    obstacle: str = ""
+
+
+class PbdPathsChanged(Event, frozen=True, kw_only=True):
+    """The host has these paths to the SR's LUN. Each name maps to whether the path works."""
+
+    pbd: PbdRef
+    paths: dict[str, bool]
+
+
 class VdiCreated(Event, frozen=True, kw_only=True):
     """A disk was created or discovered.
 

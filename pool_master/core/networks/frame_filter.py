@@ -6,12 +6,14 @@ from typing import Final
 from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
+from pool_master.core.rules.sr_types import type_of
 from pool_master.core.rules.vifs import INTERNAL_NETWORKS, vifs_of
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from shared.protocol.frame_filter import FRAME_FILTER, FilterPolicy, FilterReport, GuestNic
+from shared.protocol.luns import lun_address
 from shared.protocol.names import is_guest_address
-from shared.protocol.sr_locations import RBD, host_and_port, nfs_share_of
+from shared.protocol.sr_locations import host_and_port, nfs_share_of, rbd_access
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import HostRef
 
@@ -96,14 +98,16 @@ def filter_policy(
 
 
 def _storage_servers(pool: Pool) -> Iterator[tuple[str, bool]]:
-    """Yield each server of each NFS or RBD PBD, and whether the PBD is plugged."""
+    """Yield each server of each NFS, RBD or iSCSI PBD, and whether the PBD is plugged."""
     for pbd in pool.pbds.values():
         kind, settings = pool.srs[pbd.SR].type, dict(pbd.device_config)
         if share := nfs_share_of(kind, settings):
             yield share.rpartition(":/")[0].strip("[]"), pbd.currently_attached
-        elif kind == RBD:
-            for monitor in settings.get("hosts", "").split(","):
-                yield host_and_port(monitor)[0], pbd.currently_attached
+            continue
+        access = rbd_access(kind, settings) if "hosts" in settings else None
+        portals = lun_address(settings).portals if type_of(pool.srs[pbd.SR]).transport else ()
+        for server in access.hosts if access else portals:
+            yield host_and_port(server)[0], pbd.currently_attached
 
 
 def decide_exemptions(pool: Pool, host: HostRef, serving_vms: Mapping[str, str]) -> list[ev.Event]:

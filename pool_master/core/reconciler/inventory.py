@@ -33,6 +33,7 @@ from pool_master.core.reconciler.storage.configured import (
     decide_isos,
     decide_known_storage,
 )
+from pool_master.core.reconciler.storage.luns import decide_luns
 from pool_master.core.recovery.crashes import decide_crash, halt_and_restart
 from pool_master.core.recovery.restarts import decide_restart_after_stop, restarts_with_host
 from pool_master.core.rules.domains import ALIVE, is_domain_active
@@ -263,6 +264,7 @@ def reconcile_inventory(
     is_back = inventory.is_first or not pool.is_reachable(host)
     events += decide_uplinks(pool, host, inventory, context, is_back=is_back)
     events += decide_isos(pool, host, (*inventory.storages, *inventory.libraries), context)
+    events += decide_luns(pool, host, inventory, context)
     if inventory.is_first:
         events += decide_known_storage(pool, host, inventory.storages, context)
     if is_back:

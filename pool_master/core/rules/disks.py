@@ -265,7 +265,8 @@ def disk_at(pool: Pool, host: HostRef, path: str) -> Vdi | None:
     directory, _, location = path.rpartition("/")
     for ref in pool.linked_refs("host.PBDs", host):
         pbd = pool.pbds[PbdRef(ref)]
-        if sr_location(pool.srs[pbd.SR].type, pbd.device_config) != directory:
+        sr = pool.srs[pbd.SR]
+        if sr_location(sr.type, pbd.device_config, sr.uuid) != directory:
             continue
         for vdi in pool.linked_refs("SR.VDIs", pbd.SR):
             if pool.vdis[VdiRef(vdi)].location == location:

@@ -5,6 +5,7 @@ from typing import Final
 from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, Sr
+from shared.protocol.luns import ERASE, LunAddress, LunError, LunFault, lun_address
 from shared.protocol.names import (
     is_device,
     is_directory_path,
@@ -13,18 +14,23 @@ from shared.protocol.names import (
     is_store_name,
     is_uuid,
 )
+from shared.protocol.sr_access import CLEAR_KEYS
 from shared.protocol.sr_locations import (
+    CHAP_PASSWORD,
+    CHAP_SECRET,
+    CHAP_USER,
     FILE,
     ISO_SUFFIX,
     LOCATION,
-    NFS,
     SCSI_ID,
     SERVER,
     SERVER_PATH,
+    TARGET,
+    TARGET_IQN,
     mount_point_of,
     nfs_share_of,
 )
-from shared.protocol.sr_types import SR_TYPES, SrType, type_named
+from shared.protocol.sr_types import SR_TYPES, LunTransport, SrDriver, SrType, type_named
 from shared.xenapi.errors import InvalidValue, SrOperationNotSupported
 from shared.xenapi.refs import SrRef
 
@@ -32,6 +38,8 @@ _CONFIG: Final = "device_config:"
 # XenServer's keys for how a share is mounted.
 _VERSION, _OPTIONS = "nfsversion", "options"
 _VERSIONS: Final = ("", "4", "4.0", "4.1", "4.2")
+# The prefix of XenServer's keys with which a host authenticates the target.
+_MUTUAL_CHAP: Final = "incoming_chap"
 
 
 def type_of(sr: Sr | None) -> SrType:
@@ -86,31 +94,72 @@ def check_device_config(sr_type: str, device_config: StringMap) -> None:
 
     Raises:
         InvalidValue: a key is missing or invalid. The error names the first such key.
+        LunError: a key that identifies a shared LUN is missing.
+        SrUnknownDriver: there is no such type.
     """
-    match sr_type:
-        case "lvm":
+    kind = type_named(sr_type)
+    match kind.driver:
+        case SrDriver.LVM if kind.transport is not None:
+            _check_lun(kind, device_config)
+        case SrDriver.LVM:
             _check(device_config, "vg", is_valid=is_store_name(device_config.get("vg", "")))
             for device in device_config.get("device", "/dev/any").split(","):
                 _check(device_config, "device", is_valid=is_device(device))
-        case "lvmoiscsi" | "lvmohba":
-            _check(device_config, SCSI_ID, is_valid=is_store_name(device_config.get(SCSI_ID, "")))
-        case "rbd":
+        case SrDriver.CEPH:
             _check_rbd(device_config)
-        case _:
-            location = device_config.get(LOCATION, "")
-            share = nfs_share_of(sr_type, device_config)
-            if share and sr_type == NFS:
-                _check_mount(device_config)
-            if share and not location.startswith("/"):
-                _check(device_config, LOCATION, is_valid=sr_type == NFS or location != "")
-                return
-            if sr_type == NFS and not share and (SERVER in device_config or not location):
-                is_server = is_share(f"{device_config.get(SERVER, '')}:/")
-                _check(device_config, SERVER, is_valid=is_server)
-                _check(device_config, SERVER_PATH, is_valid=False)
-            within = f"{mount_point_of(share)}/" if share else "/"
-            is_within = location.startswith(within) and location.strip("/") != ""
-            _check(device_config, LOCATION, is_valid=is_within and is_directory_path(location))
+        case SrDriver.DIRECTORY | SrDriver.ISO_LIBRARY:
+            _check_directory(kind, device_config)
+
+
+def _check_directory(kind: SrType, device_config: StringMap) -> None:
+    location = device_config.get(LOCATION, "")
+    share = nfs_share_of(kind.name, device_config)
+    has_server = SERVER in kind.device_config
+    if share and has_server:
+        _check_mount(device_config)
+    if share and not location.startswith("/"):
+        _check(device_config, LOCATION, is_valid=has_server or location != "")
+        return
+    if has_server and not share and (SERVER in device_config or not location):
+        is_server = is_share(f"{device_config.get(SERVER, '')}:/")
+        _check(device_config, SERVER, is_valid=is_server)
+        _check(device_config, SERVER_PATH, is_valid=False)
+    within = f"{mount_point_of(share)}/" if share else "/"
+    is_within = location.startswith(within) and location.strip("/") != ""
+    _check(device_config, LOCATION, is_valid=is_within and is_directory_path(location))
+
+
+def probe_address(kind: SrType, device_config: StringMap) -> LunAddress:
+    """Return the address of a shared LUN, which may still lack the target's name and the SCSI id.
+
+    Raises:
+        InvalidValue: a key is invalid, or is not supported for the SR type.
+        LunError: an iSCSI SR has no portal.
+    """
+    address = lun_address(device_config)
+    if CHAP_PASSWORD in device_config:
+        raise InvalidValue(CHAP_PASSWORD, "must not be stored in the event log")
+    if any(value and key.startswith(_MUTUAL_CHAP) for key, value in device_config.items()):
+        raise InvalidValue(f"{_MUTUAL_CHAP}user", "mutual CHAP is not supported")
+    if kind.transport is LunTransport.HBA:
+        for key in (TARGET, TARGET_IQN, CHAP_USER):
+            _check(device_config, key, is_valid=not device_config.get(key))
+    elif not address.portals:
+        raise LunError(LunFault.NO_PORTAL, f"device_config has no {TARGET}: give the SAN's address")
+    if bool(address.chap_user) != bool(device_config.get(CHAP_SECRET)):
+        raise InvalidValue(CHAP_USER, f"give both {CHAP_USER} and {CHAP_PASSWORD}, or neither")
+    return address
+
+
+def _check_lun(kind: SrType, device_config: StringMap) -> None:
+    address, advice = probe_address(kind, device_config), "SR.probe lists the possible values"
+    if address.portals and not address.targets:
+        raise LunError(LunFault.NO_TARGET_NAME, f"device_config has no {TARGET_IQN}; {advice}")
+    if not address.scsi_id:
+        raise LunError(LunFault.UNKNOWN_LUN, f"device_config has no {SCSI_ID}; {advice}")
+    if device_config.get(ERASE, address.scsi_id) != address.scsi_id:
+        raise InvalidValue(ERASE, f"must be the SCSI id of the LUN, {address.scsi_id}")
+    _check(device_config, CLEAR_KEYS, is_valid=device_config.get(CLEAR_KEYS, "true") == "true")
 
 
 def _check_mount(device_config: StringMap) -> None:

@@ -114,6 +114,7 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     software_version: Annotated[StringMap, constructor("version strings")] = NO_ENTRIES
     other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     capabilities: Annotated[tuple[str, ...], constructor("the capabilities of the hypervisor")] = ()
+    iscsi_iqn: Annotated[str, constructor("the machine's own iSCSI initiator name")] = ""
     cpu_info: Annotated[StringMap, runtime("details about the physical CPUs")] = NO_ENTRIES
     bios_strings: Annotated[StringMap, runtime("BIOS strings")] = NO_ENTRIES
     hostname: Annotated[str, rw("the hostname of this host")] = ""
@@ -203,8 +204,6 @@ INERT_HOST_FIELDS: Final = (
     inert("virtual_hardware_platform_versions", tuple[int, ...], HARDWARE_VERSIONS),
     inert("updates_requiring_reboot", tuple[ForeignRef, ...], ()),
     inert("features", tuple[ForeignRef, ...], ()),
-    inert("iscsi_iqn", str, "", is_constructor=True),
-    inert("multipathing", bool, False, is_constructor=True),
     inert("uefi_certificates", str, "", is_constructor=True),
     inert("editions", tuple[str, ...], ("free",)),
     inert("pending_guidances", tuple[str, ...], ()),

@@ -96,9 +96,15 @@ class Pbd(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
             there; EPOCH if no scan is due.
         maybe_built_on: the images on which that operation may have created overlays that the log
             does not record.
+        plug_due: when the pool next plugs the PBD of a shared LUN; EPOCH if no plug is due.
+        plug_failures: the number of failed attempts of that plug.
+        plug_obstacle: the reason why that plug is not attempted, or "".
     """
 
     ref: PbdRef
+    plug_due: datetime = EPOCH
+    plug_failures: int = 0
+    plug_obstacle: str = ""
     scan_due: datetime = EPOCH
     maybe_built_on: tuple[VdiRef, ...] = ()
     uuid: Annotated[str, runtime("unique identifier/object reference")]
@@ -108,6 +114,10 @@ class Pbd(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         StringMap, constructor("the settings with which the host connects to the SR")
     ]
     currently_attached: Annotated[bool, runtime("whether the host can use the SR")] = False
+    paths: Annotated[
+        dict[str, bool],
+        runtime("vmpool extension: whether each of the host's paths to a shared LUN works"),
+    ] = NO_ENTRIES
     other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
 
 

@@ -8,12 +8,11 @@ name, until all its data has arrived.
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.rules.disks import vbds_of_vdi
+from pool_master.core.rules.luns import type_of_operation
 from pool_master.core.rules.sr_types import new_disk_location
-from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, StorageOperationRecord, Vdi, VdiConfig
 from shared.protocol.names import is_iso_name, validate
-from shared.protocol.sr_locations import ISO
 from shared.protocol.sr_types import RAW
 from shared.protocol.storage import DiskObservation
 from shared.xenapi.errors import LocationNotUnique
@@ -24,8 +23,7 @@ Disks = tuple[DiskObservation, ...]
 
 def is_library(pool: Pool, operation: StorageOperationRecord) -> bool:
     """Return whether the operation's SR, existing or new, is an ISO library."""
-    new_sr, sr = operation.arguments, pool.srs.get(operation.sr)
-    return (new_sr.type if isinstance(new_sr, args.NewSr) else sr.type if sr else "") == ISO
+    return type_of_operation(pool, operation).has_isos
 
 
 def check_new_iso(pool: Pool, new_disk: NewDisk) -> None:

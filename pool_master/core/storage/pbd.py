@@ -13,7 +13,8 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.disks import held_vdis_of, pbd_of, srs_of_vm, vbds_of_vdi
 from pool_master.core.rules.lookup import host_of, sr_of
-from pool_master.core.rules.sr_types import check_device_config
+from pool_master.core.rules.luns import assert_lun_unused, lun_access_error, same_initiators
+from pool_master.core.rules.sr_types import check_device_config, type_of
 from pool_master.core.schema.datamodel import (
     StringMap,
     command,
@@ -33,9 +34,13 @@ from pool_master.core.storage.operations import (
     task_succeeded,
 )
 from pool_master.core.storage.sr import guard_sr
+from shared.protocol.codec import EPOCH
 from shared.protocol.fields import struct_from
+from shared.protocol.luns import ERASE, LUN_ERRORS
 from shared.protocol.messages import CommandFailed, HostAction
-from shared.protocol.sr_locations import ISO, NFS, nfs_share_of, sr_location
+from shared.protocol.sr_access import CLEAR_KEYS
+from shared.protocol.sr_locations import SCSI_ID, nfs_share_of, sr_location
+from shared.protocol.sr_types import type_named
 from shared.protocol.storage import AttachStorage, DetachStorage, StorageConfig, StorageObservation
 from shared.xenapi.enums import Role, StorageOperation
 from shared.xenapi.errors import (
@@ -98,7 +103,7 @@ def assert_same_location(
     """Raise InvalidValue unless `device_config` has the location of the SR's other PBDs.
 
     A migrating guest expects its disks under the same path on every host. `except_pbd` is the PBD
-    that is being created or changed.
+    that is being created or changed. A shared LUN must be the same, and belong to no other SR.
     """
     location = sr_location(sr.type, device_config)
     others = [
@@ -106,6 +111,10 @@ def assert_same_location(
     ]
     if any(sr_location(sr.type, other.device_config) != location for other in others):
         raise InvalidValue("device_config:location", location)
+    if type_of(sr).transport is not None:
+        if any(other.device_config[SCSI_ID] != device_config[SCSI_ID] for other in others):
+            raise InvalidValue(f"device_config:{SCSI_ID}", device_config[SCSI_ID])
+        assert_lun_unused(pool, device_config, except_sr=sr.ref)
 
 
 def assert_sr_idle(sr: Sr) -> None:
@@ -123,7 +132,7 @@ def destroy(pool: Pool, self: Pbd) -> list[ev.Event]:
     return [sev.PbdDestroyed(pbd=self.ref)]
 
 
-@call(operation, role=Role.POOL_OPERATOR, errors=("SR_BACKEND_FAILURE",))
+@call(operation, role=Role.POOL_OPERATOR, errors=("SR_BACKEND_FAILURE", *LUN_ERRORS))
 def plug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
     """Attach the SR to the host. XenAPI reference 5.2; a plugged PBD is left unchanged."""
     if self.currently_attached:
@@ -131,6 +140,8 @@ def plug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
     guard_sr(pool, pool.srs[self.SR], StorageOperation.PLUG)
     if not pool.is_reachable(self.host):
         raise HostOffline(self.host)
+    if error := lun_access_error(pool, pool.hosts[self.host], type_of(pool.srs[self.SR])):
+        raise error
     return [accept_storage(context, StorageTask.ATTACH, host=self.host, sr=self.SR)]
 
 
@@ -141,7 +152,8 @@ def unplug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
     XenAPI reference 5.2; once the call is accepted, no new operation starts through this PBD.
     """
     if not self.currently_attached:
-        return []
+        # The event cancels an automatic plug.
+        return [] if self.plug_due == EPOCH else [sev.PbdDetached(pbd=self.ref)]
     guard_sr(pool, pool.srs[self.SR], StorageOperation.UNPLUG)
     for vm in pool.residents_of(self.host):
         if self.SR in srs_of_vm(pool, vm):
@@ -211,7 +223,11 @@ def _record_attachment(
     """
     known = pbd_of(pool, operation.sr, operation.host)
     if known is not None:
-        return [sev.PbdAttached(pbd=known.ref), *record_sr_size(pool, operation, observed)]
+        return [
+            sev.PbdAttached(pbd=known.ref),
+            *record_sr_size(pool, operation, observed),
+            *_remove_one_time_keys(pool, operation.sr),
+        ]
     if operation.sr in pool.srs:
         return []  # Its PBD was destroyed meanwhile.
     arguments = operation.arguments
@@ -228,6 +244,20 @@ def _record_attachment(
         sev.PbdAttached(pbd=pbd.pbd),
         *_set_default_sr(pool, operation.sr, arguments),
     ]
+
+
+def _remove_one_time_keys(pool: Pool, sr: SrRef) -> list[ev.Event]:
+    """Return the events that remove the keys that applied only to an SR's first attachment."""
+    pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", sr))
+    return [
+        ev.FieldSet(object_class="PBD", ref=pbd.ref, field="device_config", value=config)
+        for pbd in pbds
+        if (config := _lasting_config(pbd.device_config)) != pbd.device_config
+    ]
+
+
+def _lasting_config(device_config: StringMap) -> StringMap:
+    return {key: value for key, value in device_config.items() if key not in {ERASE, CLEAR_KEYS}}
 
 
 def _set_default_sr(pool: Pool, sr: SrRef, new_sr: args.NewSr) -> list[ev.Event]:
@@ -247,7 +277,7 @@ def _pbd_creation(
         uuid=derive(operation.identity, purpose),
         host=host,
         sr=operation.sr,
-        device_config=new_sr.device_config,
+        device_config=_lasting_config(new_sr.device_config),
     )
 
 
@@ -257,43 +287,53 @@ def _plug_on_other_hosts(
     """Return the events that connect all other hosts to a new shared SR.
 
     Each host gets a PBD, and each host that may run guests also gets an operation that plugs it.
+    The plug of a shared LUN is also scheduled, so that a host that cannot connect now does so later.
     The result is empty if the SR already exists or is not shared.
     """
     new_sr = operation.arguments
     if operation.sr in pool.srs or not isinstance(new_sr, args.NewSr) or not new_sr.shared:
         return []
     events: list[ev.Event] = []
-    for host in pool.hosts:
-        if host == operation.host:
+    sr_type = type_named(new_sr.type)
+    for ref, host in pool.hosts.items():
+        if ref == operation.host:
             continue
-        events.append(_pbd_creation(operation, host, new_sr))
-        if pool.may_run_guests(host):
-            identity = f"{context.command_id}/{host}"
+        events.append(created := _pbd_creation(operation, ref, new_sr))
+        if sr_type.transport is not None:
+            events.append(sev.PbdPlugScheduled(pbd=created.pbd))
+            if lun_access_error(pool, host, sr_type) or same_initiators(pool, host):
+                continue
+        if pool.may_run_guests(ref):
+            identity = f"{context.command_id}/{ref}"
             kind, sr = StorageTask.ATTACH, operation.sr
-            events.append(begin_storage(identity, "PBD.plug", kind, host=host, sr=sr))
+            events.append(begin_storage(identity, "PBD.plug", kind, host=ref, sr=sr))
     return events
 
 
 def _on_attach_failed(
     pool: Pool, operation: StorageOperationRecord, _result: CommandFailed
 ) -> list[ev.Event]:
-    """Return the event that marks the PBD as detached if the host has lost its NFS mount."""
+    """Return the events that mark a lost SR as detached, and retry an automatic plug."""
     pbd = pbd_of(pool, operation.sr, operation.host)
-    is_lost = pbd is not None and _is_unmounted(pool, pbd)
-    return [sev.PbdDetached(pbd=pbd.ref)] if pbd is not None and is_lost else []
+    if pbd is None:
+        return []
+    events: list[ev.Event] = [sev.PbdDetached(pbd=pbd.ref)] if _is_lost(pool, pbd) else []
+    if pbd.plug_due != EPOCH:
+        events.append(sev.PbdPlugScheduled(pbd=pbd.ref, failures=pbd.plug_failures + 1))
+    return events
 
 
-def _is_unmounted(pool: Pool, pbd: Pbd) -> bool:
-    """Return whether a failed plug means that the host has lost its attached NFS share.
+def _is_lost(pool: Pool, pbd: Pbd) -> bool:
+    """Return whether a failed plug means that the host has lost its attached NFS share or LUN.
 
-    This happens if the host boots before the NFS server. The result is False while guests on the
-    host have disks in the SR, because they wait for the server. It is always False for an ISO
+    This happens if the host boots before the storage server. The result is False while guests on
+    the host have disks in the SR, because they wait for the server. It is always False for an ISO
     library, which the host retries automatically.
     """
-    if not pbd.currently_attached or not nfs_share_of(NFS, pbd.device_config):
+    kind = type_of(pool.srs[pbd.SR])
+    is_remote = kind.transport is not None or nfs_share_of(kind.name, pbd.device_config)
+    if not pbd.currently_attached or not is_remote or kind.has_isos:
         return False
-    if pool.srs[pbd.SR].type == ISO:
-        return False  # The host retries ISO libraries automatically.
     return all(pbd.SR not in srs_of_vm(pool, vm) for vm in pool.residents_of(pbd.host))
 
 

@@ -11,14 +11,15 @@ from xml.etree.ElementTree import Element, SubElement, tostring
 
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import host_of
-from pool_master.core.rules.sr_types import check_device_config
+from pool_master.core.rules.luns import lun_access_error
+from pool_master.core.rules.sr_types import check_device_config, probe_address
 from pool_master.core.schema.datamodel import STRING, StringMap, record_of, set_of, shell_call
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
+from pool_master.core.storage.lun_probes import list_xml, lun_probe_records, lun_probe_xml, sr_stat
+from shared.protocol.luns import LUN_ERRORS, LunAddress, LunsFound
 from shared.protocol.probes import ProbeStorage, StorageFound
 from shared.protocol.sr_locations import (
-    DIRECTORY_SR_TYPES,
-    NFS,
     SERVER,
     SERVER_PATH,
     nfs_share_of,
@@ -27,7 +28,6 @@ from shared.protocol.sr_locations import (
 from shared.protocol.sr_types import type_named
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
-    PARAMETER_CHARACTERS_MAX,
     ReportedError,
     SrBackendFailure,
     SrOperationNotSupported,
@@ -40,7 +40,7 @@ _NO_PATH: Final = "SR_BACKEND_FAILURE_101"
 _PROBE_VERSION_KEY: Final = "probeversion"
 _PROBE_ERRORS: Final = (
     *("CANNOT_CONTACT_HOST", "HANDLE_INVALID", "INVALID_VALUE", "SR_BACKEND_FAILURE"),
-    *("SR_OPERATION_NOT_SUPPORTED", "SR_UNKNOWN_DRIVER"),
+    *("SR_OPERATION_NOT_SUPPORTED", "SR_UNKNOWN_DRIVER", *LUN_ERRORS),
 )
 
 
@@ -55,8 +55,9 @@ _PROBE_ERRORS: Final = (
 class SrProbe:
     """Return XML that describes the SR at a location, if any, for use with SR.introduce.
 
-    Only the types nfs and file are supported. For an NFS server without a path, the call fails with
-    SR_BACKEND_FAILURE_101, whose last parameter lists the server's shares.
+    The types nfs, file, lvmoiscsi and lvmohba are supported. If a key is missing, the call fails
+    with an error whose last parameter lists the possible values: SR_BACKEND_FAILURE_101 for
+    serverpath, SR_BACKEND_FAILURE_96 for targetIQN, and SR_BACKEND_FAILURE_107 for SCSIid.
     """
 
     host: HostRef
@@ -77,25 +78,45 @@ class SrProbeExt(SrProbe):
     """Probe a location like SR.probe, and return the results as records.
 
     Each record has a device_config for SR.create, and the existing SR at that location, if any.
+    For a LUN, extra_info has its vendor, model, serial, size, paths and content. Its key use is
+    create, attach, erase or none.
     """
 
 
-def plan_probe(pool: Pool, request: SrProbe) -> tuple[Host, ProbeStorage]:
-    """Validate a probe request, and return the host and the query to send to it.
+def plan_probe(pool: Pool, request: SrProbe) -> tuple[Host, ProbeStorage | LunAddress]:
+    """Validate a probe request, and return the host and the location that it must probe.
 
     Raises:
         XenApiError: the host or SR type is unknown or unsupported, or `device_config` is invalid.
     """
     host, kind = host_of(pool, request.host), type_named(request.type)
-    if kind.name not in DIRECTORY_SR_TYPES:
-        raise SrOperationNotSupported(kind.name)
     config = request.device_config
-    if kind.name == NFS and config.get(SERVER) and not config.get(SERVER_PATH):
-        check_device_config(NFS, {SERVER: config[SERVER], SERVER_PATH: "/"})
+    if kind.transport is not None:
+        address = probe_address(kind, config)
+        if error := lun_access_error(pool, host, kind):
+            raise error
+        return host, address
+    if not kind.has_files:
+        raise SrOperationNotSupported(kind.name)
+    if SERVER in kind.device_config and config.get(SERVER) and not config.get(SERVER_PATH):
+        check_device_config(kind.name, {SERVER: config[SERVER], SERVER_PATH: "/"})
         return host, ProbeStorage(server=config[SERVER])
     check_device_config(kind.name, config)
     location = nfs_share_of(kind.name, config) or sr_location(kind.name, config)
     return host, ProbeStorage(place=location)
+
+
+def format_lun_result(pool: Pool, request: SrProbe, address: LunAddress, found: LunsFound) -> Any:
+    """Return the targets or LUNs that a host has found, as the request's method defines it.
+
+    Raises:
+        ReportedError: the probe has failed, or SR.probe lists the values for a missing key.
+    """
+    if found.error:
+        raise ReportedError(*found.error)
+    if isinstance(request, SrProbeExt):
+        return lun_probe_records(pool, request.device_config, address, found)
+    return lun_probe_xml(pool, address, found)
 
 
 def format_probe_result(request: SrProbe, probe: ProbeStorage, found: StorageFound) -> Any:
@@ -126,7 +147,8 @@ def _results(config: StringMap, probe: ProbeStorage, found: StorageFound) -> lis
             _result({**config, SERVER_PATH: path}, extra_info={"accesslist": clients})
             for path, clients in sorted(found.shares.items())
         ]
-    return [_result(config, **({"sr": _sr_stat(found)} if found.sr_uuid else {}))]
+    stat = sr_stat(found.sr_uuid, free_bytes=found.free_bytes, total_bytes=found.total_bytes)
+    return [_result(config, **({"sr": stat} if found.sr_uuid else {}))]
 
 
 def _result(config: StringMap, **more: Any) -> dict[str, Any]:
@@ -134,27 +156,9 @@ def _result(config: StringMap, **more: Any) -> dict[str, Any]:
     return {"configuration": config, "complete": True, "extra_info": {}, **more}
 
 
-def _sr_stat(found: StorageFound) -> dict[str, Any]:
-    return {
-        "uuid": found.sr_uuid,
-        "name_label": "",
-        "name_description": "",
-        "free_space": found.free_bytes,
-        "total_space": found.total_bytes,
-        "clustered": False,
-        "health": "healthy",
-    }
-
-
 def _shares_xml(server: str, shares: StringMap) -> str:
-    """Return as many of a server's NFS shares as fit into an error parameter, as XML."""
-    root, characters_left = Element("nfs-exports"), PARAMETER_CHARACTERS_MAX - 100
-    for path, clients in sorted(shares.items()):
-        export = Element("Export")
-        for name, text in (("Target", server), ("Path", path), ("Accesslist", clients)):
-            SubElement(export, name).text = text
-        characters_left -= len(tostring(export, encoding="unicode"))
-        if characters_left < 0:
-            break  # A truncated element would make the XML invalid.
-        root.append(export)
-    return tostring(root, encoding="unicode")
+    rows = (
+        {"Target": server, "Path": path, "Accesslist": clients}
+        for path, clients in sorted(shares.items())
+    )
+    return list_xml("nfs-exports", "Export", rows)

@@ -8,6 +8,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.alerts import last_alert
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
+from pool_master.core.rules.luns import assert_lun_unused, lun_access_error
 from pool_master.core.rules.responsiveness import reachable_hosts
 from pool_master.core.rules.sr_types import assert_holds_vm_disks, check_device_config
 from pool_master.core.rules.storage_operations import sr_operation_error
@@ -34,9 +35,9 @@ from pool_master.core.storage.operations import (
     task_succeeded,
 )
 from pool_master.core.storage.suspend_images import delete_unused_memory_images, is_unwritten
+from shared.protocol.luns import LUN_ERRORS
 from shared.protocol.messages import HostAction
 from shared.protocol.ranges import INT64_RANGE
-from shared.protocol.sr_locations import LVM
 from shared.protocol.sr_types import SR_TYPES, type_named
 from shared.protocol.storage import DetachStorage, ScanStorage, StorageObservation
 from shared.xenapi.enums import MessageClass, Role, StorageOperation
@@ -73,7 +74,7 @@ def created_sr(context: Context) -> SrRef:
     operation,
     role=Role.POOL_OPERATOR,
     result=created_sr,
-    errors=("SR_BACKEND_FAILURE",),
+    errors=("SR_BACKEND_FAILURE", *LUN_ERRORS),
 )
 def create(
     pool: Pool,
@@ -100,10 +101,15 @@ def create(
     raw. Type "iso" is a directory, or an NFS share given as SERVER:/PATH (device_config: location),
     whose .iso files can be inserted into the CD drives of VMs.
 
+    Types "lvmoiscsi" (device_config: target, targetIQN, SCSIid, and optionally port, chapuser and
+    chappassword) and "lvmohba" (device_config: SCSIid) are volume groups on a LUN that all hosts
+    share. A LUN that holds data is refused, unless the key erase has the LUN's SCSI id. The PBDs
+    have chappassword_secret instead of the password.
+
     XenAPI reference 5.2; physical_size is ignored, because the host reports the size.
     """
     kind = type_named(type)
-    if kind.name == LVM and "device" in device_config:
+    if "device" in kind.device_config and "device" in device_config:
         # XenServer's clients give only the device, so name the volume group as XenServer does.
         group = f"VG_XenStorage-{derive(context.command_id, 'SR')}"
         device_config = {"vg": group, **device_config}
@@ -111,6 +117,10 @@ def create(
     is_shared = shared if kind.is_shared is None else kind.is_shared
     if not pool.is_reachable(host.ref):
         raise HostOffline(host.ref)
+    if error := lun_access_error(pool, host, kind):
+        raise error
+    if kind.transport is not None:
+        assert_lun_unused(pool, device_config)
     arguments = args.NewSr(
         name_label=name_label,
         name_description=name_description,

@@ -29,18 +29,22 @@ def introduce(
 ) -> list[ev.Event]:
     """Create a record for an existing SR, which keeps its UUID.
 
-    If `uuid` is empty, a new UUID is generated. `shared` is ignored for SR types that are always or
+    If `uuid` is empty, a new UUID is generated, except for an SR on a shared LUN.
+    `shared` is ignored for SR types that are always or
     never shared.
 
     Use PBD.create and PBD.plug to connect a host, which verifies the UUID. SR.scan then finds the
     disks. The previous pool must have forgotten the SR, because two pools could otherwise attach
-    one disk to two guests. XenAPI reference 5.2.
+    one disk to two guests. A LUN with the reservation keys of another pool is refused, unless the
+    PBD's device_config has clear_keys=true. XenAPI reference 5.2.
     """
     sr = created_sr(context)
     if sr in pool.srs:
         return []
     kind = type_named(type)
-    uuid = validate(uuid, is_uuid, "uuid") if uuid else derive(context.command_id, "SR")
+    # The volume group on a shared LUN is found by the UUID.
+    is_given = uuid or kind.transport is not None
+    uuid = validate(uuid, is_uuid, "uuid") if is_given else derive(context.command_id, "SR")
     if ("SR", uuid) in pool.uuids:
         raise SrUuidExists(uuid)
     return [

@@ -15,6 +15,7 @@ from pool_master.core.apply.backup import settings_of, target_of, vm_backup_ref
 from pool_master.core.log import backup_events as bev
 from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.sr_types import type_of
 from pool_master.core.schema.datamodel import command
 from pool_master.core.schema.ranges import validate_number
 from pool_master.core.state.backup import BackupSchedule, BackupWork, VmBackup
@@ -34,7 +35,7 @@ from shared.protocol.names import is_directory_path, is_share
 from shared.protocol.ranges import RETAINED_COUNT_RANGE
 from shared.protocol.recurrence import Recurrence
 from shared.protocol.restore_points import last_usable
-from shared.protocol.sr_locations import DIRECTORY_SR_TYPES, nfs_share_of, sr_location
+from shared.protocol.sr_locations import nfs_share_of, sr_location
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 from shared.xenapi.refs import PbdRef, SrRef
@@ -211,7 +212,7 @@ def _sr_location(pool: Pool, ref: SrRef, name: str) -> str:
     """
     sr = pool.srs[ref]
     for pbd in (pool.pbds[PbdRef(each)] for each in pool.linked_refs("SR.PBDs", ref)):
-        if sr.type in DIRECTORY_SR_TYPES and sr.shared and name:
+        if type_of(sr).has_files and sr.shared and name:
             return nfs_share_of(sr.type, pbd.device_config) or sr_location(
                 sr.type, pbd.device_config
             )

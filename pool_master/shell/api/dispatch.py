@@ -56,6 +56,7 @@ from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.log.writer import Proposal, ProposalDropped
 from pool_master.shell.process.metrics import Metrics
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
+from pool_master.shell.sessions.chap_passwords import DEVICE_CONFIG_POSITIONS
 from pool_master.shell.sessions.sessions import Sessions
 from shared.process.backoff import Backoff
 from shared.protocol.quotas import CALLS, EVENT_WAITS, SlotPool
@@ -248,6 +249,12 @@ class Api:
         known_session = self.sessions.get(session)
         try:
             caller = self._authorize_call(call, name, definition, is_async=is_async)
+            if name in DEVICE_CONFIG_POSITIONS:
+                now_us = services.writer.now_us()
+                values = await services.chap_passwords.hide(name, caller.values, now_us)
+                caller = replace(caller, values=values)
+            # The ID has a digest of the parameters, from which a password could be guessed.
+            caller = replace(caller, command_id=self._command_id(call, caller))
             return await self._execute_as(caller, services, poll_deadline)
         except XenApiError as error:
             if known_session is not None:
@@ -322,7 +329,7 @@ class Api:
     def _authorize_call(
         self, call: Call, name: str, definition: tuple[ClassModel, ApiMethod], *, is_async: bool
     ) -> Caller:
-        """Check a call's session and role, choose its command ID, and return its `Caller`.
+        """Check a call's session and role, and return its `Caller`, still without a command ID.
 
         This counts as a use of the session.
 
@@ -344,11 +351,6 @@ class Api:
         assert_granted(session.grants, api_method.least_role, name)
         if is_async and reference in values:  # The task would store it in the event log.
             raise HandleInvalid(model.name, reference)
-        command_id = call.command_id or self._sources.new_id()
-        if api_method.kind is MethodKind.OPERATION and not call.command_id:
-            command_id = id_with_call_digests(command_id, session, name, values, waits=not is_async)
-        if is_async and call.key:
-            command_id = id_with_idempotency_key(command_id, session, call.key)
         return Caller(
             session=session,
             method=name,
@@ -356,8 +358,20 @@ class Api:
             model=model,
             api_method=api_method,
             values=values,
-            command_id=command_id,
+            command_id="",
         )
+
+    def _command_id(self, call: Call, caller: Caller) -> str:
+        """Return the command ID of a call, by which a retry of the call is recognized."""
+        session, is_async = caller.session, caller.label != caller.method
+        command_id = call.command_id or self._sources.new_id()
+        if caller.api_method.kind is MethodKind.OPERATION and not call.command_id:
+            command_id = id_with_call_digests(
+                command_id, session, caller.method, caller.values, waits=not is_async
+            )
+        if is_async and call.key:
+            command_id = id_with_idempotency_key(command_id, session, call.key)
+        return command_id
 
     # --- queries
 

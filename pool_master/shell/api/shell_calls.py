@@ -80,7 +80,6 @@ LOGIN: Final = next(m for m in SESSION_MODEL.methods if m.name == "login_with_pa
 
 # The handlers that query a host and need only the pool state and the request, by request type.
 _HOST_QUERY_HANDLERS: Final[tuple[tuple[Any, Callable[..., Awaitable[Any]]], ...]] = (
-    (SrProbe, probe_storage),
     (VdiListChangedBlocks, list_changed_blocks),
     (VtpmGetContents | VtpmSetContents, handle_vtpm_call),
     (MachineActionRequest, run_machine_action),
@@ -89,6 +88,7 @@ _HOST_QUERY_HANDLERS: Final[tuple[tuple[Any, Callable[..., Awaitable[Any]]], ...
 )
 _HOST_REQUESTS: Final[Any] = (
     MetricsRequest,
+    SrProbe,
     VdiGetNbdInfo,
     *(kind for kind, _ in _HOST_QUERY_HANDLERS),
 )
@@ -199,6 +199,8 @@ class ShellCalls:
             return await handle_migration_check(self._hosts, pool, name, request)
         if isinstance(request, VdiGetNbdInfo):
             return await self.nbd.get_nbd_info(pool, request, caller.session)
+        if isinstance(request, SrProbe):
+            return await probe_storage(self._hosts, pool, request, services.chap_passwords)
         for kind, handler in _HOST_QUERY_HANDLERS:
             if isinstance(request, kind):
                 return await handler(self._hosts, pool, request)

@@ -13,9 +13,11 @@ once (I6).
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import structlog
+from msgspec.structs import replace
 
 from pool_master.core.apply.operation_task import AcceptanceEvent
 from pool_master.core.leases.lease import LeaseTable
@@ -36,7 +38,7 @@ from shared.messaging.bus import Bus, BusUnavailable, MessageTooLarge
 from shared.messaging.topics import Topics
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import encode, tag_of
-from shared.protocol.messages import CommandBatch, HostCommand, MigrateDomain
+from shared.protocol.messages import CommandBatch, HostAction, HostCommand, MigrateDomain
 from shared.xenapi.errors import InternalError, ValueNotSupported, XenApiError
 from shared.xenapi.refs import HostRef, TaskRef
 
@@ -51,6 +53,8 @@ _COMMAND_TRIGGERS = (
     AcceptanceEvent | ev.OperationAdvanced | sev.StorageOperationAdvanced | ev.CancelRequested
 )
 
+AddPassword = Callable[[HostAction], Awaitable[HostAction]]
+
 
 class CommandSender:
     """Sends the pending commands to all hosts during one leader's term."""
@@ -62,7 +66,10 @@ class CommandSender:
         writer: Writer,
         leases: LeaseTable,
         metrics: Metrics,
+        *,
+        add_password: AddPassword | None = None,
     ) -> None:
+        self._add_password = add_password
         self._bus = bus
         self._topics = topics
         self._writer = writer
@@ -194,9 +201,10 @@ class CommandSender:
         for command in commands:
             self._sent.setdefault(command.command_id, (tag_of(command.action), now))
         try:
+            complete = [await self._with_password(command) for command in commands]
             await self._bus.request(
                 self._topics.commands(host.uuid),
-                encode(CommandBatch(commands=tuple(commands))),
+                encode(CommandBatch(commands=tuple(complete))),
                 timeout_s=ACK_TIMEOUT_S,
             )
             self._metrics.host_commands_sent.inc(len(commands))
@@ -213,6 +221,12 @@ class CommandSender:
             half = len(commands) // 2
             await self._deliver(host, commands[:half])
             await self._deliver(host, commands[half:])
+
+    async def _with_password(self, command: HostCommand) -> HostCommand:
+        if self._add_password is None:
+            return command
+        action = await self._add_password(command.action)
+        return command if action is command.action else replace(command, action=action)
 
     def _unsendable_error(self, command: HostCommand, error: Exception) -> XenApiError:
         """Return the API error for an unsendable command; raise an alert if the cause is a bug."""

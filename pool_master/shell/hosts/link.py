@@ -38,7 +38,7 @@ from pool_master.core.rules.internal_errors import operation_label
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import HostOperationRecord, Pool
 from pool_master.core.vm.migration_steps import incoming_permits
-from pool_master.shell.hosts.commands import CommandSender
+from pool_master.shell.hosts.commands import AddPassword, CommandSender
 from pool_master.shell.hosts.failure_detector import FailureDetector
 from pool_master.shell.hosts.fencing import NO_FENCING, Fencing
 from pool_master.shell.hosts.heartbeat_monitor import HeartbeatMonitor
@@ -99,6 +99,7 @@ class HostLink:
         configured_grace_s: returns the grace period that follows from the pool's HA settings.
         metrics: the master's metrics.
         fencing: the fence devices in this master's configuration.
+        add_password: returns an action with the CHAP password of its SR.
     """
 
     def __init__(
@@ -113,6 +114,7 @@ class HostLink:
         configured_grace_s: Callable[[], float] = lambda: 0.0,
         metrics: Metrics,
         fencing: Fencing = NO_FENCING,
+        add_password: AddPassword | None = None,
     ) -> None:
         self._bus = bus
         self._topics = topics
@@ -133,7 +135,9 @@ class HostLink:
             discard_inventory=self._inventories.discard,
         )
         self._metrics = metrics
-        self._commands = CommandSender(bus, topics, writer, leases, metrics)
+        self._commands = CommandSender(
+            bus, topics, writer, leases, metrics, add_password=add_password
+        )
         # By host UUID: the machine whose lease request was accepted last, and the addresses of the
         # clones for which an alert was raised.
         self._machines: dict[str, MachineIdentity] = {}

@@ -24,6 +24,7 @@ from pool_master.shell.leader.alert_settings import (
     put_secrets,
 )
 from pool_master.shell.log.writer import Proposal, Writer
+from pool_master.shell.sessions.chap_passwords import ChapPasswords
 from shared.messaging.bus import BusUnavailable, KeyValue
 from shared.process.certificates import missing_extensions_in_pem
 from shared.protocol.settings import BACKUPS_WITH_SECRETS
@@ -161,7 +162,8 @@ def _validate_ca_certificates(authority: str) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PoolSecrets:
-    """The credentials for backup targets and for recovery sites."""
+    """The credentials for backup targets, for recovery sites and for iSCSI targets."""
 
     backups: CredentialStore = field(default_factory=lambda: CredentialStore(BACKUPS))
     sites: CredentialStore = field(default_factory=lambda: CredentialStore(SITES))
+    chap: ChapPasswords = field(default_factory=ChapPasswords)

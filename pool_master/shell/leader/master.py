@@ -451,6 +451,7 @@ class Master:
             configured_grace_s=parts.leadership.configured_grace_s,
             metrics=parts.metrics,
             fencing=parts.fencing,
+            add_password=parts.secrets.chap.add_to,
         )
         # If two hosts have made contact, at least one is not on this master's machine.
         parts.leadership.last_host_contact_at = lambda: leases.other_requested_at
@@ -469,6 +470,7 @@ class Master:
         parts.flooding.clear()  # The previous leader has reported these.
         return [
             jobs.runner(expire_tasks, writer),
+            jobs.runner(parts.secrets.chap.delete_unused, writer),
             jobs.runner(run_backup_schedules, writer, {}),
             jobs.runner(probe_readiness, writer, hosts),
             jobs.runner(sweep_console_logs, writer, hosts),
@@ -528,6 +530,7 @@ class Master:
             notifier,
             self._parts.secrets.backups,
             self._parts.secrets.sites,
+            self._parts.secrets.chap,
             lambda: are_bindings_current(writer.pool) and link.are_hosts_informed(),
             is_current,
         )

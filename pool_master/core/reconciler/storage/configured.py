@@ -12,7 +12,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.disks import can_access_sr, pbd_of
-from pool_master.core.rules.sr_types import check_device_config
+from pool_master.core.rules.sr_types import check_device_config, type_of
 from pool_master.core.rules.storage_operations import sr_operation_error
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
@@ -22,6 +22,7 @@ from pool_master.core.storage.operations import accept_storage
 from pool_master.core.storage.pbd import created_pbd
 from pool_master.core.storage.sr import created_sr
 from shared.protocol.sr_locations import FILE, ISO, LOCATION, NFS, nfs_share_of, share_config
+from shared.protocol.sr_types import type_named
 from shared.protocol.storage import ConfiguredStorage
 from shared.xenapi.enums import StorageOperation
 from shared.xenapi.errors import InvalidValue
@@ -62,11 +63,13 @@ def _is_valid(storage: ConfiguredStorage) -> bool:
 
     The report is untrusted, and other hosts would mount a shared SR too.
     """
+    if storage.type not in CONTENT_TYPES:
+        return False
     try:
         check_device_config(storage.type, _device_config(storage))
     except InvalidValue:
         return False
-    return storage.type in CONTENT_TYPES
+    return True
 
 
 def decide_isos(
@@ -78,8 +81,8 @@ def decide_isos(
     """
     events: list[ev.Event] = []
     for storage in storages:
-        sr = _sr_at(pool, host, storage) if storage.type == ISO else None
-        if sr is not None and sr.type == ISO and can_access_sr(pool, host, sr.ref):
+        sr = _sr_at(pool, host, storage) if storage.disks else None
+        if sr is not None and type_of(sr).has_isos and can_access_sr(pool, host, sr.ref):
             events += record_found_isos(pool, sr.ref, storage.disks, context.command_id)
     return events
 
@@ -96,6 +99,8 @@ def decide_known_storage(
     configured = {storage.location for storage in storages}
     events: list[ev.Event] = []
     for sr in pool.srs.values():
+        if type_of(sr).transport is not None:
+            continue  # See luns.py.
         sr_context = replace(
             context, command_id=f"{context.command_id}/{sr.uuid}", label="PBD.plug"
         )
@@ -105,7 +110,7 @@ def decide_known_storage(
         is_mounted = nfs_share_of(sr.type, device_config) is not None
         is_configured = device_config.get(LOCATION) in configured
         if pbd is not None and pbd.currently_attached:
-            is_due = is_mounted or (sr.type == ISO and not is_configured)
+            is_due = is_mounted or (type_of(sr).has_isos and not is_configured)
         else:
             is_due = sr.shared and bool(pbds) and not is_configured
         if is_due:
@@ -140,7 +145,7 @@ def _is_being_created(pool: Pool, host: HostRef, storage: ConfiguredStorage) -> 
 
 
 def _create_sr(host: HostRef, storage: ConfiguredStorage, context: Context) -> ev.Event:
-    is_library = storage.type == ISO
+    is_library = type_named(storage.type).has_isos
     name = LIBRARY if is_library else SHARED if storage.shared else LOCAL
     arguments = args.NewSr(
         name_label=name,

@@ -39,7 +39,9 @@ def test_probe_ext_returns_the_same_as_records() -> None:
 
     def told(config: dict[str, str], found: StorageFound) -> Any:
         request = SrProbeExt(host=HOST, device_config=config, type="nfs")
-        return format_probe_result(request, plan_probe(pool, request)[1], found)
+        _, asked = plan_probe(pool, request)
+        assert isinstance(asked, ProbeStorage)
+        return format_probe_result(request, asked, found)
 
     (here,) = told(NAS, StorageFound(sr_uuid="its uuid", free_bytes=1, total_bytes=2))
     assert (here["configuration"], here["complete"]) == (NAS, True)
@@ -55,6 +57,7 @@ def test_a_probe_without_a_path_lists_the_shares_in_an_error() -> None:
     pool = given(*a_pool(1)).pool
     request = probe("nfs", server="nas")
     _, asked = plan_probe(pool, request)
+    assert isinstance(asked, ProbeStorage)
     many = {f"/<{number:04}>": "10.0.0.0/24" for number in range(1000)}
     for shares in ({"/vms": "*", "/a&b": "nas2"}, many):
         with pytest.raises(XenApiError) as refused:
@@ -70,7 +73,7 @@ def test_a_probe_without_a_path_lists_the_shares_in_an_error() -> None:
 @pytest.mark.parametrize(
     ("request_", "code"),
     [
-        (probe("lvmoiscsi", target="san"), "SR_UNKNOWN_DRIVER"),
+        (probe("smb", server="nas"), "SR_UNKNOWN_DRIVER"),
         (probe("rbd"), "SR_OPERATION_NOT_SUPPORTED"),
         (probe("nfs"), "INVALID_VALUE"),
         (probe("nfs", server="nas; reboot"), "INVALID_VALUE"),

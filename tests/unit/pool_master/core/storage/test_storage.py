@@ -103,10 +103,8 @@ def test_an_sr_needs_a_plain_absolute_path(location: str) -> None:
 
 
 def test_an_sr_of_an_unknown_type_is_refused() -> None:
-    arguments = (*SR_CREATE[:5], "lvmoiscsi", *SR_CREATE[6:])
-    given(*a_pool(1)).when_called("SR.create", *arguments).then_refused(
-        "SR_UNKNOWN_DRIVER", "lvmoiscsi"
-    )
+    arguments = (*SR_CREATE[:5], "smb", *SR_CREATE[6:])
+    given(*a_pool(1)).when_called("SR.create", *arguments).then_refused("SR_UNKNOWN_DRIVER", "smb")
 
 
 def test_a_plugged_sr_is_neither_forgotten_nor_destroyed() -> None:
