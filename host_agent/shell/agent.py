@@ -38,6 +38,7 @@ from host_agent.shell.networks.mtu import watch_mtus
 from host_agent.shell.ports.hypervisor import Hypervisor, HypervisorUnavailable
 from host_agent.shell.ports.images import Images, ReceivedFiles
 from host_agent.shell.ports.journal import Journal
+from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import Storage
@@ -48,6 +49,7 @@ from host_agent.shell.reports.disk_error_watch import DiskErrorWatch
 from host_agent.shell.reports.filesystem_usage import FilesystemUsage
 from host_agent.shell.reports.guest_watch import GuestWatch
 from host_agent.shell.reports.inventory import ReportedVms, take_inventory
+from host_agent.shell.reports.lun_watch import LunWatch
 from host_agent.shell.reports.reporter import Reporter
 from host_agent.shell.reports.rtc_watch import RtcWatch
 from host_agent.shell.reports.storage_watch import GuestFiles, StorageWatch
@@ -108,6 +110,7 @@ class Agent:
         machine: the hardware identity and boot ID that the agent reports.
         foreign: the CAs of other pools that are trusted during cross-pool migrations.
         coordinator: the coordinator of the driver for shared LUNs, or None if there is no driver.
+        luns: the host's shared LUNs, or None if it cannot have any.
 
     Attributes:
         has_old_journal: the leader has rejected the command journal as outdated, so the next agent
@@ -140,6 +143,7 @@ class Agent:
         machine: MachineIdentity = MachineIdentity(),
         foreign: ForeignAuthorities = NO_FOREIGN_CAS,
         coordinator: PoolCoordinator | None = None,
+        luns: Luns | None = None,
     ) -> None:
         self._config, self._bus, self._journal = config, bus, journal
         self._hypervisor, self._peers, self._topics = hypervisor, peers, Topics(config.pool)
@@ -168,6 +172,8 @@ class Agent:
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
         self._storage, self._volumes = storage, GuestVolumes(storage)
         self._runner, self._coordinator = self._create_command_runner(storage), coordinator
+        self._lun_watch = LunWatch(luns, self._request_inventory) if luns else None
+        self._runner = self._create_command_runner(storage)
 
     async def run(self, *extra_loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run the agent until `stop` is called or a fatal error occurs.
@@ -201,6 +207,7 @@ class Agent:
                     self._hypervisor.clocks.correct_after_pauses,
                     *self._machine_watches(),
                     self._coordinate_shared_luns,
+                    *(self._lun_watch.loops if self._lun_watch else ()),
                     partial(self._receive_commands, vm_queues, tasks),
                     *extra_loops,
                 )
@@ -630,6 +637,8 @@ class Agent:
             return False
         if inventory is None:
             return False
+        if self._lun_watch:
+            inventory = self._lun_watch.add_to(inventory)
         epoch = self.lease.host_epoch()
         identity = {"term": term, "host_epoch": epoch, "machine": self._machine}
         agents = self._guests.guest_agents(inventory.domains)

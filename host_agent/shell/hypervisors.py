@@ -13,6 +13,7 @@ from host_agent.core.domains.xml import NAME_PREFIX
 from host_agent.core.networks.filter_state import Tap
 from host_agent.shell.incoming_migration.proxy import SYSTEM_URI
 from host_agent.shell.lease.watchdog_pipe import Targets
+from host_agent.shell.luns.machine_luns import MachineLuns
 from host_agent.shell.machine import boot_time_s
 from host_agent.shell.networks.bridges import can_create_bridges
 from host_agent.shell.networks.forwarding import maintain_forwarding_rules
@@ -20,6 +21,7 @@ from host_agent.shell.networks.frame_filter import FrameFilter, ReadTaps
 from host_agent.shell.networks.interfaces import MachineNetworks
 from host_agent.shell.ports.consoles import Consoles
 from host_agent.shell.ports.hypervisor import Hypervisor
+from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.meter import Meter
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.power import Power, machine_power
@@ -74,6 +76,8 @@ class Backends:
     background_loops: tuple[Callable[[], Coroutine[Any, Any, None]], ...] = ()
     # None if the agent does not manage the machine's networks.
     frame_filter: FrameFilter | None = None
+    # None if the host is simulated.
+    luns: Luns | None = None
 
 
 def choose_backends(config: AgentConfig) -> Backends:
@@ -111,12 +115,13 @@ def choose_backends(config: AgentConfig) -> Backends:
         vtpm_location_file=f"{config.data_dir}/vtpm_folder",
         shares_vtpms=config.storage_shared,
     )
-    hypervisor = LibvirtHypervisor(settings)
+    hypervisor, luns = LibvirtHypervisor(settings), MachineLuns()
     return Backends(
         hypervisor=hypervisor,
         # Xen guests are not processes that the watchdog could kill.
         watchdog_targets=None if parts.scheme.startswith(XEN) else partial(libvirt_targets, uri),
         storage=StorageRouter(hypervisor),
+        luns=luns,
         consoles=LocalConsoles(),
         console_logs=hypervisor.console_logs,
         meter=LibvirtMeter(hypervisor),

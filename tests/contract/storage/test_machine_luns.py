@@ -1,0 +1,499 @@
+"""`MachineLuns` against LIO, with two hosts that each have two paths.
+
+The tests share the machines. Each starts with empty LUNs, no key and no session.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from dataclasses import dataclass
+from typing import Final, cast
+
+import pytest
+from msgspec.structs import replace
+
+from deploy.lab.preflight import lab_unavailable_reason
+from host_agent.shell.ports.luns import KeyNotRegistered, Luns
+from shared.protocol.luns import (
+    IscsiTarget,
+    LunContent,
+    LunFault,
+    LunsFound,
+    ProbeLuns,
+    Reservation,
+    check_new_lun,
+    lun_address,
+)
+from shared.protocol.storage import StorageConfig
+from shared.xenapi.errors import XenApiError
+from tests.support.linux.machine import LinuxMachine
+from tests.support.linux.network import STORAGE_NETWORKS, Network
+from tests.support.linux.remote_luns import RemoteLuns, start_script
+from tests.support.linux.san import (
+    CHAP_PASSWORD,
+    CHAP_USER,
+    LIO,
+    PORTAL_GROUP,
+    PORTALS,
+    TARGET_IQN,
+    San,
+    initiator_name,
+    running_san,
+    scsi_id,
+)
+
+pytestmark = [pytest.mark.nightly, pytest.mark.lab]
+
+LUN_SIZE: Final = 64 << 20
+SR_UUID: Final = "0f3c1a52-7d0e-4b7a-9c11-5a6b7c8d9e0f"
+KEY_1, KEY_2, NEXT_KEY_1 = 0x1_0000_0001, 0xFFFF_FFFF_0000_0001, 0x1_0000_0002
+PORTAL_A, PORTAL_B = (f"{portal}:3260" for portal in PORTALS)
+TARGET: Final = {
+    **{"target": PORTALS[0], "targetIQN": TARGET_IQN},
+    **{"chapuser": CHAP_USER, "chappassword": CHAP_PASSWORD},
+}
+SR: Final = StorageConfig(
+    sr_uuid=SR_UUID, type="lvmoiscsi", shared=True, device_config=TARGET | {"SCSIid": scsi_id(0)}
+)
+SECOND_SR: Final = replace(
+    SR, sr_uuid=SR_UUID.replace("0f", "1f"), device_config=TARGET | {"SCSIid": scsi_id(1)}
+)
+DEVICE: Final = f"/dev/mapper/{scsi_id(0)}"
+WAIT_TIMEOUT_S: Final = 180.0
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    machine: LinuxMachine
+
+    @property
+    def luns(self) -> Luns:
+        return cast("Luns", RemoteLuns(self.machine.address(Network.CONTROL)))
+
+    def start_agent(self) -> None:
+        self.machine.check(start_script(self.machine.address(Network.CONTROL)))
+
+    async def probe(self, config: dict[str, str]) -> LunsFound:
+        password = config.get("chappassword", "")
+        return await self.luns.probe(ProbeLuns(address=lun_address(config), chap_password=password))
+
+    async def join(self, key: int) -> None:
+        await self.luns.connect(SR)
+        await self.luns.register(SR, key)
+
+    def can_write(self, device: str = DEVICE) -> bool:
+        return not self.machine.run(f"dd if=/dev/zero of={device} bs=4k count=1 oflag=direct").code
+
+    def writable_paths(self) -> int:
+        disks = self.machine.check(f"ls /sys/block/$(basename $(realpath {DEVICE}))/slaves")
+        return sum(self.can_write(f"/dev/{name}") for name in disks.split())
+
+    def session_count(self) -> int:
+        return len(self.machine.check("ls /sys/class/iscsi_session").split())
+
+    async def wait_for_paths(self, *states: bool) -> None:
+        async def has_states() -> bool:
+            return tuple(path.is_up for path in await self.luns.paths(SR)) == states
+
+        await eventually(has_states)
+
+    def before_registration(self, script: str) -> None:
+        """Run a script once, just before the next command that registers a key."""
+        self.machine.check(f"""mkdir -p /run/wrappers; cat >/run/wrappers/sg_persist <<'END'
+#!/bin/bash
+if [[ $* == *register-ignore* ]]; then rm /run/wrappers/sg_persist; {script}; fi
+exec /usr/bin/sg_persist "$@"
+END
+chmod +x /run/wrappers/sg_persist""")
+
+
+async def eventually(is_true: Callable[[], Awaitable[bool]]) -> None:
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
+        while not await is_true():  # noqa: ASYNC110 - the state is on another machine
+            await asyncio.sleep(0.5)
+
+
+@pytest.fixture(scope="module")
+def san(tmp_path_factory: pytest.TempPathFactory) -> Iterator[San]:
+    if reason := lab_unavailable_reason():
+        pytest.skip(reason)
+    with running_san(tmp_path_factory.mktemp("san"), lun_sizes=(LUN_SIZE, LUN_SIZE)) as running:
+        for machine in running.hosts:
+            Host(machine).start_agent()
+        yield running
+
+
+@pytest.fixture
+async def hosts(san: San) -> AsyncIterator[tuple[Host, ...]]:
+    hosts = tuple(map(Host, san.hosts))
+    yield hosts
+    for host in hosts:
+        host.machine.set_connected(*STORAGE_NETWORKS, is_connected=True)
+    for host in hosts:
+        assert "Traceback" not in (log := host.machine.check("cat /run/remote-luns.log")), log
+        for storage in host.luns.connected():
+            await host.luns.register(storage, KEY_1)
+            for key in set((await host.luns.reservation(storage)).keys) - {KEY_1}:
+                await host.luns.preempt(storage, KEY_1, key)
+            await host.luns.unregister(storage, KEY_1)
+            await host.luns.disconnect(storage)
+        assert host.session_count() == 0
+        assert host.machine.check("ls /etc/multipath/conf.d 2>/dev/null || true") == ""
+    write_lun(san, "")
+
+
+def write_lun(san: San, script: str, number: int = 0) -> None:
+    """Run a script on the target that changes the file $lun, whose ends then replace those of a LUN."""
+    san.target.check(
+        f"lun=/run/image; rm -f $lun; truncate -s {LUN_SIZE} $lun\n{script}\n"
+        f"for n in 0 15; do dd if=$lun of=/dev/ubd{'bc'[number]} bs=4M count=1 skip=$n seek=$n "
+        "oflag=direct; done"
+    )
+
+
+def volume_group_script(name: str) -> str:
+    return (
+        f"modprobe -a loop dm-mod; loop=$(losetup --show -f $lun); vgcreate {name} $loop\n"
+        f"lvcreate -an -Zn -L4M -n disk {name}; losetup -d $loop"
+    )
+
+
+async def test_probes_list_targets_and_luns_and_leave_nothing(hosts: tuple[Host, ...]) -> None:
+    host = hosts[0]
+    before = host.machine.check("find /etc/iscsi -type f | xargs md5sum")
+    assert host.luns.initiator_name() == initiator_name(host.machine)
+    assert set(host.luns.capabilities()) == {"sr-lvmoiscsi", "sr-lvmohba"}
+    assert await host.probe({"target": PORTALS[0]}) == LunsFound(
+        targets=tuple(IscsiTarget(iqn=TARGET_IQN, portal=x) for x in (PORTAL_A, PORTAL_B))
+    )
+    found = await host.probe(TARGET)
+    assert [(x.number, x.scsi_id, x.vendor, x.size, x.path_count) for x in found.luns] == [
+        (number, scsi_id(number), "LIO-ORG", LUN_SIZE, 2) for number in (0, 1)
+    ], found
+    assert {(x.content, x.is_in_use, x.reservation) for x in found.luns} == {
+        (LunContent.EMPTY, False, Reservation())
+    }
+    assert host.session_count() == 0
+    assert host.machine.check("find /etc/iscsi -type f | xargs md5sum") == before
+
+
+@pytest.mark.parametrize(
+    ("change", "fault"),
+    [
+        ({"chappassword": "a-wrong-password"}, LunFault.LOGIN),
+        ({"chapuser": "", "chappassword": ""}, LunFault.LOGIN),
+        ({"port": "3261"}, LunFault.UNREACHABLE),
+        ({"target": Network.STORAGE_A.address(99)}, LunFault.UNREACHABLE),
+        ({"targetIQN": "iqn.2026-12.example:other"}, LunFault.UNKNOWN_TARGET),
+        ({"SCSIid": scsi_id(7)}, LunFault.UNKNOWN_LUN),
+    ],
+)
+async def test_bad_input_gets_the_code_of_xenserver(
+    hosts: tuple[Host, ...], change: dict[str, str], fault: LunFault
+) -> None:
+    config = SR.device_config | change
+    assert (await hosts[0].probe(config)).error[:1] == (fault,)
+    with pytest.raises(XenApiError, match=fault):
+        await hosts[0].luns.connect(replace(SR, device_config=config))
+
+
+async def test_a_wrong_password_is_refused_although_a_session_exists(
+    hosts: tuple[Host, ...],
+) -> None:
+    await hosts[0].luns.connect(SR)
+    wrong = SECOND_SR.device_config | {"chappassword": "a-wrong-password"}
+    with pytest.raises(XenApiError, match=LunFault.LOGIN):
+        await hosts[0].luns.connect(replace(SECOND_SR, device_config=wrong))
+    assert hosts[0].session_count() == 2
+
+
+async def test_a_discovery_can_require_a_password(san: San, hosts: tuple[Host, ...]) -> None:
+    directory = f"{LIO}/iscsi/discovery_auth"
+    san.target.check(
+        f"cd {directory}; echo -n {CHAP_USER} >userid; echo -n {CHAP_PASSWORD} >password\n"
+        "echo 1 >enforce_discovery_auth"
+    )
+    try:
+        assert (await hosts[0].probe({"target": PORTALS[0]})).error[:1] == (LunFault.LOGIN,)
+        assert len((await hosts[0].probe(TARGET | {"targetIQN": ""})).targets) == 2
+    finally:
+        san.target.check(f"echo 0 >{directory}/enforce_discovery_auth")
+
+
+async def test_the_password_is_on_no_command_line_and_on_no_disk(hosts: tuple[Host, ...]) -> None:
+    machine = hosts[0].machine
+    machine.check(
+        "mkdir -p /run/wrappers; cd /run/wrappers\n"
+        """printf '#!/bin/sh\\necho "$@" >>/run/argv; exec /usr/sbin/iscsiadm "$@"' >iscsiadm\n"""
+        "chmod +x iscsiadm"
+    )
+    await hosts[0].luns.connect(SR)
+    assert "--login" in machine.check("rm /run/wrappers/iscsiadm; cat /run/argv")
+    search = f"grep -rls {CHAP_PASSWORD} /run/argv /etc/iscsi /etc/multipath /run/vmpool"
+    assert machine.check(f"stat -c '%a %n' $({search})").split() == [
+        *("600", f"/run/vmpool/luns/{SR_UUID}.json")
+    ]
+
+
+@pytest.mark.parametrize(
+    ("script", "content", "description"),
+    [
+        ("mkfs.ext4 -q $lun", LunContent.OTHER, "a file system (ext4)"),
+        ("echo x | dd of=$lun bs=1k seek=65535 conv=notrunc", LunContent.OTHER, "unknown format"),
+        (
+            r"printf '\15\320\1\300' | dd of=$lun bs=1M seek=1 conv=notrunc",
+            LunContent.VMFS,
+            "a VMFS datastore",
+        ),
+        (volume_group_script(f"VG_XenStorage-{SR_UUID}"), LunContent.XENSERVER_SR, "XenServer SR"),
+        (volume_group_script(f"vmpool-{SECOND_SR.sr_uuid}"), LunContent.SR, SECOND_SR.sr_uuid),
+    ],
+    ids=["ext4", "tail", "vmfs", "xenserver", "vmpool"],
+)
+async def test_the_content_of_a_lun_is_named_and_can_be_erased(
+    san: San, hosts: tuple[Host, ...], *, script: str, content: LunContent, description: str
+) -> None:
+    write_lun(san, script)
+    luns = hosts[0].luns
+    await luns.connect(SR)
+    lun = await luns.inspect(SR)
+    assert lun.content == content
+    with pytest.raises(XenApiError, match=LunFault.IN_USE) as refusal:
+        check_new_lun(lun, SR.device_config)
+    assert description in str(refusal.value)
+    check_new_lun(lun, {"erase": scsi_id(0)})
+    await luns.erase(SR)
+    assert (await luns.inspect(SR)).content is LunContent.EMPTY
+
+
+async def test_a_mounted_or_reserved_lun_is_always_refused(
+    san: San, hosts: tuple[Host, ...]
+) -> None:
+    write_lun(san, "mkfs.ext4 -q $lun")
+    first, second = hosts
+    await first.join(KEY_1)
+    with pytest.raises(XenApiError, match="reserved by other hosts"):
+        check_new_lun((await second.probe(SR.device_config)).luns[0], {"erase": scsi_id(0)})
+    first.machine.check(f"mount {DEVICE} /mnt")
+    try:
+        with pytest.raises(XenApiError, match="is mounted"):
+            check_new_lun(await first.luns.inspect(SR), {"erase": scsi_id(0)}, (KEY_1,))
+        with pytest.raises(XenApiError, match=LunFault.IN_USE):
+            await first.luns.disconnect(SR)
+    finally:
+        first.machine.check("umount /mnt")
+
+
+async def test_the_volume_groups_on_other_luns_are_not_activated(
+    san: San, hosts: tuple[Host, ...]
+) -> None:
+    write_lun(san, volume_group_script("foreign"), number=1)
+    try:
+        await hosts[0].luns.connect(SR)
+        assert "foreign" not in hosts[0].machine.check("udevadm settle; dmsetup ls")
+    finally:
+        write_lun(san, "", number=1)
+
+
+async def test_two_srs_share_the_sessions_of_a_target(hosts: tuple[Host, ...]) -> None:
+    host = hosts[0]
+    await host.luns.connect(SECOND_SR)
+    assert await host.luns.connect(SR) == DEVICE
+    await host.luns.disconnect(SECOND_SR)
+    assert host.session_count() == 2
+    assert host.can_write()
+
+
+async def test_only_hosts_with_a_key_can_write(hosts: tuple[Host, ...]) -> None:
+    first, second = hosts
+    await first.join(KEY_1)
+    await second.luns.connect(SR)
+    assert (first.writable_paths(), second.writable_paths()) == (2, 0)
+    with pytest.raises(KeyNotRegistered):
+        await second.luns.preempt(SR, KEY_2, KEY_1)
+    await second.luns.register(SR, KEY_2)
+    assert await first.luns.reservation(SR) == Reservation(keys=(KEY_1, KEY_2), is_held=True)
+    await first.luns.unregister(SR, KEY_1)
+    assert await first.luns.reservation(SR) == Reservation(keys=(KEY_2,), is_held=True)
+    assert (first.writable_paths(), second.writable_paths()) == (0, 2)
+    capabilities = second.machine.check(f"sg_persist --in --report-capabilities {DEVICE}")
+    assert "(PTPL_A): 1" in capabilities
+
+
+async def test_a_preempted_host_writes_again_only_with_a_new_key(hosts: tuple[Host, ...]) -> None:
+    first, second = hosts
+    await first.join(KEY_1)
+    await second.join(KEY_2)
+    assert await first.luns.register_paths(SR, KEY_1)
+    for _ in range(2):
+        await second.luns.preempt(SR, KEY_2, KEY_1)
+    assert not await first.luns.register_paths(SR, KEY_1)
+    assert (first.writable_paths(), second.writable_paths()) == (0, 2)
+    await first.luns.register(SR, NEXT_KEY_1)
+    assert first.writable_paths() == 2
+
+
+async def test_a_reservation_of_another_type_is_replaced(hosts: tuple[Host, ...]) -> None:
+    first, second = hosts
+    await second.luns.connect(SR)
+    second.machine.check(
+        f"out() {{ sg_persist --out $* {DEVICE} || sg_persist --out $* {DEVICE}; }}\n"
+        "out -I --param-sark=abc; out --reserve --param-rk=abc --prout-type=5"
+    )
+    await first.join(KEY_1)
+    assert await first.luns.reservation(SR) == Reservation(keys=(0xABC, KEY_1), is_held=False)
+    await first.luns.preempt(SR, KEY_1, 0xABC)
+    assert await first.luns.reservation(SR) == Reservation(keys=(KEY_1,), is_held=True)
+
+
+async def join_with_a_late_path(host: Host) -> None:
+    """Register KEY_1 while path B is down, and then bring that path up without a key."""
+    host.machine.set_connected(Network.STORAGE_B, is_connected=False)
+    await host.join(KEY_1)
+    assert [(x.name, x.is_up) for x in await host.luns.paths(SR)] == [
+        *((PORTAL_A, True), (PORTAL_B, False))
+    ]
+    host.machine.set_connected(Network.STORAGE_B, is_connected=True)
+
+    async def is_restored() -> bool:
+        await host.luns.restore_paths(SR)
+        return all(path.is_up for path in await host.luns.paths(SR))
+
+    await eventually(is_restored)
+
+
+async def test_the_next_agent_registers_a_path_that_appears_later(hosts: tuple[Host, ...]) -> None:
+    host = hosts[0]
+    await join_with_a_late_path(host)
+    assert host.writable_paths() == 1
+    host.start_agent()
+    assert await host.luns.register_paths(SR, KEY_1)
+    assert host.writable_paths() == 2
+    await host.wait_for_paths(True, True)
+
+
+@pytest.mark.parametrize("is_agent_killed", [False, True])
+async def test_a_new_path_does_not_undo_a_concurrent_preemption(
+    hosts: tuple[Host, ...], *, is_agent_killed: bool
+) -> None:
+    first, second = hosts
+    await join_with_a_late_path(first)
+    await second.join(KEY_2)
+    kill = '/usr/bin/sg_persist "$@"; /usr/bin/sg_persist "$@"; kill -9 $PPID' * is_agent_killed
+    wait = "touch /run/waiting; until [ -e /run/go ]; do sleep 0.1; done; rm /run/go /run/waiting"
+    first.before_registration(f"{wait}; {kill or 'true'}")
+    registration = asyncio.ensure_future(first.luns.register_paths(SR, KEY_1))
+    await asyncio.to_thread(first.machine.check, "until [ -e /run/waiting ]; do sleep 0.1; done")
+    await second.luns.preempt(SR, KEY_2, KEY_1)
+    first.machine.check("touch /run/go")
+    if is_agent_killed:
+        with pytest.raises((EOFError, OSError)):
+            await registration
+        assert KEY_1 in (await second.luns.reservation(SR)).keys
+        assert not first.can_write()
+        first.machine.check("rm /run/remote-luns.pid")
+        first.start_agent()
+        registration = asyncio.ensure_future(first.luns.register_paths(SR, KEY_1))
+    assert not await registration
+    assert (await second.luns.reservation(SR)).keys == (KEY_2,)
+    assert first.writable_paths() == 0
+
+
+async def test_writes_survive_one_failed_path_and_fail_without_any(hosts: tuple[Host, ...]) -> None:
+    host = hosts[0]
+    await host.join(KEY_1)
+    host.machine.set_connected(Network.STORAGE_A, is_connected=False)
+    assert host.can_write()
+    await host.wait_for_paths(False, True)
+    assert await host.luns.register_paths(SR, KEY_1)
+    host.machine.set_connected(Network.STORAGE_B, is_connected=False)
+    assert not host.can_write()
+    assert await host.luns.connect(SR) == DEVICE
+    with pytest.raises(XenApiError, match="no working path"):
+        await host.luns.reservation(SR)
+    host.machine.set_connected(*STORAGE_NETWORKS, is_connected=True)
+    await host.wait_for_paths(True, True)
+    assert host.writable_paths() == 2
+
+
+async def test_a_key_is_removed_although_one_of_its_paths_is_down(hosts: tuple[Host, ...]) -> None:
+    host = hosts[0]
+    await host.join(KEY_1)
+    host.machine.set_connected(Network.STORAGE_B, is_connected=False)
+    await host.wait_for_paths(True, False)
+    await host.luns.unregister(SR, KEY_1)
+    assert await host.luns.reservation(SR) == Reservation()
+
+
+async def test_sessions_survive_a_restart_of_iscsid_and_a_new_password(
+    san: San, hosts: tuple[Host, ...]
+) -> None:
+    host = hosts[0]
+    await host.join(KEY_1)
+    host.machine.check(
+        "kill -9 $(pidof iscsid); sleep 1; setsid iscsid --foreground >/var/log/iscsid.log 2>&1 &"
+    )
+    host.machine.set_connected(Network.STORAGE_B, is_connected=False)
+    await host.wait_for_paths(True, False)
+    host.machine.set_connected(Network.STORAGE_B, is_connected=True)
+    await host.wait_for_paths(True, True)
+    password_file = f"{PORTAL_GROUP}/acls/{initiator_name(host.machine)}/auth/password"
+    host.machine.set_connected(Network.STORAGE_B, is_connected=False)
+    await host.wait_for_paths(True, False)
+    san.target.check(f"echo -n the-next-password >{password_file}")
+    try:
+        host.machine.set_connected(Network.STORAGE_B, is_connected=True)
+        config = SR.device_config | {"chappassword": "the-next-password"}
+        await host.luns.connect(replace(SR, device_config=config))
+        await host.wait_for_paths(True, True)
+        assert await host.luns.register_paths(SR, KEY_1)
+        assert host.writable_paths() == 2
+    finally:
+        san.target.check(f"echo -n {CHAP_PASSWORD} >{password_file}")
+
+
+async def test_an_hba_sr_uses_the_machines_sessions_and_leaves_them(
+    hosts: tuple[Host, ...],
+) -> None:
+    host = hosts[0]
+    node = f"iscsiadm -m node -T {TARGET_IQN}"
+    settings = {"authmethod": "CHAP", "username": CHAP_USER, "password": CHAP_PASSWORD}
+    host.machine.check(
+        f"iscsiadm -m discovery -t sendtargets -p {PORTALS[0]}\n"
+        + "".join(
+            f"{node} -o update -n node.session.auth.{k} -v {v}\n" for k, v in settings.items()
+        )
+        + f"{node} --login"
+    )
+    storage = replace(SR, type="lvmohba", device_config={"SCSIid": scsi_id(0)})
+    try:
+        assert [lun.scsi_id for lun in (await host.probe({})).luns] == [scsi_id(0), scsi_id(1)]
+        for each in (storage, SR):
+            assert await host.luns.connect(each) == DEVICE
+            await host.luns.register(each, KEY_1)
+            assert host.writable_paths() == 2
+            await host.luns.unregister(each, KEY_1)
+            await host.luns.disconnect(each)
+            assert host.session_count() == 2
+    finally:
+        host.machine.check(f"{node} --logout; {node} -o delete")
+
+
+async def test_a_rescan_finds_that_the_lun_has_grown(san: San, hosts: tuple[Host, ...]) -> None:
+    store, lun = f"{LIO}/core/iblock_0/growing", f"{PORTAL_GROUP}/lun/lun_2"
+    mapping = f"{PORTAL_GROUP}/acls/{initiator_name(hosts[0].machine)}/lun_2"
+    await hosts[0].luns.connect(SR)
+    loop = san.target.check(
+        f"modprobe loop; truncate -s {LUN_SIZE} /run/growing; loop=$(losetup --show -f /run/growing)\n"
+        f"mkdir {store} {lun} {mapping}; echo udev_path=$loop >{store}/control\n"
+        f"echo 2{scsi_id(0)[9:]} >{store}/wwn/vpd_unit_serial; echo 1 >{store}/enable\n"
+        f"ln -s {store} {lun}/store; ln -s {lun} {mapping}/lun; echo $loop"
+    ).strip()
+    storage = replace(SECOND_SR, device_config=TARGET | {"SCSIid": scsi_id(2)})
+    try:
+        await hosts[0].luns.connect(storage)
+        assert await hosts[0].luns.rescan(storage) == LUN_SIZE
+        san.target.check(f"truncate -s {2 * LUN_SIZE} /run/growing; losetup -c {loop}")
+        assert await hosts[0].luns.rescan(storage) == 2 * LUN_SIZE
+        await hosts[0].luns.disconnect(storage)
+    finally:
+        san.target.check(f"rm {mapping}/lun; rmdir {mapping}")
