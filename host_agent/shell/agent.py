@@ -119,6 +119,7 @@ class Agent:
 
     has_old_journal = False
     _leader_report_version = 0
+    _is_inventory_due, _is_first_inventory = True, True
     _inventory_term, _last_reply_at = 0, -1.0
 
     def __init__(
@@ -145,18 +146,16 @@ class Agent:
         coordinator: PoolCoordinator | None = None,
         luns: Luns | None = None,
     ) -> None:
-        self._config, self._bus, self._journal = config, bus, journal
+        self._config, self._bus, self._journal, self._machine = config, bus, journal, machine
         self._hypervisor, self._peers, self._topics = hypervisor, peers, Topics(config.pool)
         self._reported_vms, self._libraries = ReportedVms(), libraries or IsoLibraries()
-        self.shares = shares or NfsMounts()
         self.capabilities = ["post-install"] if config.postinstall_folder else []
         self._storage_lister = StorageLister(config, self._libraries)
+        self.shares, self.metrics = shares or NfsMounts(), metrics or Metrics()
         self._domains_changed, self._inventory_requested = Notifier(), Notifier()
-        self._is_inventory_due, self._is_first_inventory = True, True
         self._stopping, self._progress_changed = anyio.Event(), Notifier()
         self._departure_cleanups, self._incoming_disks = DepartureCleanups(), IncomingDisks()
-        self._progress: dict[str, tuple[HostCommand, float]] = {}
-        self._machine, self._guest_files, self.metrics = machine, guest_files, metrics or Metrics()
+        self._progress, self._guest_files = dict[str, tuple[HostCommand, float]](), guest_files
         self.internal_errors = InternalErrorHandler(
             self._queue_internal_error, fatal=FATAL_ERRORS, expected=EXPECTED_ERRORS
         )
@@ -173,7 +172,6 @@ class Agent:
         self._storage, self._volumes = storage, GuestVolumes(storage)
         self._runner, self._coordinator = self._create_command_runner(storage), coordinator
         self._lun_watch = LunWatch(luns, self._request_inventory) if luns else None
-        self._runner = self._create_command_runner(storage)
 
     async def run(self, *extra_loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run the agent until `stop` is called or a fatal error occurs.
