@@ -200,8 +200,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
         OSError: an external resource is unavailable.
     """
     directory, backends = Path(config.data_dir), choose_backends(config)
-    watchdog = watchdog_of(config, backends.watchdog_targets)
-    metrics = Metrics()
+    watchdog, metrics = watchdog_of(config, backends.watchdog_targets), Metrics()
     async with contextlib.AsyncExitStack() as stack:
         if config.metrics_port:
             await stack.enter_async_context(serving_metrics(metrics.registry, config.metrics_port))
@@ -222,6 +221,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
             hypervisor=backends.hypervisor,
             storage=backends.storage,
             luns=backends.luns,
+            coordinator=backends.coordinator,
             peers=peers,
             watchdog=watchdog,
             wall_clock=lambda: time.time_ns() // 1_000,

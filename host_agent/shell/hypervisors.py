@@ -40,6 +40,9 @@ from host_agent.shell.simulated.machine_wide import (
 )
 from host_agent.shell.simulated.metrics import SimulatedMeter
 from host_agent.shell.simulated.storage import SimulatedStorage
+from host_agent.shell.storage.lvm.commands import LvmCommands
+from host_agent.shell.storage.lvm.volume_groups import VolumeGroups
+from host_agent.shell.storage.pool_coordinator import PoolCoordinator
 from shared.process.extras import LIBVIRT_PYTHON
 from shared.process.settings import ConfigError
 from shared.protocol.migration_checks import MigrationCheckRequest, MigrationCheckResponse
@@ -78,6 +81,7 @@ class Backends:
     frame_filter: FrameFilter | None = None
     # None if the host is simulated.
     luns: Luns | None = None
+    coordinator: PoolCoordinator | None = None
 
 
 def choose_backends(config: AgentConfig) -> Backends:
@@ -94,13 +98,18 @@ def choose_backends(config: AgentConfig) -> Backends:
         return _simulated_backends(parts.path, dict(parse_qsl(parts.query)), config)
     if find_spec("libvirt") is None:
         raise ConfigError(f"hypervisor_uri: {parts.scheme} needs {LIBVIRT_PYTHON}")
+    return _libvirt_backends(config)
+
+
+def _libvirt_backends(config: AgentConfig) -> Backends:
+    uri = config.hypervisor_uri
     # Imported only here, so that the simulation runs without libvirt.
     from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor  # noqa: PLC0415
     from host_agent.shell.libvirt.meter import LibvirtMeter  # noqa: PLC0415
     from host_agent.shell.libvirt.migration_checks import MigrationChecker  # noqa: PLC0415
     from host_agent.shell.libvirt.settings import LibvirtSettings  # noqa: PLC0415
     from host_agent.shell.libvirt.taps import list_taps  # noqa: PLC0415
-    from host_agent.shell.storage.router import StorageRouter  # noqa: PLC0415
+    from host_agent.shell.storage.drivers import machine_storage  # noqa: PLC0415
 
     settings = LibvirtSettings(
         uri=uri,
@@ -115,12 +124,14 @@ def choose_backends(config: AgentConfig) -> Backends:
         vtpm_location_file=f"{config.data_dir}/vtpm_folder",
         shares_vtpms=config.storage_shared,
     )
-    hypervisor, luns = LibvirtHypervisor(settings), MachineLuns()
+    hypervisor, luns, lvm = LibvirtHypervisor(settings), MachineLuns(), LvmCommands()
+    coordinator = PoolCoordinator(luns, lvm)
     return Backends(
         hypervisor=hypervisor,
         # Xen guests are not processes that the watchdog could kill.
-        watchdog_targets=None if parts.scheme.startswith(XEN) else partial(libvirt_targets, uri),
-        storage=StorageRouter(hypervisor),
+        watchdog_targets=None if uri.startswith(XEN) else partial(libvirt_targets, uri),
+        storage=machine_storage(hypervisor, VolumeGroups(lvm, luns, coordinator)),
+        coordinator=coordinator,
         luns=luns,
         consoles=LocalConsoles(),
         console_logs=hypervisor.console_logs,

@@ -34,6 +34,8 @@ QCOW2, RAW = "qcow2", "raw"
 # already sees, and on a LUN that needs an iSCSI login.
 HBA_CAPABILITY: Final = "sr-lvmohba"
 ISCSI_CAPABILITY: Final = "sr-lvmoiscsi"
+# The capability of hosts that can store qcow2 images in a local volume group.
+LVM_OVERLAYS_CAPABILITY: Final = "lvm-overlays"
 
 
 class SrDriver(Enum):
@@ -138,6 +140,7 @@ _TYPES: Final = (
             "vg": "the volume group",
             "device": "the block devices from which to create the volume group, separated by commas",
         },
+        formats=(QCOW2, RAW),
         is_shared=False,
         is_thick=True,
     ),

@@ -86,6 +86,9 @@ class DiskSpec(Struct, frozen=True, kw_only=True, omit_defaults=True):
             overlay on it. If `source` already is `base`, it is a read-only image and stays
             unchanged.
         is_live: A running guest writes to the source, and will switch to the new disk.
+        is_read_only: The new disk is a snapshot, so thick storage reserves no space for writes.
+        replaces_base: The new disk takes over from `base`, which no guest uses and which is
+            read-only from now on.
         incoming_bytes: The pool's estimate of the data that another host sends to the new disk,
             over NBD or in a live migration; 0 if there is none or it is unknown.
     """
@@ -100,6 +103,8 @@ class DiskSpec(Struct, frozen=True, kw_only=True, omit_defaults=True):
     source_layers: tuple[str, ...] = ()
     base: str = ""
     is_live: bool = False
+    is_read_only: bool = False
+    replaces_base: bool = False
     incoming_bytes: int = 0
 
     @property

@@ -47,7 +47,7 @@ from shared.protocol.messages import (
     NicConfig,
 )
 from shared.protocol.names import is_directory_path, is_share
-from shared.protocol.sr_locations import DIRECTORY_SR_TYPES, ISO
+from shared.protocol.sr_types import SrDriver
 from shared.protocol.storage import DiskConfig, StorageAction, StorageConfig
 from shared.xenapi.errors import SrBackendFailure, XenApiError
 from tests.fuzz.hosts import EMULATION, OPTION
@@ -199,7 +199,7 @@ def _write(part: Struct) -> None:
             _look_into(nic_xml(part))
         case DiskConfig():
             _look_into(disk_xml(part, EMULATION))
-        case StorageConfig() if part.type not in (*DIRECTORY_SR_TYPES, ISO):
+        case StorageConfig() if part.kind.driver is SrDriver.CEPH:
             _look_into(pool_xml(part))
         case ConnectNetwork():
             connection = parse_connection(part)

@@ -38,7 +38,10 @@ def open_image(path: Path) -> BinaryIO:
     """
     if path.is_relative_to(_DEVICES):
         # A volume. Its path is a symlink, but only this host can change that link.
-        return path.open("rb", buffering=0)
+        volume = path.open("rb", buffering=0)
+        # The page cache may hold blocks that another host has overwritten since.
+        os.posix_fadvise(volume.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        return volume
     # Check the file type through O_PATH first, because opening a device can have side effects.
     descriptor = os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:

@@ -44,12 +44,23 @@ _CEPH_PORT: Final = "6789"
 # Returns the image options of a disk, given its SR, location, format and backing files.
 ImageResolver = Callable[[StorageConfig, str, str, tuple[str, ...]], Awaitable[ImageOptions]]
 _DEFAULT_DIRECTORY: Final = Path("/")
+_DEVICES: Final = Path("/dev")
+
+
+def file_driver(path: Path) -> str:
+    """Return the name of the QEMU driver that opens a file or a block device."""
+    # Other paths are not examined, because their file system may hang.
+    return "host_device" if path.is_relative_to(_DEVICES) and path.is_block_device() else "file"
 
 
 def file_options(path: Path, image_format: str) -> ImageOptions:
     """Return the QEMU options that open one image file in the format `image_format`."""
     return ImageOptions(
-        options={"driver": image_format, "file.driver": "file", "file.filename": str(path)}
+        options={
+            "driver": image_format,
+            "file.driver": file_driver(path),
+            "file.filename": str(path),
+        }
     )
 
 
@@ -65,18 +76,11 @@ def chain_options(images: Sequence[Path], *, disable_locking: bool = False) -> I
     options, prefix = dict[str, str](), ""
     for image in images:
         file = f"{prefix}file."
-        options |= {f"{prefix}driver": image.suffix[1:], f"{file}driver": "file"}
+        options |= {f"{prefix}driver": image.suffix[1:], f"{file}driver": file_driver(image)}
         options |= {f"{file}filename": str(image)}
         options |= {f"{file}locking": "off"} if disable_locking else {}
         prefix += "backing."
     return ImageOptions(options=options)
-
-
-def device_options(path: str) -> ImageOptions:
-    """Return the options that open a block device as a raw image."""
-    return ImageOptions(
-        options={"driver": "raw", "file.driver": "host_device", "file.filename": path}
-    )
 
 
 def zeroes_options(size: int) -> ImageOptions:
@@ -164,6 +168,7 @@ async def run(
     directory: Path = _DEFAULT_DIRECTORY,
     control: CommandControl | None = None,
     key: bytes = b"",
+    success: tuple[int, ...] = (0,),
 ) -> bytes:
     """Run qemu-img in a sandbox, and return its standard output.
 
@@ -177,6 +182,7 @@ async def run(
         directory: The working directory, whose free space SrFull reports as available.
         control: Receives progress, and cancels the process.
         key: The secret key that the images refer to, if any.
+        success: The exit codes that are no failure.
 
     Raises:
         Cancelled: `control` was cancelled. The process has exited.
@@ -211,7 +217,7 @@ async def run(
         # Read only the end, because a corrupt image causes one line for each of its clusters.
         stderr.seek(max(0, stderr.seek(0, os.SEEK_END) - _STDERR_BYTES_MAX))
         text = stderr.read().decode(errors="replace").strip()
-    if code == 0:
+    if code in success:
         return output
     if code == -signal.SIGXCPU:
         text = f"checking the image takes more than {IMAGE_CHECK_CPU_S_MAX} s of CPU time"
@@ -245,7 +251,7 @@ def _sandbox_paths(arguments: Iterable[str | Path | ImageOptions]) -> Iterator[P
         if isinstance(argument, ImageOptions):
             yield from argument.files
         elif isinstance(argument, Path):
-            yield argument.parent
+            yield from (argument.parent, argument)  # A volume is a link out of its directory.
 
 
 async def _collect_output(reader: asyncio.StreamReader, control: CommandControl | None) -> bytes:

@@ -16,6 +16,7 @@ import anyio
 from host_agent.core.images.blocks import BLOCK_BYTES, Extent
 from host_agent.shell.images.chains import open_image, read_header
 from host_agent.shell.images.image_map import list_extents
+from host_agent.shell.images.qemu_img import file_driver
 from host_agent.shell.ports.storage import CommandControl, ImageOptions
 from shared.protocol.disk_images import RAW
 
@@ -62,7 +63,7 @@ async def estimate_copy_bytes(
 ) -> int:
     """Return the bytes that a sparse copy of a disk of `size` bytes allocates.
 
-    The result is 0 (unknown) for a block device, which reports all of its blocks as data.
+    The result is 0 (unknown) for a raw block device, which reports all of its blocks as data.
 
     The estimate counts the blocks that the allocation map of the whole chain shows as data, plus
     qcow2 metadata.
@@ -70,7 +71,7 @@ async def estimate_copy_bytes(
     Raises:
         SrBackendFailure: The disk cannot be read.
     """
-    if source.options.get("file.driver") == "host_device":
+    if source.options.get("file.driver") == "host_device" and source.options["driver"] == RAW:
         return 0
     runs = await _cluster_runs(
         source, size, control, unit=BLOCK_BYTES, select=lambda x: x.data and not x.zero
@@ -123,7 +124,11 @@ def _geometry(image: Path) -> tuple[int, int, str]:
 
 def _without_backing(image: Path) -> ImageOptions:
     """Return options that open only this image, whichever backing file its header names."""
-    options = {"file.driver": "file", "file.filename": str(image), "file.locking": "off"}
+    options = {
+        "file.driver": file_driver(image),
+        "file.filename": str(image),
+        "file.locking": "off",
+    }
     if image.suffix == f".{RAW}":
         return ImageOptions(options={"driver": RAW, **options})
     return ImageOptions(options={"driver": "qcow2", **options, "backing": ""})

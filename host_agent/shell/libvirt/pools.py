@@ -13,8 +13,6 @@ from typing import Any, Final
 import libvirt
 
 from host_agent.core.domains.storage_pool_xml import (
-    is_thin,
-    must_be_built,
     pool_name,
     pool_xml,
     volume_xml,
@@ -66,21 +64,6 @@ class Pool:
             pool = self._connection.storagePoolDefineXML(pool_xml(self._storage), 0)
             pool.setAutostart(1)
 
-    def build(self) -> None:
-        """Initialize the devices of an inactive pool, if its type requires that.
-
-        The method first tries to start the pool, and builds it only if that fails, so that existing
-        data is preserved. An undefined pool is ignored.
-        """
-        with self._translate_errors():
-            pool = self._lookup_pool()
-            if not must_be_built(self._storage) or pool is None or pool.isActive():
-                return
-            try:
-                pool.create(0)
-            except libvirt.libvirtError:
-                pool.build(0)
-
     def undefine(self) -> None:
         """Stop and undefine the pool in libvirt. Its volumes are not deleted."""
         with self._translate_errors():
@@ -119,7 +102,7 @@ class Pool:
         """Create a volume of `size` bytes, unless it exists."""
         with self._translate_errors():
             if self._volume(name) is None:
-                xml = volume_xml(self._storage, name, size)
+                xml = volume_xml(name, size)
                 with ignoring(libvirt.VIR_ERR_STORAGE_VOL_EXIST):
                     self._active_pool().createXML(xml, 0)
 
@@ -135,8 +118,6 @@ class Pool:
             try:
                 volume.delete(0)
             except libvirt.libvirtError as error:
-                if not is_thin(self._storage):
-                    raise
                 # The error text ("No such file") is misleading, because libvirt reports errno,
                 # which Ceph does not set. A missing image causes no error. If Ceph is reachable,
                 # the image must therefore be open.

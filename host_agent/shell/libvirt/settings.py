@@ -36,6 +36,7 @@ from shared.protocol.machine_types import MACHINE_TYPES
 from shared.protocol.messages import DomainConfig, HostNetwork, MigrateDomain, NicConfig
 from shared.protocol.migration_checks import MIGRATION_CHECKS
 from shared.protocol.names import is_device
+from shared.protocol.sr_types import LVM_OVERLAYS_CAPABILITY
 from shared.protocol.storage import COALESCING, DiskConfig
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
 from shared.xenapi.errors import BootloaderFailed, VdiMissing, VmMigrateFailed
@@ -330,6 +331,7 @@ def build_host_description(
         capabilities=(
             "pause",
             COALESCING,
+            LVM_OVERLAYS_CAPABILITY,
             CURRENT_HARDWARE_CAPABILITY,
             *(("live-migration", "cross-pool-migration", MIGRATION_CHECKS) if migrate_uri else ()),
             *((*QEMU_CAPABILITIES, *hardware) if emulation.driver == "qemu" else ()),

@@ -1,6 +1,6 @@
 """The port interfaces below the LVM driver: LVM's commands, and the images in logical volumes.
 
-The implementations contain no policy. The driver (storage/logical_volumes.py) decides when a
+The implementations contain no policy. The driver (storage/lvm/driver.py) decides when a
 command is safe. A failed command raises SrBackendFailure.
 """
 
@@ -48,7 +48,7 @@ class GroupMetadata:
         extent_size: The unit to which LVM rounds up the size of a volume.
         unused_device_bytes: The size of the shared LUN as this host sees it, less the size of the
             physical volume. It is positive after the LUN has grown, and negative if another host
-            has already extended the volume group. Differences below one extent count as 0.
+            has already extended the volume group. A surplus below one extent counts as 0.
     """
 
     size: int
@@ -60,11 +60,17 @@ class GroupMetadata:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ActiveVolume:
-    """The kernel's mapping of a volume. `is_open` stays true while any I/O is in flight."""
+    """The kernel's mapping of a volume.
+
+    Attributes:
+        is_open: A process has the volume open, or its I/O is still in flight.
+        is_writable: The last value given to `record_access`, or True if there is none.
+    """
 
     group: str
     name: str
     is_open: bool
+    is_writable: bool = True
 
 
 class Lvm(Protocol):
@@ -122,7 +128,7 @@ class Lvm(Protocol):
         ...
 
     async def is_changing(self, group_name: str) -> bool:
-        """Return whether a process on this host can still write the group's metadata.
+        """Return whether a process on this host can still change the group's metadata or mappings.
 
         That includes a process that has timed out, and a process of a previous agent.
         """
@@ -134,6 +140,10 @@ class Lvm(Protocol):
         """Return the active volumes of all volume groups on this host."""
         ...
 
+    async def record_access(self, group_name: str, volumes: Mapping[str, bool]) -> None:
+        """Store whether each volume may be written, until its deactivation or the next boot."""
+        ...
+
     async def deactivate(self, group_name: str, name: str) -> bool:
         """Remove a volume's mapping, if any. Return False if the volume is open."""
         ...
@@ -142,7 +152,7 @@ class Lvm(Protocol):
         """Durably write zeros to a byte range of an active volume."""
         ...
 
-    async def discard(self, path: Path) -> None:
+    async def discard(self, path: Path, size: int) -> None:
         """Let the storage reclaim the blocks of an active volume, if it supports that."""
         ...
 
@@ -176,7 +186,7 @@ class VolumeImages(Protocol):
         """Return the offset at which the used part of a qcow2 image ends.
 
         Raises:
-            XenApiError: The image is damaged, or a process on this host has it open for writing.
+            XenApiError: The image is damaged or locked.
         """
         ...
 

@@ -251,7 +251,7 @@ class Storage(Protocol):
         ...
 
     async def shrink(self, storage: StorageConfig, location: str) -> None:
-        """Release the write access to an image that has become a base, and its unused space.
+        """Release the unused space of an image that has become a base, and has no writer.
 
         A guest may have the image open for reading. A failure is only logged.
         """

@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from host_agent.shell.images.qemu_img import copy_into, file_options, nbd_url_options
+from host_agent.shell.ports.always_active import AlwaysActive
 from host_agent.shell.ports.storage import (
     BulkWrite,
     CommandControl,
@@ -24,7 +25,6 @@ from host_agent.shell.ports.storage import (
     vdi_missing_error,
 )
 from host_agent.shell.simulated.images import IMAGE_PREFIX, SimulatedImages
-from host_agent.shell.storage.always_active import AlwaysActive
 from shared.protocol.codec import decode, encode
 from shared.protocol.storage import (
     DiskConfig,

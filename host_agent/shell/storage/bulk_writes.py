@@ -55,7 +55,7 @@ async def estimate_copies(
     """Return the estimated bytes that the specified disks allocate once they are complete.
 
     The estimate is the sum of `incoming_bytes` and of the data of the full copies. A source at an
-    NBD URL or on a block device counts as 0. So does a source whose allocation map cannot be read,
+    NBD URL or on a raw block device counts as 0. So does a source whose allocation map cannot be read,
     which is logged.
     """
     needed = sum(spec.incoming_bytes for spec in specs)

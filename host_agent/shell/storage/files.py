@@ -43,6 +43,7 @@ from host_agent.shell.images.offline_merges import (
 from host_agent.shell.images.qemu_img import ImageResolver, chain_options, run, source_options
 from host_agent.shell.images.space_claims import CLAIM_PREFIX, SpaceRequest, allocated_bytes
 from host_agent.shell.images.space_guard import guard_space
+from host_agent.shell.ports.always_active import AlwaysActive
 from host_agent.shell.ports.storage import (
     BulkWrite,
     CommandControl,
@@ -53,7 +54,6 @@ from host_agent.shell.ports.storage import (
     validate_image_name,
     vdi_missing_error,
 )
-from host_agent.shell.storage.always_active import AlwaysActive
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies, estimate_merge
 from host_agent.shell.storage.isos import observe_directory
 from shared.process.files import fsync_path

@@ -1,15 +1,16 @@
-"""Routes storage calls by the SR's type: to directories, or to libvirt's storage pools."""
+"""Routes storage calls by the SR's type: a table has the driver for each type."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack
 from typing import Concatenate, ParamSpec, TypeVar, cast
 
 from msgspec.structs import replace
 
+from host_agent.shell.images.qemu_img import ImageResolver
 from host_agent.shell.ports.storage import CommandControl, ImageOptions, Storage
-from host_agent.shell.storage.files import FileStorage
-from host_agent.shell.storage.volumes import LibvirtCalls, PoolStorage
-from shared.protocol.sr_locations import DIRECTORY_SR_TYPES
+from shared.protocol.sr_types import SrDriver
 from shared.protocol.storage import DiskSpec, StorageConfig, StorageObservation
+from shared.xenapi.errors import SrUnknownDriver
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -18,16 +19,20 @@ T = TypeVar("T")
 def _route(
     method: Callable[Concatenate[Storage, StorageConfig, P], T],
 ) -> Callable[Concatenate["StorageRouter", StorageConfig, P], T]:
-    """Return a method that forwards a `Storage` method to the adapter for the SR's type."""
+    """Return a method that forwards a `Storage` method to the driver for the SR's type."""
 
     def call(router: "StorageRouter", sr: StorageConfig, /, *args: P.args, **named: P.kwargs) -> T:
-        return cast("T", getattr(router._adapter_for(sr), method.__name__)(sr, *args, **named))
+        return cast("T", getattr(router._driver_for(sr), method.__name__)(sr, *args, **named))
 
     return call
 
 
 class StorageRouter:
-    """The `Storage` implementation of a real host, which dispatches by the SR's type."""
+    """The `Storage` implementation of a real host, which dispatches by the SR's type.
+
+    `drivers` has a constructor for each driver. Its argument resolves the source of a copy, which
+    may be in an SR of another type.
+    """
 
     image_options = _route(Storage.image_options)
     attach = _route(Storage.attach)
@@ -46,21 +51,22 @@ class StorageRouter:
     find = _route(Storage.find)
     staging_directory = _route(Storage.staging_directory)
 
-    def __init__(self, libvirt: LibvirtCalls) -> None:
-        self._files = FileStorage(self.image_options)
-        self._pools = PoolStorage(libvirt, self.image_options)
+    def __init__(self, drivers: Mapping[SrDriver, Callable[[ImageResolver], Storage]]) -> None:
+        self._drivers = {name: create(self.image_options) for name, create in drivers.items()}
 
-    def _adapter_for(self, storage: StorageConfig) -> Storage:
-        return self._files if storage.type in DIRECTORY_SR_TYPES else self._pools
+    def _driver_for(self, storage: StorageConfig) -> Storage:
+        if (driver := self._drivers.get(storage.kind.driver)) is None:
+            raise SrUnknownDriver(storage.type)
+        return driver
 
     async def deactivate_idle(self) -> bool:
         """Deactivate the unused volumes of all drivers, and return whether any remains active."""
-        remaining = [await driver.deactivate_idle() for driver in (self._files, self._pools)]
+        remaining = [await driver.deactivate_idle() for driver in self._drivers.values()]
         return any(remaining)
 
     async def empty(self, disk: DiskSpec, control: CommandControl) -> ImageOptions:
         """Discard a disk's content, and return the options with which to write it."""
-        return await self._adapter_for(disk.storage).empty(disk, control)
+        return await self._driver_for(disk.storage).empty(disk, control)
 
     async def create_disks(
         self, specs: tuple[DiskSpec, ...], control: CommandControl
@@ -74,9 +80,15 @@ class StorageRouter:
         try:
             for number, group in enumerate(groups):
                 part = control.part(number, len(groups))
-                observations.append(
-                    await self._adapter_for(group[0].storage).create_disks(group, part)
-                )
+                async with AsyncExitStack() as holds:
+                    for spec in group:
+                        if spec.is_full_copy and spec.source_storage is not None:
+                            chain = dict.fromkeys((spec.source, *spec.source_layers), False)
+                            await holds.enter_async_context(
+                                self.activate(spec.source_storage, chain)
+                            )
+                    driver = self._driver_for(group[0].storage)
+                    observations.append(await driver.create_disks(group, part))
         except Exception:  # Not on an asyncio cancellation: the next agent resumes the command.
             await self.roll_back_disks(specs)
             raise
@@ -84,21 +96,21 @@ class StorageRouter:
 
     async def stage(self, spec: DiskSpec) -> str:
         """Create an empty draft image for a hypervisor to fill, and return its path."""
-        return await self._adapter_for(spec.storage).stage(spec)
+        return await self._driver_for(spec.storage).stage(spec)
 
     async def commit_staged(self, spec: DiskSpec) -> None:
         """Turn the completely written draft from `stage` into the specified disk."""
-        await self._adapter_for(spec.storage).commit_staged(spec)
+        await self._driver_for(spec.storage).commit_staged(spec)
 
     async def roll_back_disks(self, specs: tuple[DiskSpec, ...]) -> None:
         """Remove the specified disks, complete or not, and restore unused sources of clones."""
         for group in _group_by_sr(specs):
-            await self._adapter_for(group[0].storage).roll_back_disks(group)
+            await self._driver_for(group[0].storage).roll_back_disks(group)
 
     async def has_all(self, specs: tuple[DiskSpec, ...]) -> bool:
         """Return whether all these disks exist."""
         for group in _group_by_sr(specs):
-            if not await self._adapter_for(group[0].storage).has_all(group):
+            if not await self._driver_for(group[0].storage).has_all(group):
                 return False
         return True
 
@@ -106,7 +118,7 @@ class StorageRouter:
         """Return the state of the specified disks, with the sizes of the first disk's SR."""
         groups = _group_by_sr(specs)
         return _combine(
-            [await self._adapter_for(group[0].storage).observe_disks(group) for group in groups]
+            [await self._driver_for(group[0].storage).observe_disks(group) for group in groups]
         )
 
 

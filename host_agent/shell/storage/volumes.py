@@ -1,4 +1,4 @@
-"""Storage adapter for SRs in libvirt storage pools: Ceph RBD images or LVM volumes.
+"""Storage driver for SRs in Ceph, whose RBD images are the volumes of a libvirt storage pool.
 
 The disks are raw volumes. libvirt creates, resizes and deletes them. qemu-img writes their content,
 because it reports progress and can be cancelled. An incomplete volume is flagged by a second, small
@@ -21,20 +21,18 @@ from host_agent.core.domains.storage_pool_xml import (
     MARKER,
     NAME,
     disks_among,
-    is_thin,
     volume_size,
 )
 from host_agent.shell.images.image_map import discard_content
 from host_agent.shell.images.qemu_img import (
     ImageResolver,
     copy_into,
-    device_options,
     rbd_options,
     source_options,
-    zeroes_options,
 )
 from host_agent.shell.images.space_guard import watch_space
 from host_agent.shell.libvirt.pools import Pool, PoolBusy, Volume, VolumeInUse
+from host_agent.shell.ports.always_active import AlwaysActive
 from host_agent.shell.ports.storage import (
     BulkWrite,
     CommandControl,
@@ -45,11 +43,9 @@ from host_agent.shell.ports.storage import (
     validate_image_name,
     vdi_missing_error,
 )
-from host_agent.shell.storage.always_active import AlwaysActive
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies
-from host_agent.shell.storage.lvm import grow_volume
 from shared.protocol.space_reserve import reserve_bytes
-from shared.protocol.sr_locations import LVM, RBD, RBD_PREFIX, rbd_access, sr_location
+from shared.protocol.sr_locations import RBD_PREFIX, rbd_access, sr_location
 from shared.protocol.storage import (
     SKIPPED_MAX,
     DiskObservation,
@@ -106,8 +102,8 @@ class PoolStorage(AlwaysActive):
     async def attach(self, storage: StorageConfig, *, is_new: bool) -> StorageObservation:
         """Define and start the storage pool, verify its SR marker, and return its sizes.
 
-        With `is_new`, the pool is built first, and gets a marker unless it has one. If that attach
-        fails with SrBackendFailure, the pool is undefined again.
+        With `is_new`, the pool gets a marker unless it has one. If that attach fails with
+        SrBackendFailure, the pool is undefined again.
 
         Raises:
             SrBackendFailure: The pool cannot be started, has no marker, or belongs to another SR.
@@ -115,8 +111,6 @@ class PoolStorage(AlwaysActive):
 
         def attach(pool: Pool) -> StorageObservation:
             pool.define()
-            if is_new:
-                pool.build()
             observation = _observe_sizes(pool)
             if is_new and not _list_markers(pool):
                 pool.create_volume(_marker_name(storage), MARK_SIZE)
@@ -184,8 +178,7 @@ class PoolStorage(AlwaysActive):
     ) -> StorageObservation:
         """Create the specified volumes in sequence, and roll all of them back on a failure.
 
-        Complete volumes are not rewritten, but a failure removes them too. New thick volumes are
-        zeroed. The result has the SR's sizes and the volumes.
+        Complete volumes are not rewritten, but a failure removes them too. The result has the SR's sizes and the volumes.
 
         Space is claimed first for full copies and migration targets. A disk with a `source` gets a
         full copy of it. Each volume has a draft marker until it is complete.
@@ -206,11 +199,6 @@ class PoolStorage(AlwaysActive):
         if not await self._call(storage, lambda pool: _create_draft_volume(pool, spec)):
             return
         target = await self.image_options(storage, spec.name, spec.format)
-        if not is_thin(storage):
-            # A thick volume may contain data of deleted volumes, so zero it up to the end of its
-            # last extent.
-            allocated_size = volume_size(spec.size)
-            await copy_into(target, zeroes_options(allocated_size), allocated_size, control)
         if spec.source:
             source = await source_options(spec, self._image_of)
             await copy_into(target, source, spec.size, control)
@@ -226,7 +214,7 @@ class PoolStorage(AlwaysActive):
     ) -> ImageOptions:
         """Return the options with which QEMU opens the disk.
 
-        For Ceph, the options include the secret key from libvirt, if the SR uses one.
+        The options include the secret key from libvirt, if the SR uses one.
 
         Raises:
             VdiMissing: The volume does not exist.
@@ -236,8 +224,7 @@ class PoolStorage(AlwaysActive):
         )
         path = f"{sr_location(storage.type, storage.device_config)}/{location}"
         access = rbd_access(storage.type, storage.device_config)
-        if access is None:
-            return device_options(path)
+        assert access is not None
         key = b""
         if access.secret:
             key = await self._call(storage, lambda pool: pool.secret_value(access.secret))
@@ -253,18 +240,17 @@ class PoolStorage(AlwaysActive):
     async def claim_space(
         self, storage: StorageConfig, write: BulkWrite, control: CommandControl
     ) -> AsyncIterator[CommandControl]:
-        """Check the estimate against a thin storage pool's free space, and monitor that space.
+        """Check the estimate against the storage pool's free space, and monitor that space.
 
         Yields a `CommandControl` that is also cancelled when the space runs out. A storage pool has
-        no directory for claims, so only the monitoring limits concurrent jobs. Thick volumes are
-        allocated when they are created, and need neither a claim nor a reserve.
+        no directory for claims, so only the monitoring limits concurrent jobs.
 
-        For those, and for merges, `control` is yielded unchanged.
+        For merges, `control` is yielded unchanged.
 
         Raises:
             SrFull: The write does not fit, or it was stopped to protect the reserve.
         """
-        if not is_thin(storage) or isinstance(write, MergeWrite):
+        if isinstance(write, MergeWrite):
             yield control
             return
         if isinstance(write, CopyWrite):
@@ -288,23 +274,12 @@ class PoolStorage(AlwaysActive):
             yield guarded
 
     async def stage(self, spec: DiskSpec) -> str:
-        """Create the volume with a draft marker for a hypervisor to fill, and return its path.
-
-        An existing volume with that name is deleted first. The new volume is not zeroed.
-
-        Raises:
-            SrOperationNotSupported: The SR is in Ceph. Hypervisors copy the disks of running guests
-                only to files and block devices.
-        """
-        if spec.storage.type == RBD:
-            raise SrOperationNotSupported(spec.storage.sr_uuid)
-        await self.roll_back_disks((spec,))
-        await self._call(spec.storage, lambda pool: _create_draft_volume(pool, spec))
-        return f"{sr_location(spec.storage.type, spec.storage.device_config)}/{spec.name}"
+        """Raise SrOperationNotSupported, because hypervisors copy only to files and devices."""
+        raise SrOperationNotSupported(spec.storage.sr_uuid)
 
     async def commit_staged(self, spec: DiskSpec) -> None:
-        """Delete the volume's draft marker, which makes the volume a disk."""
-        await self._call(spec.storage, lambda pool: pool.delete(spec.name + DRAFT))
+        """Raise SrOperationNotSupported, as `stage` does."""
+        raise SrOperationNotSupported(spec.storage.sr_uuid)
 
     async def roll_back_disks(self, specs: tuple[DiskSpec, ...]) -> None:
         """Delete each specified volume, and then its draft marker."""
@@ -350,28 +325,21 @@ class PoolStorage(AlwaysActive):
     ) -> StorageObservation:
         """Grow the volume to at least `size` bytes.
 
-        The added space of an LVM volume is zeroed. `image_format` is ignored.
+        `image_format` is ignored.
 
         Raises:
-            SrFull: A thick storage pool has too little free space.
             VdiMissing: The volume does not exist.
         """
         del image_format  # always raw
         name = validate_image_name(location)
 
         def resize(pool: Pool) -> None:
-            total, used = pool.refresh()
+            pool.refresh()
             _verify_marker(pool, storage)
-            added_bytes = volume_size(size) - _find_volume(pool, storage=storage, name=name).size
-            if not is_thin(storage) and added_bytes > total - used:
-                raise sr_full_error(added_bytes, total - used)
-            if storage.type != LVM:
-                pool.resize(name, volume_size(size))
+            _find_volume(pool, storage=storage, name=name)
+            pool.resize(name, volume_size(size))
 
         await self._call(storage, resize)
-        if storage.type == LVM:
-            device = f"{sr_location(storage.type, storage.device_config)}/{name}"
-            await grow_volume(device, volume_size(size))
         return await self._observe(storage, name)
 
     async def merge(
@@ -426,22 +394,16 @@ def _create_draft_volume(pool: Pool, spec: DiskSpec) -> bool:
     """Create a draft marker and then its volume. Return False if the disk is already complete.
 
     An incomplete volume from an earlier attempt is deleted first.
-
-    Raises:
-        SrFull: A thick storage pool has too little free space.
     """
-    size, used = pool.refresh()
+    pool.refresh()
     _verify_marker(pool, spec.storage)
     name = validate_image_name(spec.name)
     if pool.find_volume(name) is not None:
         if pool.find_volume(name + DRAFT) is None:
             return False
         pool.delete(name)
-    needed = volume_size(spec.size)
-    if not is_thin(spec.storage) and size - used < needed:
-        raise sr_full_error(needed, size - used)
     pool.create_volume(name + DRAFT, MARK_SIZE)
-    pool.create_volume(name, needed)
+    pool.create_volume(name, volume_size(spec.size))
     return True
 
 

@@ -22,7 +22,6 @@ import anyio
 import structlog
 from msgspec.structs import replace
 
-from host_agent.core.domains.storage_pool_xml import is_thin
 from host_agent.core.images.stored import StoredData
 from host_agent.shell.images.image_map import QEMU_IMAGES, top_files
 from host_agent.shell.images.nbd import retry_during_merges
@@ -49,12 +48,16 @@ from host_agent.shell.streams.vm_export import VmExportStream
 from host_agent.shell.streams.vm_import import DiskImport, VmImportStream
 from host_agent.shell.streams.zero_copy import STALL_TIMEOUT_S
 from host_agent.shell.transfers.changed_blocks import ChangedBlocksCache
-from host_agent.shell.transfers.exported_images import ExportedImage, backing_files, build_layout
+from host_agent.shell.transfers.exported_images import (
+    ExportedImage,
+    activate_for_reading,
+    backing_files,
+    build_layout,
+)
 from host_agent.shell.transfers.staging_files import StagingFiles
 from host_agent.shell.transfers.transfer import StreamProgress, Transfer
 from host_agent.shell.transfers.upload_registry import Report, UploadRegistry, discard_report
 from shared.protocol.disk_images import RAW
-from shared.protocol.sr_locations import DIRECTORY_SR_TYPES, ISO
 from shared.protocol.storage import DiskSpec, ExportDisk, ImportDisk, StorageObservation
 from shared.protocol.transfer import (
     CHUNK_BYTES_MAX,
@@ -190,15 +193,30 @@ class DiskTransfers:
         control: CommandControl,
         check: Callable[[], int],
     ) -> StorageObservation | None:
+        if isinstance(action, ExportDisk):
+            async with activate_for_reading(self._storage, action, action.base):
+                await self._export(name, action, control, check)
+            return None
+        async with AsyncExitStack() as hold:
+            if action.storage.kind.needs_activation:
+                try:
+                    volumes = {action.location: True}
+                    await hold.enter_async_context(
+                        self._storage.activate(action.storage, volumes, is_exclusive=True)
+                    )
+                except XenApiError as error:
+                    raise DiskUntouched(*error.description) from error
+            return await self._import(name, action, control, check)
+
+    async def _import(
+        self, name: str, action: ImportDisk, control: CommandControl, check: Callable[[], int]
+    ) -> StorageObservation:
         disk = DiskSpec(
             storage=action.storage, name=action.location, size=action.size, format=action.format
         )
-        if isinstance(action, ExportDisk):
-            await self._export(name, action, control, check)
-            return None
         uuid = ""
         try:
-            if action.storage.type == ISO:
+            if action.storage.kind.has_isos:
                 await self._import_raw(name, disk, control, check)
                 check()
                 return await iso_uploads.commit(disk)
@@ -234,7 +252,7 @@ class DiskTransfers:
         """
         options = await self._empty(disk, control.part(0, 100))
         claim: AbstractAsyncContextManager[CommandControl]
-        if disk.storage.type == ISO:
+        if disk.storage.kind.has_isos:
             claim = iso_uploads.guard_upload(disk, control)
         else:
             write = ImageWrite(location=disk.name, size_max=disk.size)
@@ -246,7 +264,7 @@ class DiskTransfers:
             await image.flush()
 
     async def _empty(self, disk: DiskSpec, control: CommandControl) -> ImageOptions:
-        if disk.storage.type == ISO:
+        if disk.storage.kind.has_isos:
             return await iso_uploads.empty(disk)
         return await self._storage.empty(disk, control)
 
@@ -259,11 +277,11 @@ class DiskTransfers:
         disk is emptied, which discards all of its content. For an ISO upload, the draft is deleted.
         A thick volume is left as it is.
         """
-        if disk.storage.type not in {*DIRECTORY_SR_TYPES, ISO} and not is_thin(disk.storage):
+        if disk.storage.kind.is_thick:
             return None  # Zeroing a thick volume would take long, and release nothing.
         try:
             check()
-            if disk.storage.type == ISO:
+            if disk.storage.kind.has_isos:
                 return await iso_uploads.delete(disk.storage, disk.name, is_incomplete=True)
             await self._storage.empty(disk, CommandControl(lambda _share: None, lambda: False))
             return await self._storage.observe_disks((disk,))

@@ -30,9 +30,17 @@ from shared.protocol.sr_locations import (
     mount_point_of,
     nfs_share_of,
 )
-from shared.protocol.sr_types import SR_TYPES, LunTransport, SrDriver, SrType, type_named
+from shared.protocol.sr_types import (
+    LVM_OVERLAYS_CAPABILITY,
+    RAW,
+    SR_TYPES,
+    LunTransport,
+    SrDriver,
+    SrType,
+    type_named,
+)
 from shared.xenapi.errors import InvalidValue, SrOperationNotSupported
-from shared.xenapi.refs import SrRef
+from shared.xenapi.refs import PbdRef, SrRef
 
 _CONFIG: Final = "device_config:"
 # XenServer's keys for how a share is mounted.
@@ -47,6 +55,20 @@ def type_of(sr: Sr | None) -> SrType:
     return type_named(sr.type if sr is not None and sr.type in SR_TYPES else FILE)
 
 
+def formats_of(pool: Pool, sr: Sr | None) -> tuple[str, ...]:
+    """Return the formats of new disks in an SR, the default first.
+
+    Hosts of earlier releases store only raw disks in a local volume group.
+    """
+    kind = type_of(sr)
+    if sr is not None and kind.has_block_devices and not kind.host_capability:
+        for pbd in pool.linked_refs("SR.PBDs", sr.ref):
+            host = pool.hosts.get(pool.pbds[PbdRef(pbd)].host)
+            if host is not None and LVM_OVERLAYS_CAPABILITY not in host.capabilities:
+                return (RAW,)
+    return kind.formats
+
+
 def new_disk_format(pool: Pool, new_disk: NewDisk) -> str:
     """Return the format in which a new disk is created.
 
@@ -54,7 +76,7 @@ def new_disk_format(pool: Pool, new_disk: NewDisk) -> str:
     support it, the SR's default format is used.
     """
     source = pool.vdis.get(new_disk.source)
-    formats = type_of(pool.srs.get(new_disk.config.SR)).formats
+    formats = formats_of(pool, pool.srs.get(new_disk.config.SR))
     wanted = new_disk.config.sm_config.get("type", formats[0]) if source is None else source.format
     return wanted if wanted in formats else formats[0]
 

@@ -31,7 +31,14 @@ from pool_master.core.rules.disks import (
 from pool_master.core.rules.unknown_disks import BASE_COPY
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import NewDisk, StorageOperationRecord, StorageTask, Vbd, Vdi
+from pool_master.core.state.storage import (
+    NewDisk,
+    StorageOperationRecord,
+    StorageTask,
+    Vbd,
+    Vdi,
+    VdiConfig,
+)
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.disk_configs import disk_config, storage_config
@@ -302,18 +309,27 @@ def record_abandoned_overlays(
     new_disks = _disks_with_overlays(operation, devices)
     sources = {number: pool.vdis.get(each.source) for number, each in new_disks}
     return [
-        VdiCreated(
-            vdi=VdiRef(derive_ref(operation.identity, f"overlay/{number}")),
-            uuid=derive(operation.identity, f"overlay/{number}"),
-            config=with_changes(source.config, name_label=BASE_COPY, read_only=True),
-            location=_overlay_location(operation, number),
-            format=QCOW2,
-            managed=False,
-            is_incomplete=True,
+        record_abandoned_image(
+            operation, f"overlay/{number}", source.config, _overlay_location(operation, number)
         )
         for number, source in sources.items()
         if source is not None
     ]
+
+
+def record_abandoned_image(
+    operation: StorageOperationRecord, purpose: str, config: VdiConfig, location: str
+) -> VdiCreated:
+    """Return the event that records a qcow2 image which may exist, so that a scan deletes it."""
+    return VdiCreated(
+        vdi=VdiRef(derive_ref(operation.identity, purpose)),
+        uuid=derive(operation.identity, purpose),
+        config=with_changes(config, name_label=BASE_COPY, read_only=True),
+        location=location,
+        format=QCOW2,
+        managed=False,
+        is_incomplete=True,
+    )
 
 
 def record_overlays(

@@ -1,9 +1,4 @@
-"""The storage contract and backend-specific behaviour for volumes of a real libvirtd.
-
-The tests use a real Ceph if its packages are installed. They always cover LVM, as far as possible
-without a device mapper, which few test machines have: libvirt is given a directory instead, so its
-volumes are files.
-"""
+"""The storage contract and backend-specific behaviour for a real Ceph behind a real libvirtd."""
 
 import asyncio
 import contextlib
@@ -16,56 +11,43 @@ from typing import Any
 import pytest
 
 from deploy.lab.preflight import lab_unavailable_reason
-from host_agent.core.domains.storage_pool_xml import is_thin
-from host_agent.shell.commands.live_copies import copy_live
 from host_agent.shell.images.qemu_img import file_options, run, zeroes_options
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.pools import Pool
 from host_agent.shell.ports.storage import Cancelled, CommandControl, ImageOptions
-from host_agent.shell.storage import lvm
 from host_agent.shell.storage import volumes as pool_storage
+from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.storage.router import StorageRouter
 from host_agent.shell.transfers.imported_images import apply_difference, load_difference
 from shared.protocol.disk_images import QCOW2, RAW, VHD
 from shared.protocol.messages import AttachDisk
 from shared.protocol.sr_locations import rbd_access, sr_location
-from shared.protocol.storage import CopyLiveDisks, DiskConfig, DiskSpec, ImportDisk, StorageConfig
+from shared.protocol.sr_types import SrDriver
+from shared.protocol.storage import DiskConfig, DiskSpec, ImportDisk, StorageConfig
 from shared.xenapi.errors import (
     SrBackendFailure,
-    SrFull,
     SrNotEmpty,
     SrOperationNotSupported,
     VdiInUse,
     VdiMissing,
 )
 from tests.contract.hypervisors import DAEMON, config, running_hypervisor
-from tests.contract.storage.locations import Place, a_ceph, a_folder, a_volume_group
+from tests.contract.storage.locations import Place, a_ceph
 from tests.contract.storage.test_exported_images import Bench
 from tests.contract.storage.test_storage_contract import calm, names_in, needs_qemu
 from tests.support.lab.ceph import needs_ceph
-from tests.support.lab.lvm import needs_lvm
 
-pytestmark = [needs_qemu, pytest.mark.libvirt, pytest.mark.lab]
+pytestmark = [needs_qemu, needs_ceph, pytest.mark.libvirt, pytest.mark.lab]
 MIB = 1 << 20
 # Of a Ceph's objects, which volumes are made of.
 SIZE = 4 * MIB
 
 
-CEPH, GROUP, FOLDER = "a Ceph", "a real volume group", "a folder for a volume group"
-
-
-@pytest.fixture(
-    scope="module",
-    params=[
-        pytest.param(CEPH, marks=needs_ceph),
-        pytest.param(GROUP, marks=[needs_lvm, pytest.mark.nightly]),
-        FOLDER,
-    ],
-)
-def place(request: pytest.FixtureRequest) -> Iterator[Place]:
+@pytest.fixture(scope="module")
+def place() -> Iterator[Place]:
     if reason := lab_unavailable_reason():
         pytest.skip(reason)
-    with {CEPH: a_ceph, GROUP: a_volume_group, FOLDER: a_folder}[request.param]() as place:
+    with a_ceph() as place:
         yield place
 
 
@@ -79,7 +61,12 @@ class Host:
 
     def __init__(self, hypervisor: LibvirtHypervisor, place: Place, folder: Path) -> None:
         self.hypervisor = hypervisor
-        self.storage = StorageRouter(hypervisor)
+        self.storage = StorageRouter(
+            {
+                SrDriver.DIRECTORY: FileStorage,
+                SrDriver.CEPH: partial(pool_storage.PoolStorage, hypervisor),
+            }
+        )
         self.sr = sr_at(place)
         self.files = StorageConfig(
             sr_uuid=str(uuid.uuid4()), type="file", device_config={"location": str(folder)}
@@ -183,27 +170,6 @@ async def test_every_operation_is_idempotent(place: Place, tmp_path: Path) -> No
         assert await names_in(host.storage, host.sr) == [orders[1].name]
 
 
-async def broken_off(*_: object) -> None:
-    raise asyncio.CancelledError
-
-
-async def test_the_added_part_of_a_resized_disk_is_always_empty(
-    place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with a_host(place, tmp_path) as host:
-        disk, deleted = await host.disk(), await host.disk()
-        await written(await host.image(deleted), tmp_path, 7)
-        await host.storage.delete(host.sr, deleted)
-        grow = partial(host.storage.resize, host.sr, disk, image_format="raw", size=2 * SIZE)
-
-        with monkeypatch.context() as patch, contextlib.suppress(asyncio.CancelledError):
-            patch.setattr(lvm, "copy_into", broken_off)
-            await grow()
-        await grow()
-
-        assert await content(await host.image(disk), tmp_path) == bytes(2 * SIZE)
-
-
 async def test_copies_go_from_files_to_volumes_among_them_and_back(
     place: Place, tmp_path: Path
 ) -> None:
@@ -262,25 +228,9 @@ async def test_a_missing_volume_is_named_when_its_guest_starts(
         assert refused.value.parameters == ("", source)
 
 
-async def test_nothing_is_left_if_one_of_several_volumes_does_not_fit(
-    place: Place, tmp_path: Path
-) -> None:
-    if is_thin(sr_at(place)):
-        pytest.skip("thin volumes take room as they are written to")
-    async with a_host(place, tmp_path) as host:
-        source = await host.disk()
-        with pytest.raises(SrFull) as refused:
-            await host.storage.create_disks((host.order(source), host.order(size=1 << 50)), calm())
-        wanted, there = map(int, refused.value.parameters)
-        assert wanted == 1 << 50 > there > 0
-        assert await host.volumes() == [source]
-
-
 async def test_an_open_image_is_in_use(
     place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if place.type != "rbd":
-        pytest.skip("files may be deleted while they are open")
     async with a_host(place, tmp_path) as host:
         name = await host.disk()
         image = await host.image(name)
@@ -374,46 +324,9 @@ async def test_an_sr_with_disks_is_not_destroyed(place: Place, tmp_path: Path) -
 
 async def test_a_missing_storage_location_is_a_failure(place: Place, tmp_path: Path) -> None:
     async with a_host(place, tmp_path) as host:
-        wrong = sr_at(place, pool="nobodys", vg="nobodys")
+        wrong = sr_at(place, pool="nobodys")
         with pytest.raises(SrBackendFailure):
             await host.storage.attach(wrong, is_new=True)
-
-
-async def test_a_hypervisor_may_fill_volumes_that_are_devices(place: Place, tmp_path: Path) -> None:
-    async with a_host(place, tmp_path) as host:
-        order = host.order()
-        if place.type == "rbd":
-            with pytest.raises(SrOperationNotSupported):
-                await host.storage.stage(order)
-            return
-        path = await host.storage.stage(order)
-        assert path == f"{sr_location(place.type, place.device_config)}/{order.name}"
-        assert await names_in(host.storage, host.sr) == []
-        for _ in range(2):
-            await host.storage.commit_staged(order)
-        assert await host.volumes() == await names_in(host.storage, host.sr) == [order.name]
-
-
-async def test_a_guest_runs_from_a_volume_which_is_copied_meanwhile(
-    place: Place, tmp_path: Path
-) -> None:
-    if "device" not in place.device_config:
-        pytest.skip("a Ceph's images are no devices, and neither are files")
-    async with a_host(place, tmp_path) as host:
-        name = await host.disk()
-        await written(await host.image(name), tmp_path, 7)
-        source = f"{sr_location(place.type, place.device_config)}/{name}"
-        guest = config(disks=(DiskConfig(device="vda", source=source),))
-        await host.hypervisor.start(guest, paused=False)
-        copy = host.order(name)
-        wanted = CopyLiveDisks(
-            vm_uuid=guest.vm_uuid, incarnation=1, orders=(copy,), places={copy.name: "vda"}
-        )
-        await copy_live(host.storage, host.hypervisor, wanted, calm())
-        assert await content(await host.image(copy.name), tmp_path) == b"\x07" * SIZE
-        with pytest.raises(SrBackendFailure):
-            await host.storage.delete(host.sr, name)
-        await host.hypervisor.destroy(guest.vm_uuid, 1)
 
 
 async def test_operations_that_volumes_do_not_support_are_refused(
@@ -423,6 +336,8 @@ async def test_operations_that_volumes_do_not_support_are_refused(
         order = host.order(await host.disk())
         with pytest.raises(SrOperationNotSupported):
             await host.storage.reserve(host.sr, order.name)
+        with pytest.raises(SrOperationNotSupported):
+            await host.storage.stage(order)
         assert await host.storage.find(host.sr, order.source) is None
 
 

@@ -17,6 +17,13 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, StorageOperationRecord, StorageTask, Vdi
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.disk_configs import storage_config
+from pool_master.core.storage.halted_overlays import (
+    needs_overlay,
+    overlay_spec,
+    planned_disks,
+    record_abandoned_clones,
+    record_overlay,
+)
 from pool_master.core.storage.live_disks import (
     overlay_disk_configs,
     overlay_specs,
@@ -36,7 +43,7 @@ from pool_master.core.vm.cloning import complete_clone, complete_provision
 from pool_master.core.vm.migration_steps import complete_offline_move
 from pool_master.core.vm.reverting import complete_revert
 from pool_master.core.vm.snapshots import complete_snapshot
-from shared.protocol.messages import HostAction
+from shared.protocol.messages import CommandFailed, HostAction
 from shared.protocol.storage import (
     CopyLiveDisks,
     DiskObservation,
@@ -47,6 +54,7 @@ from shared.protocol.storage import (
     StorageObservation,
 )
 from shared.xenapi.enums import OnBoot
+from shared.xenapi.errors import HostNotLive
 from shared.xenapi.refs import NULL_VDI, HostRef
 
 # --- host actions
@@ -56,9 +64,8 @@ def _create_disks_action(pool: Pool, operation: StorageOperationRecord) -> HostA
     is_without_disks = isinstance(operation.arguments, args.Provision) and not operation.new_disks
     if not is_without_disks and storage_config(pool, operation.sr, operation.host) is None:
         return None
-    specs = tuple(disk_spec(pool, operation.host, new_disk) for new_disk in operation.new_disks)
     return MakeDisks(
-        orders=specs,
+        orders=_specs(pool, operation.host, planned_disks(pool, operation)),
         post_install=_post_install(pool, operation),
         vtpm=vtpm_copy_action(pool, operation),
     )
@@ -69,6 +76,17 @@ def _post_install(pool: Pool, operation: StorageOperationRecord) -> PostInstall 
     if not isinstance(arguments, args.Provision) or not arguments.postinstall or vm is None:
         return None
     return PostInstall(script=arguments.postinstall, vm=vm.uuid, devices=arguments.devices)
+
+
+def _specs(pool: Pool, host: HostRef, new_disks: list[NewDisk]) -> tuple[DiskSpec, ...]:
+    """Return the specifications of the disks, and of the overlays that their sources need."""
+    specs = []
+    for new_disk in new_disks:
+        spec = disk_spec(pool, host, new_disk)
+        if needs_overlay(pool, new_disk):
+            specs.append(overlay_spec(new_disk, pool.vdis[new_disk.source], spec))
+        specs.append(spec)
+    return tuple(specs)
 
 
 def disk_spec(pool: Pool, host: HostRef, new_disk: NewDisk) -> DiskSpec:
@@ -87,6 +105,8 @@ def disk_spec(pool: Pool, host: HostRef, new_disk: NewDisk) -> DiskSpec:
     # Without an existing base, the source itself becomes the base.
     parent = pool.vdis.get(new_disk.base_ref)
     base = f"{new_disk.base}.{source.format}" if new_disk.base else ""
+    if needs_overlay(pool, new_disk):
+        base = source.location
     return DiskSpec(
         storage=storage,
         name=name,
@@ -97,6 +117,7 @@ def disk_spec(pool: Pool, host: HostRef, new_disk: NewDisk) -> DiskSpec:
         source_storage=storage_config(pool, source.config.SR, host),
         source_layers=backing_locations(pool, source if parent is None else parent),
         base=base if parent is None else parent.location,
+        is_read_only=new_disk.is_a_snapshot and storage.kind.is_thick,
     )
 
 
@@ -165,8 +186,8 @@ def _live_copy_action(pool: Pool, operation: StorageOperationRecord) -> HostActi
 
 
 def _specs_with_source(pool: Pool, operation: StorageOperationRecord) -> tuple[DiskSpec, ...]:
-    disks = [new_disk for new_disk in operation.new_disks if new_disk.source != NULL_VDI]
-    return tuple(disk_spec(pool, operation.host, new_disk) for new_disk in disks)
+    disks = [x for x in planned_disks(pool, operation) if x.source != NULL_VDI]
+    return _specs(pool, operation.host, disks)
 
 
 def _on_live_snapshot_result(
@@ -186,9 +207,29 @@ def _on_live_snapshot_host_lost(pool: Pool, operation: StorageOperationRecord) -
     abandoned = (
         record_abandoned_overlays(pool, operation, operation.arguments.places)
         if operation.step == 0
-        else []
+        else record_abandoned_clones(pool, operation)
     )
     return [*abandoned, *fail_host_offline(pool, operation)]
+
+
+def _on_host_lost(pool: Pool, operation: StorageOperationRecord) -> list[ev.Event]:
+    return [*record_abandoned_clones(pool, operation), *fail_host_offline(pool, operation)]
+
+
+def _on_failure(
+    pool: Pool, operation: StorageOperationRecord, failure: CommandFailed
+) -> list[ev.Event]:
+    """Return the events for a failed step. A host that has lost its lease may have left images."""
+    return [*record_abandoned_clones(pool, operation)] if failure.code == HostNotLive.code else []
+
+
+def _on_live_snapshot_failure(
+    pool: Pool, operation: StorageOperationRecord, failure: CommandFailed
+) -> list[ev.Event]:
+    assert isinstance(operation.arguments, args.Snapshot | args.LiveDisk)
+    if operation.step == 0 and failure.code == HostNotLive.code:
+        return [*record_abandoned_overlays(pool, operation, operation.arguments.places)]
+    return _on_failure(pool, operation, failure)
 
 
 # --- the disks are complete
@@ -201,7 +242,7 @@ def _on_disks_created(
     disks = {disk.location.rpartition(".")[0]: disk for disk in observed.disks}
     created = [
         event
-        for new_disk in operation.new_disks
+        for new_disk in planned_disks(pool, operation)
         for event in _record_disk(pool, operation, new_disk, disks)
     ]
     return [
@@ -221,7 +262,9 @@ def _record_disk(
     disk = disks.get(new_disk.uuid)
     source = pool.vdis.get(new_disk.source)
     events: list[ev.Event] = []
-    if new_disk.base and source is not None and new_disk.base_ref not in pool.vdis:
+    if source is not None and needs_overlay(pool, new_disk):
+        events += record_overlay(new_disk, source, disks)
+    elif new_disk.base and source is not None and new_disk.base_ref not in pool.vdis:
         events = _split_off_base(new_disk, source, disks.get(new_disk.base))
     created = sev.VdiCreated(
         vdi=new_disk.vdi,
@@ -317,10 +360,16 @@ def _result(operation: StorageOperationRecord) -> str:
             return ""
 
 
-CREATE_DISKS: Final = StorageSaga(steps=(_create_disks_action,), on_success=_on_disks_created)
+CREATE_DISKS: Final = StorageSaga(
+    steps=(_create_disks_action,),
+    on_success=_on_disks_created,
+    on_failure=_on_failure,
+    on_host_lost=_on_host_lost,
+)
 COPY_LIVE: Final = StorageSaga(steps=(_live_copy_action,), on_success=_on_disks_created)
 SNAPSHOT_LIVE: Final = StorageSaga(
     steps=(_create_overlays_action, _live_snapshot_action),
     on_success=_on_live_snapshot_result,
+    on_failure=_on_live_snapshot_failure,
     on_host_lost=_on_live_snapshot_host_lost,
 )

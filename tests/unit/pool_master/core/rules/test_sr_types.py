@@ -196,25 +196,14 @@ def test_a_ceph_is_a_pool_of_type_rbd() -> None:
     assert open_to_all.find("source/auth") is None
 
 
-def test_a_volume_group_is_a_pool_of_type_logical() -> None:
-    pool = fromstring(pool_xml(sr("lvm", LVM)))
-    assert pool.get("type") == "logical"
-    assert pool.findtext("source/name") == "vg0"
-    assert pool.findtext("target/path") == "/dev/vg0"
-    devices = [device.get("path") for device in pool.findall("source/device")]
-    assert devices == ["/dev/sdb", "/dev/sdc"]
-
-
 def test_volume_sizes_are_rounded_up_and_ceph_volumes_are_thin() -> None:
     assert [volume_size(size) for size in (1, 4 << 20, (4 << 20) + 1)] == [
         4 << 20,
         4 << 20,
         8 << 20,
     ]
-    thin = fromstring(volume_xml(sr("rbd", CEPH), "a.raw", 4 << 20))
+    thin = fromstring(volume_xml("a.raw", 4 << 20))
     assert (thin.findtext("capacity"), thin.findtext("allocation")) == (str(4 << 20), "0")
-    thick = fromstring(volume_xml(sr("lvm", LVM), "a.raw", 4 << 20))
-    assert thick.find("allocation") is None
 
 
 def test_draft_volumes_and_foreign_volumes_are_not_disks() -> None:

@@ -1,0 +1,431 @@
+"""The storage contract for the LVM driver. test_other_kernel.py runs it with a device mapper."""
+
+import asyncio
+import os
+import subprocess
+import uuid
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from host_agent.shell.commands.merges import assert_no_other_users
+from host_agent.shell.images.qemu_img import file_options
+from host_agent.shell.ports.lvm import Volume
+from host_agent.shell.ports.storage import Cancelled, CommandControl, MergeWrite
+from host_agent.shell.transfers.disks import DiskTransfers
+from shared.protocol.storage import ExportDisk, ImportDisk, MergeImages, StorageConfig
+from shared.protocol.transfer import (
+    EndTransfer,
+    ReadTransfer,
+    TransferBytes,
+    TransferOpened,
+    WriteTransfer,
+)
+from shared.xenapi.errors import (
+    DiskLocked,
+    SrBackendFailure,
+    SrFull,
+    SrNotEmpty,
+    SrOperationNotSupported,
+    VdiInUse,
+    VdiMissing,
+    XenApiError,
+)
+from tests.contract.storage.test_exported_images import Bench
+from tests.contract.storage.test_offline_merges import READS, WRITES
+from tests.contract.storage.test_storage_contract import (
+    calm,
+    names_in,
+    needs_qemu,
+    new_name,
+    opened,
+)
+from tests.support.lab.lvm import needs_lvm
+from tests.support.volume_groups import (
+    KINDS,
+    LOCAL,
+    MIB,
+    SHARED,
+    SHARED_KINDS,
+    GroupHost,
+    group_host,
+    run,
+)
+
+pytestmark = needs_qemu
+on_shared_groups = pytest.mark.parametrize("host", SHARED_KINDS, indirect=True)
+FORMATS = pytest.mark.parametrize("image_format", ["qcow2", "raw"])
+
+
+def only_on(kind: str) -> pytest.MarkDecorator:
+    kinds = [pytest.param(kind, marks=[needs_lvm, pytest.mark.nightly])]
+    return pytest.mark.parametrize("host", kinds, indirect=True)
+
+
+@pytest.fixture(params=KINDS)
+async def host(request: pytest.FixtureRequest) -> AsyncIterator[GroupHost]:
+    async with group_host(request.param) as created:
+        yield created
+
+
+async def leave_old_data(host: GroupHost, size: int) -> None:
+    """Fill the next free extents with the byte 7, as a disk without discard support would."""
+    volume, group = Volume(name="old", size=size), await host.groups.group(host.sr)
+    await host.lvm.create(group, volume)
+    await host.lvm.activate(group, ["old"])
+    run("qemu-io", "-t", "none", "-f", "raw", "-c", f"write -P 7 0 {size}", group.path("old"))
+    assert await host.lvm.deactivate(group.name, "old")
+    await host.lvm.remove(group, "old")
+
+
+@FORMATS
+async def test_every_operation_is_idempotent(host: GroupHost, image_format: str) -> None:
+    storage, sr, spec = host.storage, host.sr, host.spec(image_format)
+    await storage.attach(sr, is_new=True)
+    first = await storage.create_disks((spec,), calm())
+    await host.io(spec.name, "write -P 5 0 64k")
+    assert await storage.create_disks((spec,), calm()) == first
+    for _ in range(2):
+        seen = await storage.resize(sr, spec.name, image_format=image_format, size=32 * MIB)
+        assert [(x.virtual_size, x.format) for x in seen.disks] == [(32 * MIB, image_format)]
+    await storage.detach(sr, is_final=False)
+    await storage.attach(sr, is_new=False)
+    assert await storage.scan(sr) == seen
+    await host.io(spec.name, "read -P 5 0 64k", "write -P 6 0 32M")
+    with pytest.raises(SrNotEmpty):
+        await storage.detach(sr, is_final=True)
+    for _ in range(2):
+        await storage.delete(sr, spec.name)
+    assert await host.sizes() == {}
+
+
+@FORMATS
+async def test_no_disk_shows_what_its_extents_held_before(
+    host: GroupHost, image_format: str
+) -> None:
+    await leave_old_data(host, 64 * MIB)
+    name = await host.create(image_format, 8 * MIB)
+    await host.io(name, "write -P 1 4k 4k", "read -P 0 0 4k", "read -P 0 8k 8184k")
+    await host.storage.resize(host.sr, name, image_format=image_format, size=16 * MIB)
+    await host.io(name, "read -P 0 8M 8M")
+    staged = host.spec(image_format, 7 * MIB)
+    await host.storage.stage(staged)
+    assert await names_in(host.storage, host.sr) == [name]
+    await host.storage.commit_staged(staged)
+    await host.io(staged.name, f"read -P 0 0 {8 if image_format == 'raw' else 7}M")
+
+
+async def test_an_interrupted_resize_is_zeroed_before_the_disk_is_read(host: GroupHost) -> None:
+    await leave_old_data(host, 16 * MIB)
+    name, group = await host.create("raw", 8 * MIB), await host.groups.group(host.sr)
+    await host.lvm.set_tag(group, [name], f"vmpool.had.{8 * MIB}", is_set=True)
+    await host.lvm.resize(group, name, 16 * MIB)
+
+    assert (await host.storage.scan(host.sr)).disks[0].virtual_size == 8 * MIB
+    await host.io(name, "read -P 0 0 16M")
+    assert (await host.storage.scan(host.sr)).disks[0].virtual_size == 16 * MIB
+
+
+async def test_a_snapshot_occupies_only_what_the_disk_holds(host: GroupHost) -> None:
+    base = await host.create(size=64 * MIB)
+    await host.io(base, "write -P 7 60M 1M")
+    disk = host.spec(size=64 * MIB, base=base, replaces_base=True)
+    snapshot = host.spec(size=64 * MIB, base=base, is_read_only=True)
+
+    seen = await host.storage.create_disks((disk, snapshot), calm())
+
+    assert await host.sizes() == {base: 4, disk.name: 68, snapshot.name: 4}
+    assert {x.location: x.backing for x in seen.disks} == {
+        base: "",
+        disk.name: base,
+        snapshot.name: base,
+    }
+    await host.io(disk.name, "read -P 7 60M 1M", "write -P 9 0 64M")
+    await host.io(snapshot.name, "read -P 7 60M 1M", "read -P 0 0 60M")
+    # The pool may never record the overlay, and then the disk is its old image again.
+    await host.io(base, "write -P 8 0 64M")
+
+
+async def test_a_snapshot_that_does_not_fit_names_its_size_and_leaves_nothing(
+    host: GroupHost,
+) -> None:
+    free = (await host.groups.read(host.sr)).free
+    size = free * 2 // 3
+    base = await host.create(size=size - size % MIB)
+    before = await host.sizes()
+    specs = (
+        host.spec(size=size - size % MIB, base=base, is_read_only=True),
+        host.spec(size=size - size % MIB, base=base, replaces_base=True),
+    )
+    with pytest.raises(SrFull) as refused:
+        await host.storage.create_disks(specs, calm())
+    needed, available = map(int, refused.value.parameters)
+    assert (needed, available) == ((before[base] + 4) * MIB, free - before[base] * MIB)
+    assert await host.sizes() == before
+
+
+async def test_nothing_is_left_after_a_failure_or_a_cancellation(host: GroupHost) -> None:
+    source, missing = await host.create(), new_name()
+    for bad in (host.spec(source=missing), host.spec(base=missing)):
+        with pytest.raises(VdiMissing) as refused:
+            await host.storage.create_disks((host.spec(source=source), bad), calm())
+        assert refused.value.parameters == (host.sr.sr_uuid, missing)
+    shares = [0.0]
+    control = CommandControl(shares.append, lambda: shares[-1] > 0.4)
+    with pytest.raises(Cancelled):
+        await host.storage.create_disks((host.spec("raw"), host.spec("raw")), control)
+    with pytest.raises(SrOperationNotSupported):
+        await host.storage.reserve(host.sr, missing)
+    assert list(await host.sizes()) == [source]
+
+
+async def test_copies_go_from_files_to_volumes_and_back(host: GroupHost, tmp_path: Path) -> None:
+    files = StorageConfig(sr_uuid="f", type="file", device_config={"location": str(tmp_path)})
+    await host.storage.attach(files, is_new=True)
+    name = await host.create(storage=files)
+    run("qemu-io", "-c", "write -P 3 1M 1M", tmp_path / name)
+    await leave_old_data(host, 64 * MIB)
+    name = await host.create(source=name, source_storage=files)
+    name = await host.create("raw", source=await host.create(base=name))
+    name = await host.create("raw", source=name, storage=files)
+    assert (tmp_path / name).read_bytes() == bytes(MIB) + b"\3" * MIB + bytes(14 * MIB)
+
+
+@pytest.mark.parametrize("is_pull", [False, True])
+async def test_a_chain_of_shrunk_volumes_is_merged(host: GroupHost, is_pull: bool) -> None:
+    names = [await host.create()]
+    for commands in WRITES:
+        if commands is not WRITES[0]:
+            names.append(await host.create(base=names[-1], replaces_base=True))
+        await host.io(names[-1], *commands)
+        if commands is WRITES[1]:
+            await host.io(names[-1], "write -P 4 8M 6M")
+    base, top, above = names
+    siblings = () if is_pull else (await host.create(base=top, is_read_only=True),)
+    leaf = await host.create(base=above, replaces_base=True)
+    merge = MergeImages(
+        vm_uuid="", incarnation=0, storage=host.sr, device="", above=above, top=top, base=base
+    )
+    merge = replace(merge, siblings=siblings, is_pull=is_pull)
+    for _ in range(2):
+        await assert_no_other_users(host.storage, merge)
+        write = MergeWrite(above=above, source=top, target=merge.target)
+        async with host.storage.claim_space(host.sr, write, calm()):
+            seen = await host.storage.merge(host.sr, merge, calm(), lambda: 600.0)
+        assert seen.disks[0].backing == base
+    await host.storage.delete(host.sr, top)
+
+    await host.io(leaf, *READS, "read -P 4 8M 6M")
+    for sibling in siblings:
+        await host.io(sibling, "read -P 4 8M 6M")
+    assert (await host.sizes())[merge.target] == (12 if is_pull else 8)
+
+
+@FORMATS
+async def test_an_import_is_exported_unchanged(
+    host: GroupHost, image_format: str, tmp_path: Path
+) -> None:
+    await leave_old_data(host, 16 * MIB)
+    name, data = await host.create(image_format, 4 * MIB), os.urandom(100_000)
+    await host.io(name, "write -P 1 0 4M")
+    transfers = DiskTransfers(host.storage, tmp_path)
+    upload = ImportDisk(storage=host.sr, location=name, format=image_format, size=4 * MIB)
+    download = ExportDisk(storage=host.sr, location=name, format=image_format, size=4 * MIB)
+    for action in (upload, download):
+        running = asyncio.create_task(transfers.run("one", action, calm(), lambda: 1))
+        assert isinstance(await opened(transfers), TransferOpened)
+        if action is upload:
+            await transfers.handle(WriteTransfer(transfer="one", offset=0, data=data))
+        else:
+            read = await transfers.handle(ReadTransfer(transfer="one", offset=0, length=200_000))
+            assert isinstance(read, TransferBytes)
+            assert read.data == data + bytes(100_000)
+        await transfers.handle(EndTransfer(transfer="one", is_complete=True))
+        await running
+
+
+async def test_a_chain_is_exported_in_every_format(host: GroupHost, tmp_path: Path) -> None:
+    base = await host.create()
+    await host.io(base, "write -P 1 0 1M")
+    top = await host.create(base=base, replaces_base=True)
+    await host.io(top, "write -P 2 512k 1M")
+    bench = Bench(tmp_path, 16 * MIB)
+    bench.storage, bench.sr = host.storage, host.sr
+    for content, driver in (("vhd", "vpc"), ("qcow2", "qcow2"), ("raw", "raw")):
+        async with host.storage.activate(host.sr, {top: False}):
+            image = file_options(await bench.export(top, content), driver).arguments
+        reads = ("-c", "read -P 1 0 512k", "-c", "read -P 2 512k 1M", "-c", "read -P 0 2M 14M")
+        assert "failed" not in run("qemu-io", "-r", *reads, "--image-opts", image)
+
+
+async def test_an_open_volume_is_not_deleted_shrunk_or_given_to_a_second_writer(
+    host: GroupHost,
+) -> None:
+    name = await host.create()
+    async with host.storage.activate(host.sr, {name: True}):
+        guest = host.path(name).open("rb")
+    with guest:
+        host.restart_agent()
+        assert await host.storage.deactivate_idle() == host.sr.kind.needs_fencing
+        async with host.storage.activate(host.sr, {name: False}):
+            await host.create(base=name, replaces_base=True)
+        with pytest.raises(VdiInUse):
+            await host.storage.delete(host.sr, name)
+        with pytest.raises(DiskLocked):
+            async with host.storage.activate(host.sr, {name: True}, is_exclusive=True):
+                pass
+        assert (await host.sizes())[name] == 20
+
+        await host.storage.extend(host.sr, name, image_format="qcow2", size=0)
+        assert guest.seek(0, os.SEEK_END) == (20 + 256) * MIB
+        await host.storage.shrink(host.sr, name)  # The guest has switched to its overlay.
+        assert guest.seek(0, os.SEEK_END) == 4 * MIB
+    assert name in await names_in(host.storage, host.sr)
+
+
+@on_shared_groups
+async def test_a_volume_is_active_only_while_it_is_claimed_and_used(host: GroupHost) -> None:
+    base = await host.create()
+    top = await host.create(base=base)
+    assert await names_in(host.storage, host.sr) == sorted([base, top])
+    assert (await host.groups.active_volumes(host.sr), host.coordinator.claimed) == ([], {})
+    async with host.storage.activate(host.sr, {top: True, new_name(): False}):
+        async with host.storage.activate(host.sr, {base: False}):
+            pass
+        assert await host.storage.deactivate_idle()
+        assert sorted(await host.groups.active_volumes(host.sr)) == sorted([base, top])
+        assert host.coordinator.claimed == {top: True, base: False}
+        with pytest.raises(SrBackendFailure, match="still in use"):
+            await host.storage.detach(host.sr, is_final=False)
+    assert (await host.groups.active_volumes(host.sr), host.coordinator.claimed) == ([], {})
+
+
+@on_shared_groups
+async def test_a_volume_that_another_host_uses_is_not_changed(host: GroupHost) -> None:
+    name = await host.create()
+    await host.io(name, "write -P 7 0 1M")
+    host.coordinator.used_elsewhere.add(name)
+    await host.storage.shrink(host.sr, name)
+    with pytest.raises(VdiInUse):
+        await host.storage.delete(host.sr, name)
+    with pytest.raises(VdiInUse):
+        await host.storage.resize(host.sr, name, image_format="qcow2", size=32 * MIB)
+    assert await host.sizes() == {name: 20}
+    await host.io(name, "read -P 7 0 1M")
+
+
+@on_shared_groups
+async def test_a_scan_removes_only_the_drafts_that_no_host_is_filling(host: GroupHost) -> None:
+    abandoned, elsewhere, resumed, here = (host.spec() for _ in range(4))
+    for spec in (abandoned, elsewhere, resumed):
+        volume = Volume(name=spec.name, size=MIB, tags=("vmpool.draft",))
+        await host.lvm.create(await host.groups.group(host.sr), volume)
+    host.coordinator.used_elsewhere.add(elsewhere.name)
+    await host.storage.stage(here)
+    await host.storage.create_disks((resumed,), calm())
+
+    assert await names_in(host.storage, host.sr) == [resumed.name]
+    assert await host.sizes() == {elsewhere.name: 4, resumed.name: 20, here.name: 20}
+    await host.storage.roll_back_disks((here,))
+
+
+async def test_a_damaged_image_hides_no_other_and_is_never_shrunk(host: GroupHost) -> None:
+    healthy, headless, corrupt = [await host.create() for _ in range(3)]
+    await host.io(corrupt, "write -P 7 0 8M")
+    # The reference counts of the second image are in its third cluster.
+    for name, damage in ((headless, "write -z 0 4k"), (corrupt, "write -z 128k 64k")):
+        async with host.storage.activate(host.sr, {name: True}):
+            run("qemu-io", "-t", "none", "-f", "raw", "-c", damage, host.path(name))
+        await host.storage.shrink(host.sr, name)
+
+    assert set((await host.sizes()).values()) == {20}
+    assert await names_in(host.storage, host.sr) == sorted([healthy, corrupt])
+    assert (await host.storage.scan(host.sr)).skipped == (headless,)
+
+
+async def test_another_sr_is_not_mistaken_for_the_requested_one(host: GroupHost) -> None:
+    other = replace(host.sr, sr_uuid=str(uuid.uuid4()))
+    name = await host.create()
+    await host.storage.detach(host.sr, is_final=False)
+    for is_new in (True, False):
+        with pytest.raises(XenApiError):
+            await host.storage.attach(other, is_new=is_new)
+    await host.storage.detach(other, is_final=True)
+    await host.storage.attach(host.sr, is_new=False)
+    assert await names_in(host.storage, host.sr) == [name]
+
+
+def backing_file(host: GroupHost) -> Path:
+    return Path(run("losetup", "--noheadings", "--output", "BACK-FILE", host.device).strip())
+
+
+@only_on(SHARED)
+async def test_a_scan_finds_that_the_lun_has_grown(host: GroupHost) -> None:
+    before = (await host.storage.scan(host.sr)).physical_size
+    os.truncate(backing_file(host), 2 << 30)
+    assert (await host.storage.scan(host.sr)).physical_size == before + (1 << 30)
+    await host.io(await host.create(size=1536 * MIB), "write 1535M 1M")
+
+
+@only_on(SHARED)
+async def test_a_deleted_disk_is_discarded(host: GroupHost) -> None:
+    name = await host.create()
+    await host.io(name, "write -P 7 0 16M")
+    before = backing_file(host).stat().st_blocks * 512
+    await host.storage.delete(host.sr, name)
+    assert backing_file(host).stat().st_blocks * 512 < before - 15 * MIB
+
+
+@only_on(SHARED)
+async def test_the_machines_lvm_and_the_sr_do_not_affect_each_other(
+    host: GroupHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name, group = await host.create(), await host.groups.group(host.sr)
+    run("vgchange", "--activate", "y")
+    assert await host.groups.active_volumes(host.sr) == []
+
+    settings = 'devices { global_filter=["r|.*|"] }\nactivation { volume_list=["root"] }\n'
+    (tmp_path / "lvm.conf").write_text(settings)
+    monkeypatch.setenv("LVM_SYSTEM_DIR", str(tmp_path))
+    assert group.name not in run("vgs")
+    await host.io(name, "write 0 1M")
+    await host.storage.delete(host.sr, name)
+
+
+@only_on(SHARED)
+async def test_a_change_lasts_until_its_process_has_exited(host: GroupHost) -> None:
+    group = await host.groups.group(host.sr)
+    lock = f"/run/vmpool/lvm/{group.name}/V_{group.name}"
+    argv = ["flock", lock, "sh", "-c", "echo; read _"]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as blocker:  # noqa: ASYNC220
+        assert blocker.stdout is not None
+        blocker.stdout.readline()
+        creation = asyncio.create_task(host.lvm.create(group, Volume(name="late", size=MIB)))
+        await asyncio.sleep(0)  # The task starts its process.
+        creation.cancel()
+        await asyncio.wait([creation])
+        assert await host.lvm.is_changing(group.name)
+    while await host.lvm.is_changing(group.name):
+        await asyncio.to_thread(run, "true")
+    assert await host.sizes() == {"late": 4}
+
+
+@only_on(LOCAL)
+async def test_the_volumes_of_earlier_releases_keep_working(host: GroupHost) -> None:
+    group, disk, draft = host.sr.device_config["vg"], new_name("raw"), host.spec("raw", 4 * MIB)
+    for name in (disk, draft.name, f"{draft.name}.tmp", "root"):
+        run("lvcreate", "--size", "4m", "--name", name, group)
+    for name in (disk, draft.name):
+        await asyncio.to_thread(host.path(name).write_bytes, b"\7" * MIB)
+    run("vgchange", "--activate", "n", group)
+
+    await host.storage.create_disks((draft,), calm())
+
+    assert await names_in(host.storage, host.sr) == sorted([disk, draft.name])
+    # A leader of an earlier release does not ask for the activation of a guest's disks.
+    assert host.path(disk).read_bytes()[:MIB] == b"\7" * MIB
+    assert host.path(draft.name).read_bytes() == bytes(4 * MIB)
+    assert not host.path("root").exists()
+    assert sorted(await host.sizes()) == sorted([disk, draft.name, "root"])
