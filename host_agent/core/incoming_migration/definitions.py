@@ -191,7 +191,8 @@ def _validate_domain(domain: Element, arrival: IncomingVmPermit, console: str) -
             raise NotAllowed(f"the network {value} is not allowed for this VM")
         if name == "protocol" and value != "rbd":
             raise NotAllowed(f"the disk protocol {value} is not allowed")
-        if ("/" in value or name in _FILES) and not _is_allowed_path(tag, value, owned):
+        is_path = "/" in value or name in _FILES or (tag, name) == ("source", "dev")
+        if is_path and not _is_allowed_path(tag, value, owned):
             raise NotAllowed(f"{tag} names {value}, which does not belong to this VM")
     if arrival.memory_max is not None:
         _assert_memory_reserved(domain, arrival.memory_max)

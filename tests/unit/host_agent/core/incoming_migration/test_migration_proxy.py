@@ -126,6 +126,8 @@ def test_a_guest_with_uefi_and_an_adopted_one_s_devices_arrives() -> None:
     [
         (DISK, "/etc/shadow"),
         (DISK, "shadow"),
+        (f'file="{DISK}"', 'dev="/dev/sda"'),
+        (f'file="{DISK}"', 'dev="swapfile"'),
         ("pool/b", "pool/c"),
         ('protocol="rbd"', 'protocol="nbd"'),
         (KERNEL, "/boot/vmlinuz"),
