@@ -36,6 +36,7 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
         utc_offset_s: The offset of the time zone in which retention counts its day.
         damage: Why it cannot be restored; empty if no damage is known.
         unreadable: Whether its description is unreadable, so that its dependencies are unknown.
+        stored: The bytes that its own images occupy in the target; 0 if unknown.
     """
 
     made: str
@@ -45,6 +46,7 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
     pinned: bool = False
     damage: Annotated[str, Meta(max_length=DAMAGE_CHARACTERS_MAX)] = ""
     unreadable: bool = False
+    stored: Annotated[int, Meta(ge=0)] = 0
 
     @property
     def moment(self) -> datetime:

@@ -102,7 +102,13 @@ class PoolRecords:
         """
         name = vm_name_of(listing.items) or record["name_label"]
         damage = self.target.damage(vm) if listing.items else []
-        points, old = restore_points(listing.items, damage), restore_points_of(record)
+        points = [
+            replace(point, stored=self.target.bytes_used(item.backup)) if item.backup else point
+            for item, point in zip(
+                listing.items, restore_points(listing.items, damage), strict=True
+            )
+        ]
+        old = restore_points_of(record)
         states = {item.made: _boot_state(item) for item in listing.items}
         missing = [
             x for x in old if x.made not in deleted and (not points or x.order > points[-1].order)

@@ -411,9 +411,10 @@ class Bucket:
     def bytes_used(self, backup: Backup) -> int:
         """Return the size of a backup's images in bytes, before restic's deduplication.
 
-        The size comes from the cached listing, which must contain the backup.
+        The size comes from the cached listing. It is 0 if the backup is no longer listed.
         """
-        return _numeric_tag(self._snapshots[backup.vm, backup.made].tag_values, "stored", 1 << 63)
+        snapshot = self._snapshots.get((backup.vm, backup.made))
+        return _numeric_tag(snapshot.tag_values, "stored", 1 << 63) if snapshot else 0
 
     def create_writer(self, client: PoolClient, progress: Progress) -> "BucketWriter":
         """Return a writer that adds one backup of one VM to this repository."""
