@@ -35,6 +35,8 @@ TAGS: Final = (
     "приложения",
 )
 GIB: Final = 1 << 30
+# In the largest pool, every second VM among this many runs.
+RUNNING_AMONG: Final = 3_000
 # The VMs of a small company: name, memory in GiB, CPUs, tag and host. A halted VM has no host.
 TYPICAL_VMS: Final = (
     ("database", 16, 8, "production/shop", "host1"),
@@ -99,7 +101,9 @@ def fill_with_typical(xenapi: Any) -> None:
         states = {
             day: "unproven" if (age + number) % 3 else "booted" for age, day in enumerate(days)
         }
-        xenapi.VM_backup.introduce(uuid, name, states, "")
+        sizes = {day: str((number + 2 + age % 3) * 190 << 20) for age, day in enumerate(days)}
+        details = {day: {"checksums": "true", "stored": size} for day, size in sizes.items()}
+        xenapi.VM_backup.introduce(uuid, name, states, "", details)
     hourly = {"name_label": "hourly", "type": "snapshot", "frequency": "hourly", "enabled": True}
     xenapi.VMSS.create({**hourly, "retained_snapshots": "6", "schedule": {"min": "45"}})
     create_users(xenapi, ["anna", "ben"])
@@ -143,8 +147,8 @@ def fill_with_some(xenapi: Any) -> None:
     xenapi.host.create(str(uuid4()), "joining host", "", "", "192.0.2.7")
 
 
-def fill_with_thousands(xenapi: Any, count: int = 3_000) -> None:
-    """Create `count` tagged VMs, half of them running, and 90 additional offline hosts."""
+def fill_with_thousands(xenapi: Any, count: int = 10_000) -> None:
+    """Create `count` tagged VMs, 1,500 of them running, and 90 additional offline hosts."""
     for number in range(90):
         xenapi.host.create(
             str(uuid4()), f"rack{number // 10}-{number % 10}", "", "", f"192.0.2.{number}"
@@ -156,7 +160,7 @@ def fill_with_thousands(xenapi: Any, count: int = 3_000) -> None:
         vms.append(xenapi.VM.create(vm_record(f"{kind}-{number:04}", tags=tags)))
         if number % 10 == 0:
             add_disk(xenapi, vms[-1], f"{kind}-{number:04} disk", 0)
-        if number % 2:
+        if number % 2 and number < RUNNING_AMONG:
             xenapi.VM.start(vms[-1], False, False)
     create_alerts(xenapi, 200, vms[1])
     create_backup_records(xenapi, vms[:500])

@@ -1,14 +1,14 @@
 """Takes screenshots of every view of the web UI, and reports layout problems.
 
-Usage: python -m bench.ui_views DIRECTORY [POOL...]
+Usage: python -m bench.ui_views DIRECTORY [POOL...] [--views PREFIX...] [--widths PIXELS...]
 
 Each view is opened with little and with much data, on small and large screens. Nothing passes or
 fails, so review the screenshots in DIRECTORY. The default browser is Chromium. Set VMPOOL_BROWSER
 to firefox or webkit to use another; dark mode and the disconnected state are then skipped.
 """
 
-import sys
-from collections.abc import Callable
+import argparse
+from collections.abc import Callable, Collection
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -18,14 +18,12 @@ from bench.ui_pools import POOLS
 from tests.support.browser import BROWSER, CHROMIUM, logged_in, running_browser
 from tests.support.pool import running_pool
 
-# Width, height and color scheme.
+# Width, height and color schemes.
 SCREENS: Final = (
-    (390, 844, "light"),
-    (390, 844, "dark"),
-    (1024, 768, "light"),
-    (1440, 900, "light"),
-    (1440, 900, "dark"),
-    (2560, 1440, "light"),
+    (390, 844, ("light", "dark")),
+    (1024, 768, ("light",)),
+    (1440, 900, ("light", "dark")),
+    (2560, 1440, ("light",)),
 )
 # The time allowed for rendering after each step.
 RENDER_DELAY_MS: Final = 400
@@ -69,11 +67,22 @@ def expand_explanation(page: Any) -> None:
         found.dispatch_event("click")
 
 
+def expand_dialog(page: Any) -> None:
+    """Open all collapsed sections of the open dialog."""
+    page.evaluate("document.querySelectorAll('dialog details').forEach((x) => (x.open = true))")
+
+
+def submit_dialog(page: Any) -> None:
+    """Submit the form of the open dialog."""
+    page.evaluate("document.querySelector('dialog form')?.requestSubmit()")
+
+
 def scroll_to_end(selector: str) -> Step:
     """Return a step that scrolls to the end of the last element that matches `selector`."""
 
     def step(page: Any) -> None:
-        page.locator(selector).last.evaluate("part => part.scrollIntoView(false)")
+        if (found := page.locator(selector)).count():
+            found.last.evaluate("part => part.scrollIntoView(false)")
 
     return step
 
@@ -135,14 +144,19 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "tasks": ({"view": "tasks"}, ()),
     "jobs": ({"view": "tasks", "section": "jobs"}, ()),
     "activity": ({"view": "activity"}, (wait_for_data,)),
+    "activity-calendar": ({"view": "activity"}, (click("Calendar"),)),
     "pool": ({"view": "pool"}, (wait_for_data,)),
     "pool-below": ({"view": "pool"}, (wait_for_data, scroll_to_end(".card-grid"))),
     "pool-notifications": ({"view": "pool"}, (click("Edit notifications"),)),
     "pool-settings": ({"view": "pool"}, (click("Edit settings"),)),
     "users": ({"view": "users"}, ()),
     "users-add": ({"view": "users"}, (click("Add user"),)),
+    "users-invalid": ({"view": "users"}, (click("Add user"), submit_dialog)),
+    "users-selected": ({"view": "users"}, (click("Select all rows", "checkbox"),)),
     "users-directory": ({"view": "users"}, (click("Configure directory"),)),
     "pool-update": ({"view": "pool"}, (click("Preview migrations"), wait_for_data)),
+    "pool-packages": ({"view": "pool"}, (click("Update all machines"),)),
+    "pool-ha": ({"view": "pool"}, (click("Configure"), click("Enable"))),
     "pool-shutdown": ({"view": "pool"}, (click("Shut down all machines"),)),
     "vm": ({"vm": "VM"}, ()),
     "vm-halted": ({"vm": "HALTED"}, ()),
@@ -150,7 +164,11 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "vm-beside-list": ({"vm": "VM", "view": "vms"}, ()),
     "vm-more": ({"vm": "VM"}, (click("More"),)),
     "vm-why": ({"vm": "VM"}, (expand_explanation,)),
+    "vm-below": ({"vm": "VM"}, (wait_for_data, scroll_to_end(".panel .properties"))),
     "vm-edit": ({"vm": "VM"}, (click("Edit"),)),
+    "vm-edit-below": ({"vm": "VM"}, (click("Edit"), expand_dialog, scroll_to_end("dialog p"))),
+    "vm-schedule": ({"vm": "VM"}, (click("Schedule"),)),
+    "vm-migrate": ({"vm": "VM"}, (click("More"), click("Migrate"))),
     "vm-copies": ({"vm": "VM"}, (click("Replicate to host"),)),
     "vm-console": ({"vm": "VM", "tab": "console"}, ()),
     "vm-devices": ({"vm": "VM", "tab": "devices"}, ()),
@@ -203,18 +221,20 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
 
 
 def capture_views(
-    page: Any, directory: Path, objects: dict[str, str], prefixes: tuple[str, ...] = ("",)
+    page: Any,
+    directory: Path,
+    objects: dict[str, str],
+    prefixes: tuple[str, ...] = ("",),
+    widths: Collection[int] = (),
 ) -> None:
     """Save a screenshot of each view at each screen size, and print the layout problems.
 
     `objects` is the result of `sample_objects`. Only views whose names start with one of `prefixes`
-    are captured.
+    are captured, and only at `widths` unless that is empty.
     """
     findings: dict[str, list[str]] = {}
-    for width, height, color_scheme in SCREENS:
-        if IS_CHROMIUM:
-            page.emulate_media(color_scheme=color_scheme)
-        elif color_scheme == "dark":
+    for width, height, color_schemes in SCREENS:
+        if widths and width not in widths:
             continue
         page.set_viewport_size({"width": width, "height": height})
         for name, (parameters, steps) in VIEWS.items():
@@ -231,7 +251,10 @@ def capture_views(
                 page.wait_for_timeout(RENDER_DELAY_MS)
             for finding in page.evaluate(LAYOUT_CHECK_SCRIPT.read_text()):
                 findings.setdefault(finding, []).append(f"{name}-{width}")
-            page.screenshot(path=directory / f"{name}-{width}-{color_scheme}.png")
+            for color_scheme in color_schemes if IS_CHROMIUM else ("light",):
+                if IS_CHROMIUM:
+                    page.emulate_media(color_scheme=color_scheme)
+                page.screenshot(path=directory / f"{name}-{width}-{color_scheme}.png")
             reset_view(page)
     for finding, views in findings.items():
         print(f"{finding} [{len(views)}: {', '.join(views[:3])}]")
@@ -272,10 +295,16 @@ def sample_objects(xenapi: Any) -> dict[str, str]:
 
 def main() -> None:
     """Capture the views for the pools named on the command line, or for all pools."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("directory", type=Path)
+    parser.add_argument("pools", nargs="*", metavar="POOL", help=", ".join(POOLS))
+    parser.add_argument("--views", nargs="+", default=[""], metavar="PREFIX")
+    parser.add_argument("--widths", nargs="+", type=int, default=[], metavar="PIXELS")
+    arguments = parser.parse_args()
     with running_browser() as browser:
-        for name in sys.argv[2:] or POOLS:
+        for name in arguments.pools or POOLS:
             hosts, fill = POOLS[name]
-            directory = Path(sys.argv[1]) / name
+            directory = arguments.directory / name
             directory.mkdir(parents=True, exist_ok=True)
             with TemporaryDirectory() as data, running_pool(Path(data), hosts=hosts) as pool:
                 with pool.session() as xenapi:
@@ -284,7 +313,9 @@ def main() -> None:
                 with logged_in(
                     browser, pool.server, pool.user, pool.password, tolerated="Failed to load"
                 ) as page:
-                    capture_views(page, directory, objects)
+                    capture_views(
+                        page, directory, objects, tuple(arguments.views), arguments.widths
+                    )
 
 
 if __name__ == "__main__":
