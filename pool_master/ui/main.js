@@ -1,1 +1,1 @@
-import"./chunk-YYUGS6X4.js";
+import"./chunk-B7J5KMYT.js";

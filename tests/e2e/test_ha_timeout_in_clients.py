@@ -86,11 +86,13 @@ def test_the_web_ui_sets_and_changes_the_timeout(browser: Any, ha_pool: RunningP
         open_view(page, "Pool")
         card = region(page, "High availability")
         field = card.get_by_label("Timeout (seconds)")
-        limits = [int(field.get_attribute(name)) for name in ("min", "value", "max")]
-        assert limits == [TIMEOUT_S_MIN, TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX]
-        for seconds, button in ((120, "Enable"), (90, "Set timeout")):
+        steps = (("Enable", TIMEOUT_S_DEFAULT, 120, "Enable"), ("Configure", 120, 90, "Save"))
+        for opener, before, seconds, button in steps:
+            card.get_by_role("button", name=opener).click()
+            limits = [int(field.get_attribute(name)) for name in ("min", "value", "max")]
+            assert limits == [TIMEOUT_S_MIN, before, TIMEOUT_S_MAX]
             field.fill(str(seconds))
-            card.get_by_role("button", name=button).click()
+            card.get_by_role("dialog").get_by_role("button", name=button).click()
             card.get_by_text(f"The timeout is {seconds} s").wait_for()
             assert timeout_in(ha_pool) == seconds
 

@@ -144,7 +144,7 @@ def test_the_web_ui_shows_and_edits_a_schedule_in_its_own_zone(
         page.get_by_text(re.compile(f"at {time} UTC, .* 30 days")).wait_for()
 
         open_view(page, "Activity")
-        page.locator(".event-list time").filter(has_text="GMT+5:30").first.wait_for()
+        page.locator("tbody time").filter(has_text="GMT+5:30").first.wait_for()
 
 
 @needs_browser

@@ -70,6 +70,9 @@ TOO_WIDE: Final = """() => [document.documentElement, ...document.querySelectorA
 # is reached from the previous one.
 VIEWS: Final = (
     ("button", "Replicate to host", "[aria-label='Replication of read aloud']"),
+    ("button", "Cancel", "aside >> text=UUID"),
+    ("button", "Edit", "dialog >> text=Boot order"),
+    ("button", "Cancel", "aside >> text=UUID"),
     ("link", "History", ".event-list li"),
     ("link", "Devices", "text=Add disk…"),
     ("link", "Snapshots", "text=Take snapshot"),
@@ -83,9 +86,10 @@ VIEWS: Final = (
     ("link", "Networks", "table[aria-label='Networks']"),
     ("link", "Backups", "[aria-label='Backup schedules']"),
     ("link", "Replicas", "[aria-label='Remote pools']"),
-    ("link", "Alerts", "[aria-label='Alerts'] li"),
+    ("link", "Alerts", "table[aria-label='Alerts']"),
     ("link", "Tasks", "table[aria-label='Tasks']"),
-    ("link", "Activity", "[aria-label='Audit log'] li"),
+    ("link", "Activity", "table[aria-label='Events']"),
+    ("button", "Calendar", "text=Any date"),
     ("link", "Pool", "[aria-label='Masters'] li"),
     ("link", "Users", "[aria-label='LDAP directory']"),
     ("link", "Dashboard", "[aria-label='Protection'] li"),
@@ -218,13 +222,12 @@ def test_an_arrow_key_in_the_list_of_hosts_migrates_nothing_before_one_is_chosen
 ) -> None:
     vm = make_vm("arrowed")
     xenapi.VM.start_on(vm, hosts["host1"], False, False)
-    # Do not use the link under "Not running", which may be removed before the key is pressed.
-    region(page, "Host host1").get_by_role("link", name="arrowed").press("Enter")
+    open_view(page, "VMs")
+    page.get_by_label("Select arrowed").check()
 
-    # The list ignores keys until the web UI knows that the VM is running.
-    ways = page.get_by_label("Migrate to host")
-    until(ways.is_enabled, what="the VM can migrate")
-    # In a closed list, browsers would select host2 on this key press.
+    # The list appears when the web UI knows that the VM can migrate.
+    ways = page.get_by_label("Migrate the selected VMs to host")
+    # In a closed list, browsers would select host1 on this key press.
     ways.press("ArrowDown")
     if BROWSER == "webkit":
         page.keyboard.press("Space")  # there, the page cannot open it
@@ -239,8 +242,9 @@ def test_a_vm_goes_back_to_a_snapshot(page: Any, xenapi: Any, make_vm: MakeVm) -
     vm = make_vm("changed")
     page.get_by_role("link", name="changed").click()
     page.get_by_role("link", name="Snapshots").click()
-    page.get_by_label("Name of the new snapshot").fill("before")
     page.get_by_role("button", name="Take snapshot").click()
+    page.get_by_label("Name of the new snapshot").fill("before")
+    page.keyboard.press("Enter")
     revert = page.get_by_role("button", name="Revert to before")
     revert.wait_for()
     xenapi.VM.start(vm, False, False)
@@ -443,9 +447,9 @@ def test_an_update_that_leaves_a_machine_out_is_refused_by_name(
     packages = [small_package(tmp_path, "99.0", system, key) for system in systems]
     with logged_in(browser, pool.server, pool.user, pool.password, tolerated="409") as page:
         page.get_by_role("link", name="Pool", exact=True).click()
-        software = region(page, "Software")
-        software.get_by_label("Update packages").set_input_files(packages)
-        software.get_by_role("button", name="Update all machines").click()
+        form = open_form(page, "Update all machines")
+        form.get_by_label("Update packages").set_input_files(packages)
+        form.get_by_role("button", name="Start update").click()
         page.get_by_text("host1: the machine does not install packages itself").first.wait_for()
 
 
@@ -518,6 +522,7 @@ def test_a_vm_is_protected_and_high_availability_turned_on(
 
     page.get_by_role("link", name="Pool", exact=True).click()
     region(page, "High availability").get_by_role("button", name="Enable").click()
+    page.get_by_role("dialog").get_by_role("button", name="Enable").click()
 
     turn_off = region(page, "High availability").get_by_role("button", name="Disable")
     turn_off.wait_for()
@@ -561,8 +566,9 @@ def test_replication_to_another_host_is_enabled_changed_and_disabled(
 
     page.get_by_role("button", name="Edit replication").click()
     form.get_by_role("button", name="Stop replication").click()
-    page.get_by_role("dialog").get_by_label("Also delete the last replica").check()
-    page.get_by_role("dialog").get_by_role("button", name="Stop replication").click()
+    question = page.get_by_role("dialog", name="Stop replication of spared")
+    question.get_by_label("Also delete the last replica").check()
+    question.get_by_role("button", name="Stop replication").click()
     page.get_by_role("button", name="Replicate to host").wait_for()
     until(lambda: xenapi.VM.get_snapshots(vm) == [], what="the copy is deleted")
     xenapi.VM.destroy(vm)
@@ -592,6 +598,7 @@ def test_a_schedule_asks_before_it_prunes_the_backups_in_a_new_target(
     try:
         page.get_by_role("dialog").get_by_text("delete 2 of the 3 backups").wait_for()
         assert xenapi.pool.get_backup_schedule(pool)["time"] == ""
+        page.locator("tbody td").filter(has_text="KiB").first.wait_for()  # a restore point's size
         page.get_by_role("button", name="Apply and delete").click()
         until(
             lambda: xenapi.pool.get_backup_schedule(pool)["time"],
@@ -729,7 +736,7 @@ def test_a_vm_is_made_changed_cloned_and_deleted(page: Any, xenapi: Any) -> None
     dialog.get_by_label("Start after creation").uncheck()
     dialog.get_by_role("button", name="Create").click()
     panel = page.get_by_role("complementary", name="made here")
-    panel.get_by_role("button", name="Edit").click()
+    panel.wait_for()
     (vm,) = xenapi.VM.get_by_name_label("made here")
     (disk,) = [xenapi.VBD.get_VDI(vbd) for vbd in xenapi.VM.get_VBDs(vm)]
     assert (xenapi.VDI.get_virtual_size(disk), len(xenapi.VM.get_VIFs(vm))) == (str(3 * 2**30), 1)
@@ -739,6 +746,7 @@ def test_a_vm_is_made_changed_cloned_and_deleted(page: Any, xenapi: Any) -> None
     region(page, "Not running").get_by_role("link", name="made here").wait_for()
     search.fill("")
 
+    panel.get_by_role("button", name="Edit").click()
     panel.get_by_label("CPUs").fill("3")
     panel.get_by_label("Tags").fill("new, small")
     panel.get_by_role("button", name="Save").click()

@@ -270,6 +270,10 @@ def test_the_audit_log_shows_one_users_actions_of_a_day(
     deeds.get_by_label("Filter by date").fill("2020-02-29")
 
     deeds.get_by_text("No events").wait_for()
+    deeds.get_by_role("button", name="Calendar").click()
+    deeds.get_by_role("button", name="Next month").click()
+    deeds.get_by_role("button", name="March 10, 2020").click()
+    page.wait_for_url("**day=2020-03-10**")
     deeds.get_by_label("Filter by date").fill(f"{datetime.now(UTC):%Y-%m-%d}")
     deeds.get_by_text("touched by root").first.wait_for()
 
@@ -288,7 +292,7 @@ def test_a_request_and_its_outcome_are_one_line(page: Any, xenapi: Any, make_vm:
     page.get_by_role("link", name="Activity", exact=True).click()
     deeds = region(page, "Audit log")
 
-    line = deeds.get_by_role("listitem").filter(has_text="ordered is Running on")
+    line = deeds.get_by_role("row").filter(has_text="ordered is Running on")
 
     line.first.wait_for()
     assert "root" in line.first.inner_text()
@@ -437,7 +441,7 @@ def test_an_alert_links_to_the_view_that_resolves_it(
 
     for text, way, place in ways:
         page.get_by_role("link", name="Alerts", exact=True).click()
-        said = page.get_by_role("listitem").filter(has_text=text)
+        said = page.get_by_role("row").filter(has_text=text)
         said.get_by_role("link", name=way).press("Enter")
         page.wait_for_url(f"**{place}**")
 
@@ -465,7 +469,7 @@ def test_the_response_of_a_guest_agent_resolves_the_alert_about_its_silence(
     uuid = xenapi.VM.get_uuid(vm)
     alert("VM_GUEST_AGENT_SILENT", "VM", uuid, "silent may hang")
     page.get_by_role("link", name=re.compile(r"^\d+ alerts?$")).click()
-    alerts = region(page, "Alerts").get_by_role("listitem")
+    alerts = region(page, "Alerts").get_by_role("row")
     alerts.filter(has_text="silent may hang").wait_for()
     alert("VM_GUEST_AGENT_RESPONDS", "VM", uuid, "silent responds again")
     alerts.filter(has_text="silent may hang").wait_for(state="hidden")
@@ -480,22 +484,22 @@ def test_a_resolved_alert_needs_no_attention(page: Any, xenapi: Any, alert: Any)
     alert("VM_BACKUP_FAILED", "Pool", of_pool, "Backups: there is no such share")
     page.get_by_role("link", name=re.compile(r"^\d+ alerts?$")).click()
     alerts = region(page, "Alerts")
-    said = alerts.get_by_role("listitem").filter(has_text="there is no such share")
+    said = alerts.get_by_role("row").filter(has_text="there is no such share")
     said.wait_for()
     alert("VM_BACKED_UP", "Pool", of_pool, "Backups: backups succeed again")
     said.wait_for(state="hidden")
-    damaged = alerts.get_by_role("listitem").filter(has_text="a backup is damaged")
+    damaged = alerts.get_by_role("row").filter(has_text="a backup is damaged")
     damaged.wait_for()
     alert("VM_BACKUP_DAMAGE_CLEARED", "Pool", of_pool, "web: the damaged backups were deleted")
     damaged.wait_for(state="hidden")
-    alerts.get_by_text("Resolved: ").click()
+    alerts.get_by_role("link", name="Resolved").click()
     said.wait_for()
 
     # The dates of these two alerts are equal. Only their order shows that the failure is current.
-    alerts.get_by_text("Resolved: ").click()
+    alerts.get_by_role("link", name="Active").click()
     alert("VM_BACKED_UP", "Pool", of_pool, "Backups: backups succeed again")
     alert("VM_BACKUP_FAILED", "Pool", of_pool, "Backups: the share is full")
-    failure = alerts.get_by_role("listitem").filter(has_text="the share is full")
+    failure = alerts.get_by_role("row").filter(has_text="the share is full")
     failure.wait_for()
     page.reload()
     failure.wait_for()
@@ -508,7 +512,7 @@ def test_a_lost_host_is_confirmed_to_be_off_from_its_alert(
     host = xenapi.host.create(uuid, "burnt", "", "burnt", "192.0.2.9")
     alert("HA_HOST_FAILED", "Host", uuid, "burnt does not respond.")
     page.get_by_role("link", name="Alerts", exact=True).click()
-    said = page.get_by_role("listitem").filter(has_text="burnt does not respond")
+    said = page.get_by_role("row").filter(has_text="burnt does not respond")
     said.get_by_role("button", name="Declare dead…").click()
     page.get_by_role("dialog").get_by_label("Reason").fill("I have seen it")
     page.get_by_role("dialog").get_by_role("button", name="Declare dead").press("Enter")
@@ -533,7 +537,7 @@ def test_high_availability_is_paused_and_resumed(
     page.get_by_role("dialog").get_by_role("button", name="Pause").press("Enter")
 
     page.get_by_role("link", name="Alerts", exact=True).click()
-    alerts = page.get_by_role("listitem").filter(has_text="High availability is paused until")
+    alerts = page.get_by_role("row").filter(has_text="High availability is paused until")
     alerts.get_by_role("button", name="Resume HA").click()
 
     page.get_by_role("link", name="Pool", exact=True).click()

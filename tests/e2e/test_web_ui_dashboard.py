@@ -1,10 +1,16 @@
 """The dashboard, the command palette and the shared table of the web UI."""
 
+import json
+from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.e2e.conftest import MakeVm
-from tests.support.browser import needs_browser, open_view, region
-from tests.support.pool import until
+from tests.e2e.sdk.test_disk_transfers import new_disk
+from tests.support.browser import logged_in, needs_browser, open_view, region, table_row
+from tests.support.pool import running_pool, until
+from tests.support.vms import vm_record
 
 pytestmark = needs_browser
 
@@ -31,6 +37,14 @@ def test_the_dashboard_lists_the_most_urgent_problem_first_and_names_unprotected
 
     xenapi.message.destroy_many(alerts)
     status.get_by_text("It crashed.").wait_for(state="detached")
+
+
+def test_the_dashboard_shows_the_trend_of_the_storage_usage(page: Any, xenapi: Any) -> None:
+    disk = new_disk(xenapi)
+    open_view(page, "Dashboard")
+
+    region(page, "Storage").get_by_role("img", name="Storage usage since").wait_for()
+    xenapi.VDI.destroy(disk)
 
 
 def test_the_command_palette_starts_and_opens_a_vm(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
@@ -72,3 +86,73 @@ def test_a_table_keeps_its_order_in_the_url_and_spares_hidden_rows(
     until(lambda: not xenapi.host.get_enabled(hosts["host2"]), what="host2 is disabled")
     xenapi.host.enable(hosts["host2"])
     assert [xenapi.host.get_enabled(host) for host in hosts.values()] == before
+
+
+def test_a_bulk_action_skips_unsuitable_rows_and_shows_a_failure_below_its_row(
+    page: Any, xenapi: Any
+) -> None:
+    refused, deleted = (xenapi.network.create({"name_label": f"spare {x}"}) for x in "ab")
+
+    def refuse(route: Any) -> None:
+        request = json.loads(route.request.post_data)
+        if request["method"] == "Async.network.destroy" and refused in request["params"]:
+            error = {"code": 1, "message": "OPERATION_NOT_ALLOWED", "data": ["it is needed"]}
+            route.fulfill(json={"jsonrpc": "2.0", "id": request["id"], "error": error})
+        else:
+            route.continue_()
+
+    page.route("**/jsonrpc", refuse)
+    open_view(page, "Networks")
+    physical = page.get_by_role("row").filter(has_text="Physical").first
+    for row in (physical, *(table_row(page, f"Network spare {x}") for x in "ab")):
+        row.get_by_role("checkbox").check()
+    region(page, "Selection").get_by_role("button", name="Delete 2").click()
+    page.get_by_role("dialog").get_by_role("button", name="Delete").click()
+
+    page.locator("[aria-label='Network spare a'] + tr").get_by_text("it is needed").wait_for()
+    table_row(page, "Network spare b").wait_for(state="detached")
+    assert deleted not in xenapi.network.get_all()
+    xenapi.network.destroy(refused)
+
+
+def test_the_audit_log_names_objects_although_an_older_leader_sends_only_references(
+    page: Any, hosts: dict[str, str]
+) -> None:
+    event = {"sequence": "1", "time": "2020-02-29T12:00:00+00:00", "type": "HostDisabled"}
+    event |= {"actor": "user:anna", "text": f"{hosts['host2']} has left OpaqueRef:0a-1b"}
+
+    def answer(route: Any) -> None:
+        request = json.loads(route.request.post_data)
+        if request["method"] == "event.get_log" and "before" in request["params"][-1]:
+            route.fulfill(json={"jsonrpc": "2.0", "id": request["id"], "result": [event]})
+        else:
+            route.continue_()
+
+    page.route("**/jsonrpc", answer)
+    open_view(page, "Activity")
+
+    page.get_by_text("host2 has left an unnamed or deleted object").wait_for()
+
+
+@pytest.mark.nightly
+def test_the_checklist_follows_the_setup_until_the_pool_has_a_vm(
+    browser: Any, tmp_path: Path
+) -> None:
+    with (
+        running_pool(tmp_path, hosts=1) as pool,
+        pool.session() as xenapi,
+        logged_in(browser, pool.server, pool.user, pool.password) as page,
+    ):
+        open_view(page, "Dashboard")
+        checklist = region(page, "Getting started")
+        checklist.get_by_text("2 of 6 done").wait_for()
+
+        xenapi.pool.add_to_other_config(xenapi.pool.get_all()[0], "mail-destination", "a@b.test")
+        step = checklist.get_by_role("listitem").filter(has_text="Send alerts by email")
+        step.get_by_role("img", name="Done").wait_for()
+        checklist.get_by_role("button", name="Create VM").click()
+        page.get_by_role("dialog").get_by_role("button", name="Cancel").click()
+
+        xenapi.VM.create(vm_record("first"))
+        checklist.wait_for(state="detached")
+        region(page, "Protection").get_by_role("link", name="first").wait_for()

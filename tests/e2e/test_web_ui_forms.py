@@ -1,11 +1,16 @@
 """Web UI forms save their values in the pool, and show them when they are reopened."""
 
+from pathlib import Path
 from typing import Any
+
+import pytest
 
 from shared.xenapi.refs import NULL
 from tests.e2e.conftest import MakeVm
-from tests.support.browser import needs_browser, open_form, region
+from tests.support.browser import needs_browser, open_form, open_view, region
+from tests.support.input_devices import HAS_FOCUS
 from tests.support.pool import until
+from tests.support.slapd import running_slapd
 
 pytestmark = needs_browser
 
@@ -60,7 +65,8 @@ def test_a_vm_gets_a_schedule_after_a_wrong_time_was_refused(
     form.get_by_label("Snapshot schedule").select_option(schedule)
     form.get_by_label("Start at").fill("early")
     form.get_by_role("button", name="Save").click()
-    form.get_by_role("alert").wait_for()
+    form.locator("label").filter(has_text="Start at").get_by_role("alert").wait_for()
+    assert form.get_by_label("Start at").evaluate(HAS_FOCUS)
     form.get_by_label("Start at").fill("07:00")
     form.get_by_role("button", name="Save").click()
 
@@ -91,3 +97,72 @@ def test_a_vm_gets_a_tag_a_disk_and_an_interface(page: Any, xenapi: Any, make_vm
     page.goto(f"{page.url.partition('#')[0]}#sr={xenapi.SR.get_uuid(sr)}&tab=usage")
     # An empty disk uses no space.
     region(page, "Storage usage").get_by_text("No space is in use.").wait_for()
+
+
+def test_the_boot_options_of_a_running_vm_are_pending_until_its_next_start(
+    page: Any, xenapi: Any, make_vm: MakeVm
+) -> None:
+    vm = make_vm("tuned")
+    xenapi.VM.start(vm, False, False)
+    page.get_by_role("link", name="tuned").click()
+    page.get_by_role("button", name="Edit").click()
+    form = page.get_by_role("form", name="Settings of tuned")
+    form.get_by_label("Boot order").select_option("nc")
+    for section in ("Hardware", "Lifecycle"):
+        form.get_by_text(section, exact=True).click()
+    form.get_by_label("NIC model").select_option("e1000")
+    form.get_by_label("After a crash").select_option("preserve")
+    form.get_by_label("Start order").fill("3")
+    xenapi.VM.add_to_platform(vm, "vga", "std")
+    before = xenapi.VM.get_platform(vm)
+    form.get_by_role("button", name="Save").click()
+
+    pending = page.get_by_text("Intel E1000 at the next start")
+    pending.wait_for()
+    form.wait_for(state="detached")
+    record = xenapi.VM.get_record(vm)
+    assert record["platform"] == {**before, "nic_type": "e1000"}, "other changes are kept"
+    assert record["HVM_boot_params"]["order"] == "nc"
+    assert (record["actions_after_crash"], record["order"]) == ("preserve", "3")
+    xenapi.VM.hard_shutdown(vm)
+    pending.wait_for(state="detached")
+    page.get_by_text("Intel E1000").wait_for()
+
+
+def test_a_refused_name_stays_in_its_dialog(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
+    vm = make_vm("blocked")
+    page.get_by_role("link", name="blocked").click()
+    page.get_by_role("link", name="Snapshots").click()
+    page.get_by_role("button", name="Take snapshot").click()
+    field = page.get_by_label("Name of the new snapshot")
+    field.fill("a carefully chosen name")
+    xenapi.VM.add_to_blocked_operations(vm, "snapshot", "audit in progress")
+
+    field.press("Enter")
+
+    page.get_by_role("dialog").get_by_text("audit in progress").wait_for()
+    assert field.input_value() == "a carefully chosen name"
+
+
+@pytest.mark.nightly
+def test_an_ldap_directory_is_saved_after_a_wrong_url_was_refused(
+    page: Any, xenapi: Any, hosts: dict[str, str], tmp_path: Path
+) -> None:
+    with running_slapd(tmp_path) as config:
+        open_view(page, "Users")
+        page.get_by_role("button", name="Configure directory").click()
+        form = page.get_by_role("form", name="Directory settings")
+        for name, value in (config | {"url": "https://example.org"}).items():
+            form.locator(f"[name={name}]").fill(value)
+        form.get_by_role("button", name="Test and save").click()
+        form.locator("label").filter(has_text="Server URLs").get_by_role("alert").wait_for()
+
+        form.get_by_label("Server URLs").fill(config["url"])
+        form.get_by_role("button", name="Test and save").click()
+
+        card = region(page, "LDAP directory")
+        card.get_by_text(config["base"], exact=True).wait_for()
+        assert xenapi.host.get_external_auth_type(hosts["host1"]) == "LDAP"
+        card.get_by_role("button", name="Disable").click()
+        page.get_by_role("dialog").get_by_role("button", name="Disable").click()
+        card.get_by_text("not configured").wait_for()

@@ -96,7 +96,10 @@ class Keyboard:
     def migrate(self, vm: Any, page: Any, host: str) -> None:
         """Open the VM's details, and select the host to migrate to."""
         self.press(vm)
-        self.choose(page.get_by_label("Migrate to host"), host)
+        self.press(page.get_by_role("button", name="More", exact=True))
+        self.press(page.get_by_role("button", name="Migrate", exact=True))
+        self.choose(page.get_by_label("Destination host"), host)
+        self.press(page.get_by_role("dialog").get_by_role("button", name="Migrate"))
 
     def _focus(self, element: Any) -> None:
         until(lambda: element.is_visible() and element.is_enabled(), what=f"{element} can be used")

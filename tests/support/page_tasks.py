@@ -471,8 +471,9 @@ def add_user(ui: UiSession) -> Steps:
 
 def enable_high_availability(ui: UiSession) -> Steps:
     ui.open_view("Pool")
+    ui.device.press(ui.button("Enable…"))
     yield
-    ui.device.press(region(ui.page, "High availability").get_by_role("button", name="Enable"))
+    ui.confirm("Enable")
     return lambda x: all(pool["ha_enabled"] for pool in x.pool.get_all_records().values())
 
 

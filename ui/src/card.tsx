@@ -2,6 +2,7 @@
 
 import type { ComponentChildren } from "preact";
 import { Icon, type IconName } from "./icon";
+import { Notices } from "./toasts";
 
 interface Props {
   title: string;
@@ -16,12 +17,13 @@ interface Props {
 
 export function Card({ title, icon, label = title, aside, class: style = "", children }: Props) {
   return (
-    <section class={`card ${style}`} aria-label={label}>
+    <section class={`card ${style}`} aria-label={label} data-place={`card ${label}`}>
       <div class="card-heading">
         <Icon name={icon} />
         <h2>{title}</h2>
         {aside}
       </div>
+      <Notices place={`card ${label}`} />
       {children}
     </section>
   );

@@ -3,7 +3,10 @@
 import { signal, useSignal } from "@preact/signals";
 import type { ComponentChildren } from "preact";
 import { useLayoutEffect, useRef } from "preact/hooks";
-import { SeverityIcon } from "./severity";
+import { errorMessage } from "./api/errors";
+import { reportError } from "./api/tasks";
+import { Icon } from "./icon";
+import { Notice, SeverityIcon } from "./severity";
 
 interface DialogOptions {
   title: string;
@@ -21,6 +24,8 @@ interface DialogOptions {
    */
   text?: { label: string; value: string; min?: number; isSecret?: boolean };
   choice?: { label: string; value: boolean };
+  /** The action to run on confirmation. The dialog stays open until it succeeds, so that a failure keeps the input. */
+  run?: (input: DialogResult) => Promise<unknown>;
 }
 
 interface DialogResult {
@@ -62,6 +67,8 @@ export function useDialog(onBack: () => void) {
 function Dialog({ options, resolve }: { options: DialogOptions; resolve: (result: DialogResult | null) => void }) {
   const dialog = useDialog(() => close(null));
   const text = useSignal(options.text?.value ?? "");
+  const isBusy = useSignal(false);
+  const failure = useSignal("");
   const isCopied = useSignal(false);
   const choice = useSignal(options.choice?.value ?? false);
 
@@ -69,12 +76,22 @@ function Dialog({ options, resolve }: { options: DialogOptions; resolve: (result
 
   function close(result: DialogResult | null) {
     resolve(result);
-    activeDialog.value = null;
+    if (activeDialog.peek()?.options === options) activeDialog.value = null;
+  }
+
+  async function confirm() {
+    const input = { text: text.value, choice: choice.value };
+    if (!options.run) return close(input);
+    if (isBusy.value) return;
+    [isBusy.value, failure.value] = [true, ""];
+    // The user may close the dialog while the action runs.
+    await options.run(input).then(() => close(input), (error) => (dialog.current?.open ? (failure.value = errorMessage(error)) : reportError(options.title, error)));
+    isBusy.value = false;
   }
 
   return (
-    <dialog ref={dialog} class={options.isWide ? "wide" : undefined} aria-labelledby="dialog-title" onClose={() => close(null)}>
-      <form onSubmit={(event) => (event.preventDefault(), close({ text: text.value, choice: choice.value }))}>
+    <dialog ref={dialog} class={options.isWide ? "confirmation wide" : "confirmation"} aria-labelledby="dialog-title" onClose={() => close(null)}>
+      <form onSubmit={(event) => (event.preventDefault(), void confirm())}>
         <h2>{options.isDestructive && <SeverityIcon tone="warning" />}<span id="dialog-title">{options.title}</span></h2>
         {options.detail && <div>{options.detail}</div>}
         {options.text && (
@@ -100,9 +117,10 @@ function Dialog({ options, resolve }: { options: DialogOptions; resolve: (result
             {options.choice.label}
           </label>
         )}
+        {failure.value && <Notice role="alert" tone="critical">{failure}</Notice>}
         <div class="buttons">
-          {!options.isNotice && <button type="button" onClick={() => close(null)}>Cancel</button>}
-          <button class={options.isDestructive ? "primary danger" : "primary"}>{options.confirmLabel}</button>
+          {!options.isNotice && <button type="button" onClick={() => close(null)}>{isBusy.value ? "Close" : "Cancel"}</button>}
+          <button class={options.isDestructive ? "primary danger" : "primary"}>{isBusy.value && <Icon name="spinner" />}{options.confirmLabel}</button>
         </div>
       </form>
     </dialog>

@@ -2,9 +2,9 @@
 
 import { useSignal } from "@preact/signals";
 import type { ComponentChildren } from "preact";
-import { useLayoutEffect, useRef } from "preact/hooks";
+import { useId, useLayoutEffect } from "preact/hooks";
 import { pastRecords } from "./api/live";
-import { captureNotices } from "./api/tasks";
+import { dismissAt } from "./api/tasks";
 import { useDialog } from "./dialog";
 import { Icon, IconButton, type IconName } from "./icon";
 import { RequirePermission } from "./require-permission";
@@ -20,6 +20,7 @@ interface Props {
   /** Whether the button shows only its icon. */
   isCompact?: boolean;
   isWide?: boolean;
+  isPrimary?: boolean;
   /** Renders the form. Receives a function that closes the dialog, and a Cancel button. */
   children: (close: () => void, cancel: ComponentChildren) => ComponentChildren;
 }
@@ -30,28 +31,28 @@ export interface FormControls {
   cancel: ComponentChildren;
 }
 
-export function FormDialog({ label, title = label, method, icon, isCompact, isWide, children }: Props) {
+export function FormDialog({ label, title = label, method, icon, isCompact, isWide, isPrimary, children }: Props) {
   const isOpen = useSignal(false);
   const close = () => void (isOpen.value = false);
   const button = { disabled: !!pastRecords.value, onClick: () => (isOpen.value = true) };
   return (
     <>
       <RequirePermission method={method}>
-        {icon && isCompact ? <IconButton icon={icon} label={label} {...button} /> : <button {...button}>{icon && <Icon name={icon} />}{label}…</button>}
+        {icon && isCompact ? <IconButton icon={icon} label={label} {...button} /> : <button class={isPrimary ? "primary" : undefined} {...button}>{icon && <Icon name={icon} />}{label}…</button>}
       </RequirePermission>
       {isOpen.value && !pastRecords.value && <Modal title={title} isWide={isWide} onClose={close}>{children(close, <button type="button" onClick={close}>Cancel</button>)}</Modal>}
     </>
   );
 }
 
-function Modal({ title, isWide, onClose, children }: { title: string; isWide?: boolean; onClose: () => void; children: ComponentChildren }) {
+export function Modal({ title, isWide, onClose, children }: { title: string; isWide?: boolean; onClose: () => void; children: ComponentChildren }) {
   const dialog = useDialog(onClose);
-  const owner = useRef(null);
-  useLayoutEffect(() => captureNotices(owner), []);
+  const place = useId();
+  useLayoutEffect(() => () => dismissAt(place), []);
   return (
-    <dialog ref={dialog} class={isWide ? "wide" : undefined} aria-label={title} onClose={onClose}>
+    <dialog ref={dialog} class={isWide ? "wide" : undefined} aria-label={title} data-place={place} onClose={onClose}>
       <h2>{title}</h2>
-      <Notices owner={owner} />
+      <Notices place={place} />
       {children}
     </dialog>
   );

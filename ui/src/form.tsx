@@ -3,6 +3,8 @@
 import { useSignal } from "@preact/signals";
 import type { ComponentChildren, FormHTMLAttributes, InputHTMLAttributes, SelectHTMLAttributes } from "preact";
 import { errorMessage } from "./api/errors";
+import { showFieldError, submittedForm } from "./field-errors";
+import { Icon } from "./icon";
 import { openOnKey } from "./open-on-key";
 import { Notice } from "./severity";
 
@@ -27,7 +29,7 @@ export function Form({ onValues, ...rest }: FormHTMLAttributes & { onValues: Sub
 
 /**
  * A hook for actions whose errors are shown inside the form. Returns `runAction`, which waits for an action; `isBusy`;
- * and `errorAlert`, the rendered error of the last action.
+ * and `errorAlert`, the rendered error of the last action, unless that error is shown beside a field.
  */
 export function useFormAction() {
   const isBusy = useSignal(false);
@@ -36,23 +38,37 @@ export function useFormAction() {
   async function runAction(action: Promise<unknown>): Promise<void> {
     isBusy.value = true;
     text.value = "";
-    await action.catch((error) => (text.value = errorMessage(error))).finally(() => (isBusy.value = false));
+    const form = submittedForm();
+    await action.catch((error) => showFieldError(form, error) || (text.value = errorMessage(error))).finally(() => (isBusy.value = false));
   }
 
   return { runAction, isBusy: isBusy.value, errorAlert: text.value && <Notice role="alert" tone="critical">{text}</Notice> };
 }
 
-/** A form that replaces an object's details during editing. Calls `onDone` after a successful save, and on Cancel. */
-export function EditForm(form: { label: string; save: (values: FormValues) => Promise<unknown>; onDone: () => void; children: ComponentChildren }) {
-  const { runAction, errorAlert } = useFormAction();
+interface EditFormProps {
+  label: string;
+  /** Saves the values. The form stays open if the result is false. */
+  save: (values: FormValues) => Promise<unknown>;
+  /** Called after a successful save, and on Cancel. */
+  onDone: () => void;
+  saveLabel?: string;
+  /** A further button, which removes the edited setting. The form stays open if the result of `run` is false. */
+  removal?: { label: string; run: () => Promise<unknown> };
+  children: ComponentChildren;
+}
+
+/** The form of a dialog, with Cancel and Save buttons. After an error, it shows the reason and keeps the input. */
+export function EditForm({ label, save, onDone, saveLabel = "Save", removal, children }: EditFormProps) {
+  const { runAction, isBusy, errorAlert } = useFormAction();
+  const run = (action: Promise<unknown>) => void runAction(action.then((result) => result !== false && onDone()));
   return (
-    <Form class="settings" aria-label={form.label} onValues={(values) => runAction(form.save(values).then(form.onDone))}>
-      <h3>{form.label}</h3>
-      {form.children}
-      {errorAlert}
+    <Form aria-label={label} aria-busy={isBusy} onValues={(values) => isBusy || run(save(values))}>
+      {children}
       <div class="buttons">
-        <button type="button" onClick={form.onDone}>Cancel</button>
-        <button class="primary">Save</button>
+        {errorAlert}
+        {removal && <button type="button" class="danger" onClick={() => run(removal.run())}>{removal.label}</button>}
+        <button type="button" onClick={onDone}>Cancel</button>
+        <button class="primary">{isBusy && <Icon name="spinner" />}{saveLabel}</button>
       </div>
     </Form>
   );

@@ -78,8 +78,8 @@ void initialLoad.promise.then(preloadAll);
 const container = document.getElementById("page")!;
 container.replaceChildren(); // remove the load error placeholder
 render(<App />, container);
-// Load the initial view in parallel with the first API calls.
+// Load the initial view in parallel with the first API calls. A search from the dashboard needs the Hosts view.
 const initialView = VIEWS[currentView.peek().view];
-if ("load" in initialView) initialView.load();
+("load" in initialView ? initialView : HostsView).load();
 void watchPool();
 void pollLoad();

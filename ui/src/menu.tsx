@@ -2,13 +2,13 @@
 
 import type { ComponentChildren } from "preact";
 import { useId, useRef } from "preact/hooks";
-import { Icon } from "./icon";
+import { Icon, type IconName } from "./icon";
 
 const WIDTH_PX = 230;
 const MARGIN_PX = 8;
 
-/** A menu of buttons, which close it, or of checkboxes, which leave it open. */
-export function Menu({ label, children }: { label: string; children: ComponentChildren }) {
+/** A menu of buttons, which close it, or of checkboxes, which leave it open. With `icon`, its button shows only that. */
+export function Menu({ label, icon, children }: { label: string; icon?: IconName; children: ComponentChildren }) {
   const id = useId();
   const button = useRef<HTMLButtonElement>(null);
   const menu = useRef<HTMLDivElement>(null);
@@ -37,7 +37,7 @@ export function Menu({ label, children }: { label: string; children: ComponentCh
 
   return (
     <>
-      <button ref={button} type="button" popovertarget={id} aria-haspopup="true">{label}<Icon name="expand" /></button>
+      <button ref={button} type="button" class={icon && "quiet icon-only"} aria-label={icon && label} popovertarget={id} aria-haspopup="true">{!icon && label}<Icon name={icon ?? "expand"} /></button>
       <div
         ref={menu}
         id={id}

@@ -8,6 +8,7 @@ import { navigate, linkTo, route } from "./pool/view";
 import { formatInstant } from "./time";
 import { Icon, type IconName } from "./icon";
 import { Tabs } from "./tabs";
+import { Notices } from "./toasts";
 
 export interface Tab<T> {
   label: string;
@@ -28,6 +29,8 @@ interface Props<T> {
   of: T;
   /** The URL parameters that identify the object. */
   at: { vm?: string; host?: string; sr?: string };
+  /** Dialogs that belong to the panel. */
+  children?: ComponentChildren;
 }
 
 /** A list of an object's properties. Empty values are omitted. */
@@ -44,10 +47,11 @@ export function PropertyList({ properties }: { properties: Record<string, Compon
   );
 }
 
-export function Panel<T extends object>({ name, icon, state, status, actions, tabs, of, at }: Props<T>) {
+export function Panel<T extends object>({ name, icon, state, status, actions, tabs, of, at, children }: Props<T>) {
   const title = useRef<HTMLHeadingElement>(null);
   const tab = tabs[route.value.tab ?? ""] ? (route.value.tab ?? "") : "";
   const { label, Content } = tabs[tab]!;
+  const place = `panel ${Object.values(at)}`;
 
   useEffect(() => {
     watchDetails();
@@ -65,7 +69,7 @@ export function Panel<T extends object>({ name, icon, state, status, actions, ta
   }, []);
 
   return (
-    <aside class="panel" aria-labelledby="panel-title">
+    <aside class="panel" aria-labelledby="panel-title" data-place={place}>
       <div class="panel-heading">
         <Icon name={icon} />
         <div class="title">
@@ -75,10 +79,12 @@ export function Panel<T extends object>({ name, icon, state, status, actions, ta
         <a class="close button quiet icon-only" aria-label="Close" href={linkTo({})}><Icon name="close" /></a>
         {!pastRecords.value && <div class="actions">{actions}</div>}
       </div>
+      <Notices place={place} />
       <Tabs label={`Details of ${name}`} tabs={Object.entries(tabs).map(([id, { label }]) => ({ label, href: linkTo({ ...at, tab: id }), isCurrent: id === tab }))} />
       <section aria-label={label}>
         <Content {...of} />
       </section>
+      {children}
     </aside>
   );
 }

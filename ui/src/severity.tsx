@@ -10,9 +10,9 @@ export type Severity = (typeof SEVERITIES)[number];
 /** A severity, or "good" for a healthy state. */
 export type Tone = Severity | "good";
 
-const LABELS: Record<Tone, string> = { critical: "Critical", warning: "Warning", info: "Information", good: "OK" };
+export const SEVERITY_LABELS: Record<Tone, string> = { critical: "Critical", warning: "Warning", info: "Information", good: "OK" };
 
-export const SeverityIcon = ({ tone }: { tone: Tone }) => <span class={`severity is-${tone}`} role="img" aria-label={LABELS[tone]}><Icon name={tone} /></span>;
+export const SeverityIcon = ({ tone }: { tone: Tone }) => <span class={`severity is-${tone}`} role="img" aria-label={SEVERITY_LABELS[tone]}><Icon name={tone} /></span>;
 
 /** A short status label. Critical and warning badges always have an icon. */
 export function Badge({ tone, icon, title, children }: { tone?: Tone; icon?: IconName; title?: string; children: ComponentChildren }) {

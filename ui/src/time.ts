@@ -29,6 +29,8 @@ export const formatDay = formatter(DAY);
 export const formatDayHeading = formatter({ dateStyle: "full" });
 /** Format the weekday, time and time zone, for moments within the next week. */
 export const formatWeekdayTime = formatter({ weekday: "short", ...MINUTE, ...ZONE });
+export const formatMonthHeading = formatter({ year: "numeric", month: "long" });
+export const formatWeekday = formatter({ weekday: "narrow" });
 const formatShortDay = formatter({ month: "short", day: "numeric" });
 const formatMonth = formatter({ month: "short" });
 const formatTick = formatter(MINUTE);

@@ -1,5 +1,6 @@
 """The CLI and the web UI warn about tolerated host failures that lose the quorum of real masters."""
 
+import re
 from typing import Final
 
 import pytest
@@ -34,6 +35,7 @@ def test_the_web_ui_warns(cluster: RunningCluster) -> None:
     with running_browser() as browser, logged_in(browser, server, USER, PASSWORD) as page:
         open_view(page, "Pool")
         card = region(page, "High availability")
+        card.get_by_role("button", name=re.compile("Enable|Configure")).click()
         card.get_by_label("Host failures to tolerate").select_option("2")
         card.get_by_text(WARNING).wait_for()
         card.get_by_label("Host failures to tolerate").select_option("0")

@@ -190,8 +190,9 @@ def update_from_the_page(pool: Pool, packages: list[Path]) -> None:
     ):
         page.get_by_role("link", name="Pool", exact=True).click()
         software = region(page, "Software")
-        software.get_by_label("Update packages").set_input_files(packages)
         software.get_by_role("button", name="Update all machines").click()
+        software.get_by_label("Update packages").set_input_files(packages)
+        software.get_by_role("button", name="Start update").click()
         software.get_by_text("1 of 3 machines run 0.1.2").wait_for(timeout=UPDATE_S_MAX * 1_000)
         pool.leader().command(
             "systemctl", "kill", "--kill-who=main", "--signal=KILL", "vmpool-master"

@@ -262,8 +262,9 @@ def test_all_machines_are_updated_from_the_web_ui(pool: Pool, vm: str, next_pack
     ):
         page.get_by_role("link", name="Pool", exact=True).click()
         software = region(page, "Software")
-        software.get_by_label("Update packages").set_input_files(next_package)
         software.get_by_role("button", name="Update all machines").click()
+        software.get_by_label("Update packages").set_input_files(next_package)
+        software.get_by_role("button", name="Start update").click()
         software.get_by_role("button", name="Cancel update").wait_for()
 
         until(

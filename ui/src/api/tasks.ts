@@ -1,6 +1,7 @@
 // Runs API calls as tasks and reports their errors. Callers need not wait, because running tasks are displayed.
 
 import { signal } from "@preact/signals";
+import { showFieldError, submittedForm } from "../field-errors";
 import { errorMessage } from "./errors";
 import { currentRecords } from "./live";
 import type { Ref, Task } from "./records";
@@ -12,13 +13,13 @@ export interface ErrorNotice {
   title: string;
   text: string;
   isError: boolean;
-  /** The form dialog that shows the notice. Without one, the notice is a toast. */
-  owner?: object;
+  /** The `data-place` attribute of the dialog, row, card or panel that shows the notice. Without one, it is a toast. */
+  place?: string;
 }
 
 /** The errors that have not been dismissed yet. */
 export const errorNotices = signal<ErrorNotice[]>([]);
-const NOTICES_MAX = 5;
+export const NOTICES_MAX = 5;
 export const CANCELLED = "TASK_CANCELLED";
 let noticeCount = 0;
 
@@ -26,44 +27,55 @@ export function dismiss(id: number): void {
   errorNotices.value = errorNotices.value.filter((notice) => notice.id !== id);
 }
 
-/** The form dialog that is open, if any. */
-let openForm: object | undefined;
+/** The place of the user's latest input, to which an action that starts now belongs. */
+let inputPlace: string | undefined;
 
-/** Show the errors of actions that start from now on in the form dialog `owner`. Returns a function to call when it closes. */
-export function captureNotices(owner: object): () => void {
-  openForm = owner;
-  return () => {
-    if (openForm === owner) openForm = undefined;
-    errorNotices.value = errorNotices.value.filter((notice) => notice.owner !== owner);
-  };
+function recordPlace(event: Event): void {
+  const element = event.target as Element;
+  if (element.closest?.("dialog.confirmation")) return; // a confirmation continues the action that opened it
+  inputPlace = element.closest?.<HTMLElement>("[data-place]")?.dataset.place;
+}
+for (const type of ["click", "change", "submit", "keydown", "drop"]) addEventListener(type, recordPlace, true);
+
+/** Return whether a place is in the visible part of the window. */
+function isInView(place: string): boolean {
+  const element = document.querySelector(`[data-place="${CSS.escape(place)}"]`);
+  if (!element || getComputedStyle(element).visibility === "hidden") return false;
+  const { top, bottom } = element.getBoundingClientRect();
+  return top >= 0 && top < innerHeight && bottom > 0;
+}
+
+export function dismissAt(place: string): void {
+  errorNotices.value = errorNotices.value.filter((notice) => notice.place !== place);
 }
 
 /**
- * Show an error banner for the failed action `title`: in the form dialog `owner` if that is still open, and otherwise
- * as a toast. Cancellations are not shown. An error other than ApiError or UnreachableError is rethrown.
+ * Show an error banner for the failed action `title`: at `place` if the user can see it, and otherwise as a toast.
+ * Cancellations are not shown. An error other than ApiError or UnreachableError is rethrown.
  */
-export function reportError(title: string, error: unknown, owner?: object): void {
+export function reportError(title: string, error: unknown, place?: string): void {
   if (error instanceof ApiError && error.code === CANCELLED) return; // a cancellation is intentional, not an error
-  addNotice(title, errorMessage(error), { isError: true, owner: owner === openForm ? owner : undefined });
+  addNotice(title, errorMessage(error), { isError: true, place: place && isInView(place) ? place : undefined });
 }
 
 /** Show a toast with a remark about the action `title`. */
 export const showNotice = (title: string, message: string): void => addNotice(title, message, { isError: false });
 
 /** Add a notice. Only the latest NOTICES_MAX notices are kept. */
-function addNotice(title: string, message: string, options: Pick<ErrorNotice, "isError" | "owner">): void {
+function addNotice(title: string, message: string, options: Pick<ErrorNotice, "isError" | "place">): void {
   const notice = { id: ++noticeCount, title, text: `${title}: ${message}`, ...options };
   errorNotices.value = [...errorNotices.value, notice].slice(-NOTICES_MAX);
 }
 
 /**
- * Wait for an action, and show an error banner instead of rejecting if it fails. Banners from earlier attempts with the
- * same title, or in the same form dialog, are dismissed.
+ * Wait for an action, and show its error instead of rejecting: beside the field that caused it, or else in a banner
+ * where the action started. Banners from earlier attempts with the same title, or at the same place, are dismissed.
  */
 export async function reportFailure(title: string, action: Promise<unknown>): Promise<void> {
-  const owner = openForm;
-  errorNotices.value = errorNotices.value.filter((notice) => notice.title !== title && !(owner && notice.owner === owner));
-  await action.catch((error) => reportError(title, error, owner));
+  const [place, form] = [inputPlace, submittedForm()];
+  const isOwnForm = !!place && form?.closest<HTMLElement>("[data-place]")?.dataset.place === place;
+  errorNotices.value = errorNotices.value.filter((notice) => notice.title !== title && !(place && notice.place === place));
+  await action.catch((error) => (isOwnForm && showFieldError(form, error)) || reportError(title, error, place));
 }
 
 /**

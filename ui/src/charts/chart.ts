@@ -6,6 +6,9 @@ import { formatAxis } from "../time";
 
 const HEIGHT_PX = 110;
 const AXIS_PX = 60;
+const PADDING_PX = 8;
+/** An upper bound for the width of a character of a label. */
+const CHARACTER_PX = 6.5;
 /** Axis steps are powers of two, which gives round labels for both byte counts and fractions. */
 const STEPS = Array.from({ length: 50 }, (_, power) => 2 ** (power - 1));
 const COLOURS = ["--mark", "--mark-second"];
@@ -47,7 +50,7 @@ export function drawChart(frame: HTMLElement, chart: Chart, times: number[]): Ch
     {
       width: frame.clientWidth,
       height: HEIGHT_PX,
-      padding: [10, 22, 0, 0],
+      padding: [10, PADDING_PX, 0, 0],
       legend: { show: false },
       cursor: { sync: { key: "load" }, points: { show: false }, drag: { x: false, y: false } },
       scales: {
@@ -55,7 +58,7 @@ export function drawChart(frame: HTMLElement, chart: Chart, times: number[]): Ch
         y: { range: (_, __, max) => [0, chart.max || nextPowerOfTwo(Math.max(chart.min ?? 1, max))] },
       },
       axes: [
-        { ...axis, grid: { show: false }, size: 24, space: 85, values: (_, values, __, ___, step) => formatAxis(values, step) },
+        { ...axis, grid: { show: false }, size: 24, space: 85, values: timeLabels },
         { ...axis, size: AXIS_PX, space: 34, incrs: STEPS, values: (_, values) => values.map(chart.format) },
       ],
       series: [
@@ -84,6 +87,12 @@ export function drawChart(frame: HTMLElement, chart: Chart, times: number[]): Ch
       plot.destroy();
     },
   };
+}
+
+/** Return the labels of the time axis. A label that would extend beyond the right edge is omitted. */
+function timeLabels(plot: uPlot, ticks: number[], _axis: number, _space: number, step: number): string[] {
+  const edge = plot.valToPos(plot.scales.x!.max!, "x") + PADDING_PX;
+  return formatAxis(ticks, step).map((label, index) => (plot.valToPos(ticks[index]!, "x") + (CHARACTER_PX * label.length) / 2 > edge ? "" : label));
 }
 
 /** Round up to a power of two, so that the top grid line has a round label. */

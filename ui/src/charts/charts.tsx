@@ -6,6 +6,7 @@ import { fetchMetrics, type Metrics } from "../api/metrics";
 import { useQuery } from "../use-query";
 import { registerPreload } from "../lazy";
 import { formatBytes } from "../pool/view";
+import { themeChanges } from "../theme";
 import type { Chart, ChartHandle, Values } from "./chart";
 
 const TIME_RANGES = [
@@ -113,7 +114,7 @@ function ChartFrame({ chart, times }: { chart: Chart; times: number[] }) {
       handle.current?.destroy();
     };
   }, []);
-  useEffect(() => handle.current?.update(chart, times));
+  useEffect(() => handle.current?.update(chart, times), [chart, times, themeChanges.value]);
 
   return (
     <figure>

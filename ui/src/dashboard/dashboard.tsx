@@ -1,5 +1,6 @@
 // The dashboard: whether the pool is healthy, what needs attention, its capacity, and how its VMs are protected.
 
+import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { pastRecords, watchDetails } from "../api/live";
 import type { Master } from "../api/records";
@@ -16,17 +17,32 @@ const Checklist = lazy(async () => (await import("./checklist")).Checklist);
 
 const POLL_INTERVAL_MS = 10_000;
 
+const IDLE_TIMEOUT_MS = 500;
+
+/** Return false until the browser has shown the component and handled the pending input. */
+function useIdle(): boolean {
+  const isIdle = useSignal(false);
+  useEffect(() => {
+    const set = () => (isIdle.value = true);
+    if ("requestIdleCallback" in globalThis) requestIdleCallback(set, { timeout: IDLE_TIMEOUT_MS });
+    else setTimeout(set); // Safari
+  }, []);
+  return isIdle.value;
+}
+
+/** The status and the tiles come first. The trends and cards need further code and records, and must not delay input. */
 export function Dashboard() {
   const polled = useQuery(() => call<Record<string, Master>>("pool.get_masters"), [], POLL_INTERVAL_MS);
   const masters = pastRecords.value ? {} : (polled ?? {});
   const isNew = guests.value.length === 0 && !pastRecords.value && !isScoped.value;
-  useEffect(watchDetails, []);
+  const isIdle = useIdle();
+  useEffect(() => void (isIdle && watchDetails()), [isIdle]);
   return (
     <>
       <Status masters={masters} />
       {isNew && <Checklist />}
-      <Capacity masters={masters} />
-      {!isNew && <Cards />}
+      <Capacity masters={masters} hasTrends={isIdle && !pastRecords.value} />
+      {!isNew && isIdle && <Cards />}
     </>
   );
 }

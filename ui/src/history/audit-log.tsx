@@ -6,6 +6,7 @@ import { TextWithCode } from "../text-with-code";
 import { formatClockSeconds, formatDay, formatDayHeading } from "../time";
 import { fetchEventsAfter, fetchEventsBefore, LATEST_SEQUENCE, describeEvent, actorName, significantEvents, type Filter, type LogEvent } from "./log";
 import { isPermitted, permissionError } from "../api/role";
+import { reportFailure } from "../api/tasks";
 import { showMoment } from "./moment";
 import { Badge } from "../severity";
 
@@ -16,7 +17,11 @@ const SETTINGS_SHOWN = 2;
 const OTHERS_SHOWN = 4;
 const GROUPING_WINDOW_MS = 30_000;
 
-export function AuditLog({ filter }: { filter: Filter }) {
+/**
+ * Watch the events that match the initial `filter`. Returns them newest first, or undefined until they are loaded, and a
+ * function that loads earlier events if there are any.
+ */
+export function useAuditLog(filter: Filter) {
   const events = useSignal<LogEvent[] | null>(null);
   /** The sequence number of the oldest loaded event, or "" if there are no earlier events. */
   const oldest = useSignal("");
@@ -38,12 +43,43 @@ export function AuditLog({ filter }: { filter: Filter }) {
     events.value = [...significantEvents(page), ...(events.peek() ?? [])];
   }
 
-  if (!events.value) return <p class="detail">Loading events…</p>;
+  return { events: events.value?.toReversed(), onLoadMore: oldest.value ? () => void reportFailure("Load events", loadMore()) : undefined };
+}
+
+/** The audit log of one object, as a compact list for its panel. */
+export function AuditLog({ filter }: { filter: Filter }) {
+  const { events, onLoadMore } = useAuditLog(filter);
+  if (!events) return <p class="detail">Loading events…</p>;
   return (
     <>
-      <EventList events={events.value.toReversed()} />
-      {oldest.value && <button onClick={() => void loadMore()}>Load more</button>}
+      <EventList events={events} />
+      {onLoadMore && <button onClick={onLoadMore}>Load more</button>}
     </>
+  );
+}
+
+/** One entry of the audit log: related events, and the event that gives the entry its time and actor. */
+export interface Entry {
+  events: LogEvent[];
+  event: LogEvent;
+  time: Date;
+  /** "failure" or "denied" if the action did not succeed. */
+  refusal?: string;
+}
+
+export const entriesOf = (all: LogEvent[]): Entry[] =>
+  groupEvents(all).map((events) => {
+    const event = events.findLast(({ part }) => part === "start") ?? events[0]!;
+    return { events, event, time: new Date(event.time), refusal: events.find(({ outcome }) => outcome === "failure" || outcome === "denied")?.outcome };
+  });
+
+/** The time of an entry, as a button that shows the pool as it was after the entry. */
+export function MomentButton({ entry: { events, event, time }, format }: { entry: Entry; format: (time: Date) => string }) {
+  const last = Math.max(...events.map(({ sequence }) => Number(sequence)));
+  return (
+    <button class="moment" disabled={!isPermitted("session.look_back")} title={permissionError("session.look_back") || "Show the pool as it was after this event"} onClick={() => showMoment(String(last))}>
+      <time dateTime={event.time}>{format(time)}</time>
+    </button>
   );
 }
 
@@ -57,19 +93,14 @@ export function EventList({ events }: { events: LogEvent[] }) {
   let day = formatDay(new Date());
   return (
     <ol class="event-list">
-      {groupEvents(events).map((events) => {
-        const event = events.findLast(({ part }) => part === "start") ?? events[0]!;
-        const last = Math.max(...events.map(({ sequence }) => Number(sequence)));
-        const refusal = events.find(({ outcome }) => outcome === "failure" || outcome === "denied")?.outcome;
-        const time = new Date(event.time);
+      {entriesOf(events).map((entry) => {
+        const { events, event, time, refusal } = entry;
         const isNewDay = formatDay(time) !== day;
         day = formatDay(time);
         return (
           <li key={event.sequence} data-sequences={events.map((event) => event.sequence).join(" ")}>
             {isNewDay && <h4>{formatDayHeading(time)}</h4>}
-            <button class="moment" disabled={!isPermitted("session.look_back")} title={permissionError("session.look_back") || "Show the pool as it was after this event"} onClick={() => showMoment(String(last))}>
-              <time dateTime={event.time}>{formatClockSeconds(time)}</time>
-            </button>
+            <MomentButton entry={entry} format={formatClockSeconds} />
             <span class="actor">{actorName(event)}</span>
             <span title={event.cause}>
               {refusal && <Badge tone="warning">{refusal}</Badge>}
@@ -90,7 +121,7 @@ const describeEvents = (events: LogEvent[]): string[] =>
  * The text of one audit log entry: the result of an action, with its steps collapsed beneath it. For an operation on a
  * VM, and for events without a result, it lists the effects instead. Long lists are collapsed.
  */
-function EventSummary({ events: all }: { events: LogEvent[] }) {
+export function EventSummary({ events: all }: { events: LogEvent[] }) {
   const results = all.filter(({ part }) => part === "result");
   const effects = all.filter((event) => !isRequest(event) && event.type !== "TaskSucceeded");
   if (results.length > 0 && !(all.some(isRequest) && effects.length > 0)) {

@@ -1,7 +1,8 @@
 // Reads the pool's event log with event.get_log: what happened, who did it and why.
 
 import { POLL_TIMEOUT_MS, LONG_POLL_S } from "../api/live";
-import { call, callWithDeadline } from "../api/xenapi";
+import { call, callWithDeadline, NULL_REF } from "../api/xenapi";
+import { hosts, nameOf } from "../pool/view";
 
 export interface LogEvent {
   sequence: string;
@@ -41,6 +42,10 @@ export async function fetchEventsBefore(sequence: string, limit: number, criteri
   return call<LogEvent[]>("event.get_log", filter);
 }
 
+/** Return the last `limit` events of one type since a time, oldest first. */
+export const fetchEventsOfType = (type: string, since: Date, limit: number) =>
+  call<LogEvent[]>("event.get_log", { type, since: since.toISOString(), before: LATEST_SEQUENCE, limit: String(limit), bookkeeping: "true" });
+
 const neverAborted = new AbortController().signal;
 
 /**
@@ -66,7 +71,14 @@ const isChainInternal = ({ type, detail }: LogEvent) => type === "VdiRebased" ||
 export const significantEvents = (events: LogEvent[]): LogEvent[] =>
   events.filter((event) => event.part === "result" || (!HIDDEN_TYPES.has(event.type) && !isChainInternal(event)));
 
-/** Return an event's description without the incarnation number. A master of an older version sends no names. */
-export const describeEvent = (event: LogEvent): string => (event.message ?? event.text).replace(/ \(incarnation \d+\)/, "");
+/** Replace the references in a text by the current names of their objects. */
+const withNames = (text: string): string => text.replace(/OpaqueRef:[\w-]+/g, (ref) => (ref === NULL_REF ? "none" : nameOf(ref) || "an unnamed or deleted object"));
 
-export const actorName = (event: LogEvent): string => (event.actor.startsWith("master:") ? "the pool" : (event.actor_name ?? event.actor));
+/** Return an event's description without the incarnation number. A master of an older version sends no names. */
+export const describeEvent = (event: LogEvent): string => (event.message ?? withNames(event.text)).replace(/ \(incarnation \d+\)/, "");
+
+export function actorName({ actor, actor_name }: LogEvent): string {
+  if (actor.startsWith("master:")) return "the pool";
+  const name = actor.replace(/^\w+:/, "");
+  return actor_name ?? hosts.value.find(({ uuid }) => uuid === name)?.name_label ?? name;
+}

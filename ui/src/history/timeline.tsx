@@ -6,6 +6,7 @@ import { useMemo } from "preact/hooks";
 import { pastRecords } from "../api/live";
 import { useQuery } from "../use-query";
 import { showDialog } from "../dialog";
+import { IconButton } from "../icon";
 import { formatInstant } from "../time";
 import { changesSince } from "./changes-since";
 import { fetchEventsAfter, fetchEventsBefore, LATEST_SEQUENCE, describeEvent, actorName, significantEvents, type LogEvent } from "./log";
@@ -44,7 +45,7 @@ export function Timeline() {
         <select aria-label="Time range" value={range} onChange={(event) => (range.value = event.currentTarget.value)}>
           {Object.keys(TIME_RANGES_S).map((name) => <option key={name} value={name}>last {name}</option>)}
         </select>
-        <button aria-label="Previous event" onClick={() => void step(false)}>‹</button>
+        <IconButton icon="previous" label="Previous event" onClick={() => void step(false)} />
         <div class="slider">
           {marks?.map((event) => (
             <i key={event.sequence} style={{ left: `${100 * fractionOf(Date.parse(event.time))}%` }} />
@@ -58,7 +59,7 @@ export function Timeline() {
             onInput={(event) => slide(Number(event.currentTarget.value))}
           />
         </div>
-        <button aria-label="Next event" disabled={!pastRecords.value} onClick={() => void step(true)}>›</button>
+        <IconButton icon="next" label="Next event" disabled={!pastRecords.value} onClick={() => void step(true)} />
         {pastRecords.value && <button onClick={() => void shareLink()}>Share…</button>}
         <button class="primary" onClick={returnToPresent}>Return to present</button>
       </div>

@@ -16,7 +16,7 @@ import { rename } from "../rename";
 import { EmptyState } from "../card";
 import { FormDialog, type FormControls } from "../form-dialog";
 import { IconButton } from "../icon";
-import { Table, type Column } from "../table";
+import { forEachRow, Table, type BulkAction, type Column } from "../table";
 
 const LISTED_NAMES_MAX = 3;
 
@@ -63,6 +63,10 @@ const COLUMNS: Column<Network>[] = [
   { label: "MTU", kind: "numeric", needs: "medium", value: (network) => Number(network.MTU) },
 ];
 
+const BULK_ACTIONS: BulkAction<Network>[] = [
+  { label: "Delete", method: "network.destroy", isDestructive: true, consequences: "No VM or snapshot has an interface on these networks.", appliesTo: (network) => !whyNotDeletable(network), run: forEachRow(destroy) },
+];
+
 export function NetworksView() {
   useEffect(watchDetails, []);
   return (
@@ -78,6 +82,7 @@ export function NetworksView() {
         keyOf={(network) => network.ref}
         nameOf={(network) => `Network ${network.name_label}`}
         actions={(network) => <Actions network={network} />}
+        bulkActions={BULK_ACTIONS}
         empty={<EmptyState icon="network" title="No networks" />}
       />
     </>
@@ -95,14 +100,17 @@ function Connections({ network }: { network: Network }) {
   );
 }
 
+function whyNotDeletable(network: Network): string {
+  if (!pifsOf(network).every(isPoolCreated)) return "The network is configured on the machines, not by the pool.";
+  return usersOf(network).length > 0 ? "The network is used by VMs or snapshots." : "";
+}
+
 function Actions({ network }: { network: Network }) {
-  const pifs = pifsOf(network);
-  const isUsed = usersOf(network).length > 0;
-  const blocker = permissionError("network.destroy") || (!pifs.every(isPoolCreated) ? "The network is configured on the machines, not by the pool." : isUsed ? "The network is used by VMs or snapshots." : "");
+  const blocker = permissionError("network.destroy") || whyNotDeletable(network);
   return (
     <>
       <IconButton icon="edit" label={`Rename network ${network.name_label}`} disabled={!!pastRecords.value || !isPermitted("network.set_name_label")} onClick={() => void rename("network", network)} />
-      <IconButton icon="delete" class="danger" label={`Delete network ${network.name_label}`} title={blocker} disabled={!!pastRecords.value || blocker !== ""} onClick={() => reportFailure(`Delete ${network.name_label}`, remove(network, pifs))} />
+      <IconButton icon="delete" class="danger" label={`Delete network ${network.name_label}`} title={blocker} disabled={!!pastRecords.value || blocker !== ""} onClick={() => reportFailure(`Delete ${network.name_label}`, remove(network))} />
     </>
   );
 }
@@ -131,15 +139,18 @@ function RetryButtons({ network, pifs }: { network: Network; pifs: Pif[] }) {
   );
 }
 
-/**
- * After confirmation, delete a network together with its VLANs or bonds. The member PIFs of a bond
- * are forgotten, and their networks are deleted if no PIF remains.
- */
-async function remove(network: Network, pifs: Pif[]): Promise<void> {
+async function remove(network: Network): Promise<void> {
   const detail = "No VM or snapshot has an interface on this network, so no VM is affected.";
-  if (!(await showDialog({ title: `Delete network ${network.name_label}`, detail, confirmLabel: "Delete", isDestructive: true }))) return;
+  if (await showDialog({ title: `Delete network ${network.name_label}`, detail, confirmLabel: "Delete", isDestructive: true })) await destroy(network);
+}
+
+/**
+ * Delete a network together with its VLANs or bonds. The member PIFs of a bond are forgotten, and
+ * their networks are deleted if no PIF remains.
+ */
+async function destroy(network: Network): Promise<void> {
   const members: Ref[] = [];
-  for (const pif of pifs) {
+  for (const pif of pifsOf(network)) {
     if (pif.VLAN_master_of !== NULL_REF) await runTask("VLAN.destroy", pif.VLAN_master_of);
     for (const bond of pif.bond_master_of) {
       members.push(...(await call<Ref[]>("Bond.get_slaves", bond)));

@@ -2,9 +2,14 @@
 
 import "../main"; // see lazy.tsx
 import { call } from "../api/xenapi";
+import { EmptyState } from "../card";
 import { Options, type Option } from "../form";
-import { AuditLog } from "../history/audit-log";
-import type { Filter, LogEvent } from "../history/log";
+import { entriesOf, EventSummary, MomentButton, useAuditLog, type Entry } from "../history/audit-log";
+import { actorName, describeEvent, type Filter, type LogEvent } from "../history/log";
+import { DateField } from "../pickers";
+import { Badge } from "../severity";
+import { Table, type Column } from "../table";
+import { formatInstant } from "../time";
 import { useQuery } from "../use-query";
 import { route, updateRoute } from "./view";
 
@@ -29,13 +34,34 @@ export function Activity() {
         <FilterSelect parameter="actor" label="user" options={[["", "All users"], ...actors.map((name): Option => [name, name.slice("user:".length)])]} />
         <FilterSelect parameter="category" label="category" options={[["", "All categories"], ...Object.entries(CATEGORIES)]} />
         <FilterSelect parameter="outcome" label="outcome" options={[["", "All outcomes"], ...Object.entries(OUTCOMES)]} />
-        <input type="date" aria-label="Filter by date" value={day} onChange={(event) => updateRoute({ day: event.currentTarget.value })} />
+        <DateField label="Filter by date" value={day} onPick={(day) => updateRoute({ day })} />
       </div>
-      <div class="card audit-log">
-        <div class="event-headings" aria-hidden="true"><span>Time</span><span>Actor</span><span>Event</span></div>
-        <AuditLog key={`${actor} ${day} ${category} ${outcome}`} filter={{ ...(actor && { actor }), ...(category && { category }), ...(outcome && { outcome }), ...dayFilter(day) }} />
-      </div>
+      <AuditTable key={`${actor} ${day} ${category} ${outcome}`} filter={{ ...(actor && { actor }), ...(category && { category }), ...(outcome && { outcome }), ...dayFilter(day) }} />
     </section>
+  );
+}
+
+const COLUMNS: Column<Entry>[] = [
+  { label: "Event", kind: "prose", cell: ({ events, event, refusal }) => <div title={event.cause}>{refusal && <Badge tone="warning">{refusal}</Badge>}<EventSummary events={events} /></div> },
+  { label: "Actor", value: ({ event }) => actorName(event) },
+  { label: "Time", kind: "numeric", value: ({ event }) => Number(event.sequence), cell: (entry) => <MomentButton entry={entry} format={formatInstant} /> },
+];
+
+/** The entries that match `filter`. Sorting and the search apply to the entries that have been loaded. */
+function AuditTable({ filter }: { filter: Filter }) {
+  const { events, onLoadMore } = useAuditLog(filter);
+  if (!events) return <p class="detail">Loading events…</p>;
+  return (
+    <Table
+      label="Events"
+      rows={entriesOf(events)}
+      columns={COLUMNS}
+      keyOf={({ event }) => event.sequence}
+      nameOf={({ event }) => describeEvent(event)}
+      searchText={({ events, event }) => `${actorName(event)} ${events.map(describeEvent).join(" ")}`}
+      onLoadMore={onLoadMore}
+      empty={<EmptyState icon="activity" title="No events">No event matches the filters.</EmptyState>}
+    />
   );
 }
 

@@ -1,48 +1,65 @@
-// The Alerts view: the active alerts, most urgent first, followed by the resolved alerts in a collapsed section.
+// The Alerts view: the active alerts, most urgent first, and the resolved alerts.
 
 import "../main"; // see lazy.tsx
 import { pastRecords } from "../api/live";
 import type { Alert } from "../api/records";
 import { isPermitted } from "../api/role";
-import { runAndReport } from "../api/tasks";
+import { runAndReport, runTask } from "../api/tasks";
 import { EmptyState } from "../card";
-import { activeAlerts, allAlerts } from "./alert-state";
-import { AlertRow, groupAlerts, textOf } from "./alerts";
-import { matchesSearch } from "./search";
+import { Badge, SEVERITIES, SEVERITY_LABELS } from "../severity";
+import { Table, type BulkAction, type Column } from "../table";
+import { currentSection, SectionTabs } from "../tabs";
+import { formatMoment } from "../time";
+import { activeAlerts, allAlerts, severityOf } from "./alert-state";
+import { AlertActions, AlertText, groupAlerts, textOf } from "./alerts";
+import { parseTime } from "./view";
 
-const SHOWN_MAX = 50;
+/** Alerts with identical text, newest first. They share a row. */
+type Group = Alert[];
+
+const severity = ([alert]: Group) => severityOf(alert!);
+const time = ([alert]: Group) => parseTime(alert!.timestamp);
+const text = ([alert]: Group) => textOf(alert!);
+
+const columnsFor = (isResolved: boolean): Column<Group>[] => [
+  { label: "Alert", kind: "prose", value: text, cell: (group) => <AlertText text={text(group)} /> },
+  {
+    label: "Severity",
+    value: (group) => SEVERITIES.indexOf(severity(group)),
+    cell: (group) => <Badge tone={isResolved ? undefined : severity(group)} icon={severity(group)}>{SEVERITY_LABELS[severity(group)]}</Badge>,
+  },
+  { label: "Count", kind: "numeric", needs: "medium", value: (group) => group.length },
+  { label: "Last seen", kind: "numeric", value: (group) => time(group).getTime(), cell: (group) => <time dateTime={time(group).toISOString()}>{formatMoment(time(group))}</time> },
+];
+
+const BULK_ACTIONS: BulkAction<Group>[] = [
+  { label: "Dismiss", method: "message.destroy_many", run: (groups) => runTask("message.destroy_many", groups.flat().map(({ ref }) => ref)) },
+];
 
 export function AlertsView() {
-  const active = new Set(activeAlerts.value);
-  const resolved = allAlerts.value.filter((alert) => !active.has(alert));
+  const isActive = new Set(activeAlerts.value);
+  const [active, resolved] = [groupAlerts(activeAlerts.value), groupAlerts(allAlerts.value.filter((alert) => !isActive.has(alert)))];
+  const sections = { "": `Active (${active.length})`, resolved: `Resolved (${resolved.length})` };
+  const isResolved = currentSection(sections) === "resolved";
   return (
-    <>
+    <section class="stack" aria-label="Alerts">
       <div class="toolbar">
-        <p>Problems and important events, most urgent first.</p>
+        <SectionTabs sections={sections} />
         <DismissAll />
       </div>
-      <section class="card" aria-label="Alerts">
-        {active.size === 0 ? <EmptyState icon="alert" title="No active alerts">To receive alerts by email or webhook, set up notifications in the Pool view.</EmptyState> : <AlertList of={activeAlerts.value} />}
-        {resolved.length > 0 && (
-          <details>
-            <summary class="detail">Resolved: {resolved.length}</summary>
-            <AlertList of={resolved} isResolved />
-          </details>
-        )}
-      </section>
-    </>
-  );
-}
-
-/** The alerts that match the search. Those with identical text share a row, and at most SHOWN_MAX rows are shown. */
-function AlertList({ of, isResolved }: { of: Alert[]; isResolved?: boolean }) {
-  const groups = groupAlerts(of.filter((alert) => matchesSearch(textOf(alert))));
-  if (groups.length === 0) return <p class="detail">No alert matches the search.</p>;
-  return (
-    <>
-      <ul class="messages">{groups.slice(0, SHOWN_MAX).map((alerts) => <AlertRow key={alerts[0]!.ref} alerts={alerts} isResolved={isResolved} />)}</ul>
-      {groups.length > SHOWN_MAX && <p class="detail">{groups.length - SHOWN_MAX} more alerts are not shown. Use the search to find them.</p>}
-    </>
+      <Table
+        key={isResolved}
+        label="Alerts"
+        rows={isResolved ? resolved : active}
+        columns={columnsFor(isResolved)}
+        keyOf={([alert]) => alert!.ref}
+        nameOf={text}
+        searchText={text}
+        actions={(group) => <AlertActions alerts={group} />}
+        bulkActions={BULK_ACTIONS}
+        empty={isResolved ? <EmptyState icon="alert" title="No resolved alerts" /> : <EmptyState icon="alert" title="No active alerts">To receive alerts by email or webhook, set up notifications in the Pool view.</EmptyState>}
+      />
+    </section>
   );
 }
 

@@ -30,35 +30,36 @@ export function ProblemRow({ tone, actions, children }: { tone: Tone; actions: C
 }
 
 /** The first sentence of an alert, which says what happened. The advice and commands that follow it are collapsed. */
-function AlertText({ text, count }: { text: string; count: number }) {
+export function AlertText({ text, count = 1 }: { text: string; count?: number }) {
   const [, summary = text, rest] = /^(.+?\.)\s+([A-Z`].*)$/s.exec(text) ?? [];
   const line = <><TextWithCode text={summary} />{count > 1 && <span class="detail"> {count} times</span>}</>;
   if (!rest) return line;
   return (
-    <details>
+    <details class="alert-text">
       <summary>{line} <span class="detail">Details</span></summary>
       <p class="detail"><TextWithCode text={rest} /></p>
     </details>
   );
 }
 
-/**
- * One row for a group of identical alerts, which are given newest first. Unless the history is shown, it offers a
- * remedy and, with permission, a button that dismisses the whole group.
- */
-export function AlertRow({ alerts, isResolved }: { alerts: Alert[]; isResolved?: boolean }) {
+/** One row for a group of identical alerts, which are given newest first. */
+export function AlertRow({ alerts }: { alerts: Alert[] }) {
   const alert = alerts[0]!;
   const time = parseTime(alert.timestamp);
-  const actions = (
+  const actions = <><time dateTime={time.toISOString()} title={formatInstant(time)}>{formatTimeOrDate(time)}</time><AlertActions alerts={alerts} /></>;
+  return <ProblemRow tone={severityOf(alert)} actions={actions}><AlertText text={textOf(alert)} count={alerts.length} /></ProblemRow>;
+}
+
+/** The remedy for a group of identical alerts and, with permission, a button that dismisses them. The history has neither. */
+export function AlertActions({ alerts }: { alerts: Alert[] }) {
+  if (pastRecords.value) return null;
+  const dismiss = () => void runAndReport("Dismiss", "message.destroy_many", alerts.map(({ ref }) => ref));
+  return (
     <>
-      <time dateTime={time.toISOString()} title={formatInstant(time)}>{formatTimeOrDate(time)}</time>
-      {!pastRecords.value && <RemedyButton {...remedyFor(alert)} />}
-      {!pastRecords.value && isPermitted("message.destroy_many") && (
-        <IconButton icon="close" label={`Dismiss: ${textOf(alert)}`} title="Dismiss" onClick={() => void runAndReport("Dismiss", "message.destroy_many", alerts.map(({ ref }) => ref))} />
-      )}
+      <RemedyButton {...remedyFor(alerts[0]!)} />
+      {isPermitted("message.destroy_many") && <IconButton icon="close" label={`Dismiss: ${textOf(alerts[0]!)}`} title="Dismiss" onClick={dismiss} />}
     </>
   );
-  return <ProblemRow tone={isResolved ? "good" : severityOf(alert)} actions={actions}><AlertText text={textOf(alert)} count={alerts.length} /></ProblemRow>;
 }
 
 export function RemedyButton({ label, to, action, method = "" }: Remedy) {

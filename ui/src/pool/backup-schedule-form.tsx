@@ -8,6 +8,7 @@ import { confirmAdoption, confirmEdit, previewEdit } from "../confirm-edit";
 import { showDialog } from "../dialog";
 import { Checkbox } from "../form";
 import type { FormControls } from "../form-dialog";
+import { TimeField } from "../pickers";
 import { NumberField } from "../number-field";
 import type { BackupSchedule as Schedule } from "./next-run";
 import { TimeZoneField } from "./time-zone";
@@ -111,10 +112,7 @@ export function ScheduleForm({ name, saved, close, cancel }: { name: string; sav
             {Object.entries(INTERVALS).map(([hours, label]) => <option key={hours} value={hours}>{label}</option>)}
           </select>
         </label>
-        <label>
-          Start time
-          <input name="time" type="time" defaultValue={saved.time ?? "02:00"} />
-        </label>
+        <TimeField label="Start time" name="time" defaultValue={saved.time ?? "02:00"} />
         <TimeZoneField zone={saved.time_zone} />
         <label>
           VM tag filter

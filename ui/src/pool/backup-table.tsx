@@ -17,7 +17,7 @@ import { formatMoment, formatWeekdayTime, zoneOffset } from "../time";
 import { BackupFiles } from "./backup-files";
 import { includesVm, nextBackup, type BackupSchedule as Schedule } from "./next-run";
 import { backupsByVm, backupTime, lastBackupDate, restorePointsOf, type RestorePoint } from "./restore-points";
-import { byName, guests, linkTo, pool } from "./view";
+import { byName, formatBytes, guests, linkTo, pool } from "./view";
 
 const TIMELINE_DAYS = 30;
 const STATES = {
@@ -102,6 +102,8 @@ function selectedPoint(uuid: string): RestorePoint | undefined {
 /** Return the label, severity and tooltip of a restore point's damage or boot test result. */
 const stateOf = ({ damage, record, made }: RestorePoint) => (damage ? ({ label: "damaged", tone: "critical", title: damage } as const) : STATES[record.backups[made]!]);
 
+const formatSize = (point?: RestorePoint) => (point?.stored ? formatBytes(point.stored) : "");
+
 function Name({ row }: { row: Row }) {
   const overdue = overdueBackupRef(row.vm, restorePointsOf(row.uuid));
   return (
@@ -125,7 +127,7 @@ function Timeline({ row }: { row: Row }) {
           key={keyOf(point)}
           class={`is-${stateOf(point).tone ?? "neutral"}${keyOf(point) === keyOf(selected!) ? " selected" : ""}`}
           style={{ left: `${100 * position(point)}%` }}
-          title={`${formatBackupTime(point.made)}: ${stateOf(point).label}`}
+          title={`${formatBackupTime(point.made)}: ${[formatSize(point), stateOf(point).label].filter(Boolean).join(", ")}`}
           onClick={() => selectPoint(row.uuid, keyOf(point))}
         />
       ))}
@@ -165,6 +167,7 @@ function columnsFor(runs: ReturnType<typeof nextRuns>): Column<Row>[] {
     { label: "VM", value: nameOf, cell: (row) => <Name row={row} /> },
     { label: `Last ${TIMELINE_DAYS} days`, needs: "wide", cell: (row) => <Timeline row={row} /> },
     { label: "Restore point", value: (row) => row.day, cell: (row) => <PointSelect row={row} /> },
+    { label: "Size", kind: "numeric", needs: "medium", value: (row) => selectedPoint(row.uuid)?.stored ?? 0, cell: (row) => formatSize(selectedPoint(row.uuid)) },
     { label: "Verification", needs: "medium", cell: (row) => <Verification point={selectedPoint(row.uuid)} /> },
     { label: "Next run", kind: "numeric", needs: "wide", cell: (row) => <span class="detail">{formatWeekdayTime(new Date(nextRun(row))) || "not scheduled"}</span> },
   ];

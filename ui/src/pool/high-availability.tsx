@@ -1,6 +1,6 @@
 // The High availability card: its state, the protected VMs, and the number of host failures to tolerate.
 
-import { useRef } from "preact/hooks";
+import { useSignal } from "@preact/signals";
 import { errorMessage } from "../api/errors";
 import { pastRecords } from "../api/live";
 import type { Pool, Vm } from "../api/records";
@@ -10,7 +10,9 @@ import { RequirePermission } from "../require-permission";
 import { useQuery } from "../use-query";
 import { showDialog } from "../dialog";
 import { Explanation } from "../history/explanation";
-import { openOnKey } from "../open-on-key";
+import { EditForm, Select, type FormValues, type Option } from "../form";
+import { FormDialog } from "../form-dialog";
+import { NumberField } from "../number-field";
 import { DataProtectionSummary } from "../vm/replicas";
 import { formatMoment } from "../time";
 import { AffectedVms } from "./affected-vms";
@@ -24,7 +26,6 @@ const QUORUM_POLL_INTERVAL_MS = 10_000;
 const TIMEOUT_S = { default: 60, min: 10, max: 600 };
 
 export function HighAvailability() {
-  const timeoutInput = useRef<HTMLInputElement>(null);
   if (!pool.value) return null;
   const { ref, ha_enabled: isEnabled, ha_host_failures_to_tolerate: tolerated, ha_overcommitted, ha_paused_until } = pool.value;
   const isPast = !!pastRecords.value;
@@ -32,63 +33,25 @@ export function HighAvailability() {
   const unprotected = guests.value.filter((vm) => vm.ha_restart_priority !== "restart");
   const timeout = timeoutOf(pool.value);
 
-  /**
-   * Enable high availability with the timeout in the form, or change the timeout if it is enabled.
-   * Does nothing if the input is invalid. A failure is shown in a banner.
-   */
-  function applyTimeout() {
-    const input = timeoutInput.current!;
-    if (!input.reportValidity()) return;
-    if (isEnabled) reportFailure("Set the HA timeout", call("pool.set_ha_timeout", ref, input.valueAsNumber));
-    else reportFailure("Enable high availability", enableHa(pool.value!, input.valueAsNumber));
-  }
-
   return (
     <Card title="High availability" icon="protection" aside={<Badge tone={isEnabled ? "good" : "warning"}>{isEnabled ? "enabled" : "disabled"}</Badge>}>
       <p>
         {isEnabled ? "Protected VMs are restarted on another host if their host fails." : "When enabled, protected VMs are restarted on another host if their host fails."}{" "}
         {guests.value.length - unprotected.length} of {guests.value.length} {guests.value.length === 1 ? "VM is" : "VMs are"} protected.
       </p>
-      {isEnabled && <p class="detail">The timeout is {timeout} s. VMs stay on their host during shorter outages and fail over only after a longer one.</p>}
+      {isEnabled && <p class="detail">Host failures to tolerate: {tolerated}. The timeout is {timeout} s. VMs stay on their host during shorter outages and fail over only after a longer one.</p>}
       <p class="detail">{describeState(pool.value)}</p>
       {!isPast && hosts.value.length > 1 && <QuorumWarning failures={Math.max(1, tolerated)} />}
       <Explanation of={ref} stateKey={`${isEnabled} ${ha_overcommitted} ${ha_paused_until} ${hosts.value.map(({ live, enabled }) => live && enabled).join()}`} topics={["high_availability"]} />
       <RequirePermission method="pool.enable_ha">
         <div class="actions">
-          {isEnabled ? (
-            <button disabled={isPast} onClick={() => reportFailure("Disable high availability", disableHa())}>Disable…</button>
-          ) : (
-            <button class="primary" disabled={isPast} onClick={applyTimeout}>Enable</button>
-          )}
+          <FormDialog label={isEnabled ? "Configure" : "Enable"} title="High availability" isPrimary={!isEnabled} method="pool.enable_ha">{(close) => <HaForm pool={pool.value!} onDone={close} />}</FormDialog>
+          {isEnabled && <button disabled={isPast} onClick={() => reportFailure("Disable high availability", disableHa())}>Disable…</button>}
           {isEnabled && isPaused && (
             <button disabled={isPast} onClick={() => reportFailure("Resume high availability", call("pool.pause_ha", 0))}>Resume HA</button>
           )}
           {isEnabled && !isPaused && <button disabled={isPast} onClick={() => reportFailure("Pause high availability", pauseHa())}>Pause for 1 hour…</button>}
           {unprotected.length > 0 && <button disabled={isPast} onClick={() => reportFailure("Protect all VMs", protectAll(unprotected))}>Protect all VMs</button>}
-        </div>
-        <div class="fields">
-          {hosts.value.length > 1 && (
-            <label>
-              Host failures to tolerate
-              <select
-                {...openOnKey}
-                disabled={isPast}
-                value={tolerated}
-                onChange={(event) =>
-                  reportFailure("Set host failures to tolerate", call("pool.set_ha_host_failures_to_tolerate", ref, Number(event.currentTarget.value)))
-                }
-              >
-                {hosts.value.map((_, count) => <option key={count} value={count}>{count}</option>)}
-              </select>
-            </label>
-          )}
-          <form onSubmit={(event) => (event.preventDefault(), isEnabled && applyTimeout())}>
-            <label>
-              Timeout (seconds)
-              <input key={timeout} ref={timeoutInput} type="number" required min={TIMEOUT_S.min} max={TIMEOUT_S.max} defaultValue={String(timeout)} disabled={isPast} />
-            </label>
-            {isEnabled && <button disabled={isPast}>Set timeout</button>}
-          </form>
         </div>
       </RequirePermission>
       <DataProtectionSummary />
@@ -104,12 +67,30 @@ function QuorumWarning({ failures }: { failures: number }) {
 }
 
 /**
- * Enable high availability with `timeout` in seconds. If the pool has several hosts and tolerates no failures yet,
- * tolerate one; otherwise the pool would not detect VMs that cannot be restarted.
+ * The form that enables high availability, or changes its settings. A pool with several hosts is enabled with one
+ * tolerated failure by default; without one, it would not detect VMs that cannot be restarted.
  */
-async function enableHa({ ref, ha_host_failures_to_tolerate: tolerated }: Pool, timeout: number): Promise<void> {
-  await runTask("pool.enable_ha", [], { timeout: String(timeout) });
-  if (tolerated === 0 && hosts.value.length > 1) await call("pool.set_ha_host_failures_to_tolerate", ref, 1);
+function HaForm({ pool, onDone }: { pool: Pool; onDone: () => void }) {
+  const { ref, ha_enabled: isEnabled } = pool;
+  const saved = Number(pool.ha_host_failures_to_tolerate);
+  const tolerated = useSignal(isEnabled ? saved : saved || Math.min(1, hosts.value.length - 1));
+
+  async function save(values: FormValues) {
+    const timeout = Number(values.text("timeout"));
+    if (!isEnabled) await runTask("pool.enable_ha", [], { timeout: String(timeout) });
+    else if (timeout !== timeoutOf(pool)) await call("pool.set_ha_timeout", ref, timeout);
+    if (tolerated.value !== saved) await call("pool.set_ha_host_failures_to_tolerate", ref, tolerated.value);
+  }
+
+  const counts = hosts.value.map((_, count): Option => [String(count), String(count)]);
+  return (
+    <EditForm label="High availability settings" saveLabel={isEnabled ? "Save" : "Enable"} save={save} onDone={onDone}>
+      {counts.length > 1 && <Select label="Host failures to tolerate" value={String(tolerated.value)} options={counts} onPick={(count) => (tolerated.value = Number(count))} />}
+      {counts.length > 1 && <QuorumWarning failures={Math.max(1, tolerated.value)} />}
+      <NumberField label="Timeout (seconds)" name="timeout" value={timeoutOf(pool)} min={TIMEOUT_S.min} max={TIMEOUT_S.max} step="1" />
+      <p class="detail">VMs fail over after their host has been unreachable for this long.</p>
+    </EditForm>
+  );
 }
 
 /**

@@ -4,9 +4,11 @@ import "../main"; // see lazy.tsx
 import { useEffect } from "preact/hooks";
 import { watchDetails } from "../api/live";
 import type { Vm } from "../api/records";
+import { runTask } from "../api/tasks";
+import { call } from "../api/xenapi";
 import { EmptyState } from "../card";
 import { Badge } from "../severity";
-import { Table, type Column } from "../table";
+import { forEachRow, Table, type BulkAction, type Column } from "../table";
 import { formatMoment } from "../time";
 import { replicaStatuses, type ReplicaStatus } from "../vm/replicas";
 import { RemotePools } from "./remote-pools";
@@ -26,6 +28,16 @@ const COLUMNS: Column<Row>[] = [
   { label: "Next sync", kind: "numeric", needs: "wide", value: (row) => row.next?.getTime() ?? 0, cell: (row) => row.next && formatMoment(row.next) },
 ];
 
+const BULK_ACTIONS: BulkAction<Row>[] = [
+  {
+    label: "Stop replication",
+    method: "VM.stop_replication",
+    isDestructive: true,
+    consequences: "The existing replicas remain, but are no longer updated. The VMs no longer fail over to them automatically.",
+    run: forEachRow(({ vm, isRemote }) => (isRemote ? call("VM.replicate_to_pool", vm.ref, "") : runTask("VM.stop_replication", vm.ref, false))),
+  },
+];
+
 export function ReplicasView() {
   useEffect(watchDetails, []);
   return (
@@ -37,6 +49,7 @@ export function ReplicasView() {
         columns={COLUMNS}
         keyOf={({ vm, place }) => `${vm.ref} ${place}`}
         nameOf={({ vm, place }) => `${vm.name_label} ${place}`}
+        bulkActions={BULK_ACTIONS}
         empty={<EmptyState icon="replica" title="No replicated VMs">Select a VM, and replicate it to another host or to a remote pool.</EmptyState>}
       />
       <RemotePools />

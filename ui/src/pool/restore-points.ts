@@ -16,6 +16,8 @@ export interface RestorePoint {
   damage: string;
   isPinned: boolean;
   hasChecksums: boolean;
+  /** The bytes that the backup's own images occupy, or 0 if that is unknown. */
+  stored: number;
 }
 
 /** Return a VM's backups from all schedules, newest first. The order is by sequence number, not by date. */
@@ -23,8 +25,8 @@ export const restorePointsOf = (uuid: string): RestorePoint[] =>
   (backupsByVm.value.get(uuid) ?? [])
     .flatMap((record) =>
       Object.keys(record.backups).map((made) => {
-        const { sequence = "0", damage = "", pinned, checksums } = record.details?.[made] ?? {};
-        return { made, record, sequence: Number(sequence), damage, isPinned: !!pinned, hasChecksums: !!checksums };
+        const { sequence = "0", damage = "", pinned, checksums, stored = "0" } = record.details?.[made] ?? {};
+        return { made, record, sequence: Number(sequence), damage, isPinned: !!pinned, hasChecksums: !!checksums, stored: Number(stored) };
       }),
     )
     .sort((a, b) => b.sequence - a.sequence || (a.made < b.made ? 1 : a.made > b.made ? -1 : 0));

@@ -12,6 +12,7 @@ import { FormDialog } from "../form-dialog";
 import { confirmEdit } from "../confirm-edit";
 import { Checkbox, Field, Form, type FormValues } from "../form";
 import { NumberField } from "../number-field";
+import { TimeField } from "../pickers";
 import { TimeZoneField } from "./time-zone";
 import { guests, formatNames } from "./view";
 import { EmptyState } from "../card";
@@ -141,7 +142,7 @@ function ScheduleForm({ saved, close, children }: { saved?: Vmss; close: () => v
     <Form class="settings" aria-label="Snapshot schedule" onValues={submit}>
       <div class="fields">
         <Field label="Name" name="name" required defaultValue={saved?.name_label} />
-        <Field label="Time" type="time" name="time" required defaultValue={saved ? timeOf(saved) : "02:00"} />
+        <TimeField label="Time" name="time" required defaultValue={saved ? timeOf(saved) : "02:00"} />
       </div>
       <div class="fields">
         <TimeZoneField zone={saved?.time_zone} />

@@ -4,7 +4,6 @@
 import { useSignal } from "@preact/signals";
 import { pastRecords } from "../api/live";
 import type { Master } from "../api/records";
-import { isPermitted } from "../api/role";
 import { reportFailure } from "../api/tasks";
 import { upload } from "../api/transfers";
 import { call } from "../api/xenapi";
@@ -12,6 +11,9 @@ import { RequirePermission } from "../require-permission";
 import { ExplainLink } from "../history/explanation";
 import { fetchEvacuationPlan, type Placements } from "../host/plan";
 import { compareNames, hosts, linkTo, nameOf, formatNames, pool, type HostView } from "./view";
+import { Checkbox, EditForm, type FormValues } from "../form";
+import { FormDialog } from "../form-dialog";
+import { FileField } from "../pickers";
 import { Card } from "../card";
 
 /** The key that is set in a host's other_config while the host is evacuated for an update. */
@@ -87,8 +89,14 @@ export function Software({ masters }: { masters: Record<string, Master> }) {
           </li>
         ))}
       </ol>
-      <button disabled={!!pastRecords.value} onClick={() => reportFailure("Preview migrations", preview())}>Preview migrations</button>
-      {!pastRecords.value && !update.version && isPermitted("pool.set_software_update") && <UpdateForm onChoice={() => reportFailure("Preview migrations", preview())} />}
+      <div class="actions">
+        <button disabled={!!pastRecords.value} onClick={() => reportFailure("Preview migrations", preview())}>Preview migrations</button>
+        {!update.version && (
+          <FormDialog label="Update all machines" method="pool.set_software_update">
+            {(close) => <UpdateForm previews={previews.value} onChoice={() => reportFailure("Preview migrations", preview())} onDone={close} />}
+          </FormDialog>
+        )}
+      </div>
     </Card>
   );
 }
@@ -116,31 +124,21 @@ function UpdateProgress({ update: { doing, problem, ...target } }: { update: Rec
  * The form that uploads .deb packages and so starts an update, optionally in place (without
  * migrating VMs). Choosing packages calls `onChoice`, which previews the migrations.
  */
-function UpdateForm({ onChoice }: { onChoice: () => void }) {
-  const isUploading = useSignal(false);
+function UpdateForm({ previews, onChoice, onDone }: { previews: Map<string, Placements> | null; onChoice: () => void; onDone: () => void }) {
+  const isBlocked = (host: HostView) => !previews!.has(host.ref) || host.vms.some((vm) => previews!.get(host.ref)!.has(vm.ref) && !previews!.get(host.ref)!.get(vm.ref)!.host);
 
-  function submit(event: SubmitEvent) {
-    event.preventDefault();
-    const values = new FormData(event.target as HTMLFormElement);
+  function start(values: FormValues) {
     const files = values.getAll("packages") as File[];
     const [name, bytes] = [files.map((file) => file.name).join("/"), files.map((file) => file.size).join("/")];
-    const query = { name, bytes, in_place: String(values.has("in_place")) };
-    isUploading.value = true;
-    reportFailure("Update the pool", upload("Start update", "update", query, new Blob(files)).finally(() => (isUploading.value = false)));
+    return upload("Start update", "update", { name, bytes, in_place: String(values.has("in_place")) }, new Blob(files));
   }
 
   return (
-    <form class="fields" aria-label="Update all machines" onSubmit={submit}>
-      <label class="wide">
-        Update packages (one per OS release and CPU architecture)
-        <input type="file" name="packages" accept=".deb" multiple required onChange={onChoice} />
-      </label>
-      <label class="choice wide">
-        <input type="checkbox" name="in_place" />
-        Update in place (do not migrate VMs)
-      </label>
-      <button disabled={isUploading.value}>{isUploading.value ? "Uploading…" : "Update all machines"}</button>
-    </form>
+    <EditForm label="Update all machines" saveLabel="Start update" save={start} onDone={onDone}>
+      <FileField label="Update packages (one per OS release and CPU architecture)" name="packages" accept=".deb" required onChoice={onChoice} />
+      <Checkbox name="in_place">Update in place (do not migrate VMs)</Checkbox>
+      {previews && hosts.value.filter(isBlocked).map((host) => <div key={host.ref}><strong>{host.name_label}</strong><MigrationPreview host={host} placements={previews.get(host.ref)} /></div>)}
+    </EditForm>
   );
 }
 

@@ -5,7 +5,7 @@ import { errorMessageForCode } from "../api/errors";
 import { pastRecords, records } from "../api/live";
 import type { Task } from "../api/records";
 import { isPermitted, permissionError } from "../api/role";
-import { callAndReport, isInProgress } from "../api/tasks";
+import { callAndReport, isInProgress, reportFailure } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { EmptyState } from "../card";
 import { Badge, Meter, type Tone } from "../severity";
@@ -65,7 +65,7 @@ function TaskTable() {
       actions={(task) => canCancel(task) && !pastRecords.value && (
         <button aria-label={`Cancel ${describeTask(task)}`} onClick={() => void callAndReport(`Cancel ${describeTask(task)}`, "task.cancel", task.ref)}>Cancel</button>
       )}
-      bulkActions={tasks.some(canCancel) ? [{ label: "Cancel tasks", method: "task.cancel", run: (rows) => forEachRow((task: Task) => call("task.cancel", task.ref))(rows.filter(canCancel)) }] : []}
+      bulkActions={tasks.some(canCancel) ? [{ label: "Cancel tasks", method: "task.cancel", appliesTo: canCancel, run: forEachRow((task) => call("task.cancel", task.ref)) }] : []}
       empty={<EmptyState icon="task" title="No recent tasks">Operations such as starting or migrating a VM appear here.</EmptyState>}
     />
   );
@@ -73,6 +73,13 @@ function TaskTable() {
 
 /** One entry of task.get_work. `note` is the job's progress, or the reason why it waits. */
 type Job = Record<"id" | "name" | "kind" | "status" | "note", string>;
+
+/** Return the task of a job if it can be cancelled. A job that has a task uses the task's UUID as its ID. */
+const cancellableTaskOf = (job: Job) => [...records.task.value.values()].find((task) => task.uuid === job.id && canCancel(task));
+const cancelJob = async (job: Job) => {
+  const task = cancellableTaskOf(job);
+  if (task) await call("task.cancel", task.ref);
+};
 
 const JOB_COLUMNS: Column<Job>[] = [
   { label: "Job", value: (job) => job.name },
@@ -86,5 +93,17 @@ function JobQueue() {
   if (pastRecords.value) return <p>The job queue is not available in the history.</p>;
   if (!isPermitted("task.get_work")) return <p>{permissionError("task.get_work")}</p>;
   const empty = <EmptyState icon="task" title="No jobs">Backups, replication to other pools, failovers, updates and machine removals appear here while they run or wait.</EmptyState>;
-  return jobs ? <Table label="Jobs" rows={jobs} columns={JOB_COLUMNS} keyOf={(job) => job.id} nameOf={(job) => job.name} empty={empty} /> : null;
+  if (!jobs) return null;
+  return (
+    <Table
+      label="Jobs"
+      rows={jobs}
+      columns={JOB_COLUMNS}
+      keyOf={(job) => job.id}
+      nameOf={(job) => job.name}
+      actions={(job) => cancellableTaskOf(job) && <button aria-label={`Cancel ${job.name}`} disabled={!isPermitted("task.cancel")} onClick={() => void reportFailure(`Cancel ${job.name}`, cancelJob(job))}>Cancel</button>}
+      bulkActions={[{ label: "Cancel jobs", method: "task.cancel", appliesTo: (job) => !!cancellableTaskOf(job), run: forEachRow(cancelJob) }]}
+      empty={empty}
+    />
+  );
 }

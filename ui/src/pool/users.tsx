@@ -19,7 +19,7 @@ import { SCOPED_ROLES, ScopeFields, readScope, describeScope } from "./scope";
 import { parseTime } from "./view";
 import { Card, EmptyState } from "../card";
 import { IconButton } from "../icon";
-import { Table, type Column } from "../table";
+import { forEachRow, Table, type BulkAction, type Column } from "../table";
 import { Directory } from "./directory";
 
 /** XenServer's roles, each of which includes the previous ones, followed by vmpool's own role. */
@@ -40,6 +40,10 @@ const DAY_MS = 86_400_000;
 type Roles = Record<string, Ref>;
 
 const roleOptions = (roles: Roles): Option[] => Object.entries(roles).map(([role, ref]) => [ref, role]);
+
+const BULK_ACTIONS: BulkAction<Subject>[] = [
+  { label: "Remove", method: "subject.destroy", isDestructive: true, consequences: "Their sessions are terminated immediately.", run: forEachRow((subject) => runTask("subject.destroy", subject.ref)) },
+];
 
 export function UsersView() {
   useEffect(watchDetails, []);
@@ -63,6 +67,7 @@ export function UsersView() {
           keyOf={(subject) => subject.ref}
           nameOf={(subject) => subject.subject_identifier}
           actions={(subject) => <Actions subject={subject} roles={roles.value} />}
+          bulkActions={BULK_ACTIONS}
           empty={<EmptyState icon="user" title="No users yet">Only users in the masters' password files can log in.</EmptyState>}
         />
       </section>
@@ -152,8 +157,7 @@ function Actions({ subject, roles }: { subject: Subject; roles: Roles }) {
 
   async function setPassword() {
     const text = { label: "Password", value: "", isSecret: true };
-    const input = await showDialog({ title: `Set password for ${name}`, detail: "The user's sessions will be terminated.", confirmLabel: "Set", text });
-    if (input) await call("subject.set_password", subject.ref, input.text);
+    await showDialog({ title: `Set password for ${name}`, detail: "The user's sessions will be terminated.", confirmLabel: "Set", text, run: (input) => call("subject.set_password", subject.ref, input.text) });
   }
 
   async function resetTotp() {

@@ -2,7 +2,7 @@
 
 import { pastRecords, records } from "../api/live";
 import type { Ref, Vdi } from "../api/records";
-import { runAndReport } from "../api/tasks";
+import { runAndReport, runTask } from "../api/tasks";
 import { showDialog } from "../dialog";
 import { ActionList } from "../form";
 import { formatBytes, nameOf } from "../pool/view";
@@ -38,13 +38,13 @@ export function DiskActions({ vdi }: { vdi: Vdi }) {
 
 async function resize(vdi: Vdi, name: string): Promise<void> {
   const currentGib = vdi.virtual_size / GIB;
-  const input = await showDialog({
+  await showDialog({
     title: `Resize ${name}`,
     detail: `The current size is ${formatBytes(vdi.virtual_size)}. Disks can only grow. Afterwards, extend the partition and file system in the guest.`,
     confirmLabel: "Resize",
     text: { label: "New size (GiB)", value: String(Number((2 * currentGib).toFixed(2))), min: currentGib },
+    run: (input) => runTask("VDI.resize", vdi.ref, Math.round(Number(input.text) * GIB)),
   });
-  if (input) await runAndReport(`Resize ${name}`, "VDI.resize", vdi.ref, Math.round(Number(input.text) * GIB));
 }
 
 export async function deleteDisk(vdi: Vdi): Promise<void> {

@@ -9,7 +9,7 @@ import { Field, Form, Select, type FormValues } from "../form";
 import { navigate, isCreating, pool } from "../pool/view";
 import { diskSrs, isIsoLibrary, srOptions, srs } from "./sr-options";
 import type { FormControls } from "../form-dialog";
-import { Icon } from "../icon";
+import { FileField } from "../pickers";
 import { Notice } from "../severity";
 
 /** The names of the running imports. Closing the browser tab would interrupt them. */
@@ -69,10 +69,7 @@ export function ImportForm({ close, cancel }: FormControls) {
       onDragLeave={() => (isDragOver.value = false)}
       onDrop={drop}
     >
-      <div class={isDragOver.value ? "drop-zone target" : "drop-zone"}>
-        <Icon name="upload" />
-        <Field label="Drop ISOs, disk images, OVAs or XVAs here" type="file" name="files" multiple />
-      </div>
+      <div class={isDragOver.value ? "drop-zone target" : "drop-zone"}><FileField label="ISO files, disk images, OVAs or XVAs" name="files" /></div>
       <Field isWide label="Or import from URL" type="url" name="address" pattern="https?://.+" title="The URL must start with https:// or http://" placeholder="https://" />
       <Select label="Destination" name="sr" key={pool.value?.default_SR} options={srOptions([...diskSrs(), ...srs().filter(isIsoLibrary)])} />
       <div class="buttons">

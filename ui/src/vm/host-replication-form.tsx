@@ -1,11 +1,11 @@
 // The form that sets up, edits and stops the replication of a VM's disks to another host.
 
 import { useSignal } from "@preact/signals";
-import { errorMessage } from "../api/errors";
 import type { Ref, Vm } from "../api/records";
 import { runTask } from "../api/tasks";
 import { call, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
+import { EditForm } from "../form";
 import { NumberField } from "../number-field";
 import { hosts } from "../pool/view";
 import { isReplicatedToHost } from "./protection";
@@ -16,7 +16,6 @@ const INTERVAL_MINUTES_MAX = 7 * 24 * 60;
 const CURRENT_DESTINATION = "same";
 
 export function HostReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
-  const problem = useSignal("");
   // The policy when the form was opened, so that status updates do not reset the user's input.
   const { value: original } = useSignal<Record<string, string>>(isReplicatedToHost(vm) ? vm.replication : {});
   const isFixed = original.is_anywhere === "false";
@@ -27,27 +26,17 @@ export function HostReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void
     const seconds = (name: string) => Math.round(MINUTE_S * Number(form.get(name)));
     const [host, sr] = destination === CURRENT_DESTINATION ? [NULL_REF, await call<Ref>("SR.get_by_uuid", original.sr)] : [destination, NULL_REF];
     await runTask("VM.replicate", vm.ref, host, sr, seconds("every"), seconds("loss"));
-    onDone();
   }
 
   async function stopReplication() {
     const detail = "The working snapshots are deleted. The last replica remains as a snapshot, but the VM no longer fails over automatically.";
     const choice = { label: "Also delete the last replica", value: false };
     const input = await showDialog({ title: `Stop replication of ${vm.name_label}`, detail, confirmLabel: "Stop replication", isDestructive: true, choice });
-    if (!input) return;
-    await runTask("VM.stop_replication", vm.ref, input.choice);
-    onDone();
-  }
-
-  const runAction = (action: Promise<void>) => void action.catch((error) => (problem.value = errorMessage(error)));
-
-  function submit(event: SubmitEvent) {
-    event.preventDefault();
-    runAction(save(new FormData(event.target as HTMLFormElement)));
+    return !!input && runTask("VM.stop_replication", vm.ref, input.choice);
   }
 
   return (
-    <form class="settings" aria-label={`Replication of ${vm.name_label}`} onSubmit={submit}>
+    <EditForm label={`Replication of ${vm.name_label}`} save={save} onDone={onDone} removal={original.state ? { label: "Stop replication", run: stopReplication } : undefined}>
       <p class="detail">
         The pool replicates all disks of the VM to another host, to which the VM can fail over. After each sync, a guest that writes
         randomly across a large disk is slower for a while; choose a longer interval for such guests.
@@ -73,12 +62,6 @@ export function HostReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void
         value={Number(original.max_loss ?? 0) / MINUTE_S}
         min={0}
       />
-      {problem.value && <p role="alert" class="problem">{problem}</p>}
-      <div class="buttons">
-        {original.state && <button type="button" class="danger" onClick={() => runAction(stopReplication())}>Stop replication</button>}
-        <button type="button" onClick={onDone}>Cancel</button>
-        <button class="primary">Save</button>
-      </div>
-    </form>
+    </EditForm>
   );
 }

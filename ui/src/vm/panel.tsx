@@ -1,18 +1,22 @@
 // The VM panel: status, actions and tabs.
 
 import "../main"; // see lazy.tsx
-import type { Vm } from "../api/records";
-import { reportError, runAndReport } from "../api/tasks";
+import { useSignal } from "@preact/signals";
+import { isPermitted } from "../api/role";
+import { isFullyLoaded, type Vm } from "../api/records";
+import { reportError, runAndReport, runTask } from "../api/tasks";
 import { showDialog } from "../dialog";
-import { ActionList } from "../form";
+import { EditForm, Select, type FormValues, type Option } from "../form";
+import { Modal } from "../form-dialog";
 import { AuditLog } from "../history/audit-log";
 import { Menu } from "../menu";
 import { Panel, type Tab } from "../panel";
-import { activityOf, navigate, hostProblemOf, hosts, nameOf } from "../pool/view";
-import { performAction, COMMON_ACTIONS, appliesTo, FORCED_ACTIONS, whyUnavailable, MENU_ACTIONS, START_ACTIONS, moveActionFor, type Action } from "./actions";
+import { activityOf, navigate, hostProblemOf, formatBytes, hosts, nameOf, type HostView } from "../pool/view";
+import { performAction, COMMON_ACTIONS, appliesTo, FORCED_ACTIONS, MENU_ACTIONS, START_ACTIONS, moveActionFor, type Action } from "./actions";
 import { deleteVm } from "./changes";
 import { Console, ConsoleLogTab } from "./console";
 import { Devices } from "./devices";
+import { openForm, VmFormDialog } from "./forms";
 import { OperationButton } from "./operation-button";
 import { Overview } from "./overview";
 import { Snapshots, takeSnapshot } from "./snapshots";
@@ -28,6 +32,13 @@ const TABS: Record<string, Tab<{ vm: Vm }>> = {
   history: { label: "History", Content: ({ vm }) => <AuditLog filter={{ ref: vm.ref }} /> },
 };
 
+/** The operation that places a VM on a chosen host, by power state. */
+const MOVES: Record<string, { label: string; verb: string; operation: string }> = {
+  Running: { label: "Migrate", verb: "Migrate", operation: "pool_migrate" },
+  Halted: { label: "Start on host", verb: "Start", operation: "start_on" },
+  Suspended: { label: "Resume on host", verb: "Resume", operation: "resume_on" },
+};
+
 export function VmPanel({ vm }: { vm: Vm }) {
   return (
     <Panel
@@ -39,7 +50,9 @@ export function VmPanel({ vm }: { vm: Vm }) {
       tabs={TABS}
       of={{ vm }}
       at={{ vm: vm.uuid }}
-    />
+    >
+      <VmFormDialog vm={vm} />
+    </Panel>
   );
 }
 
@@ -49,7 +62,10 @@ function statusOf(vm: Vm): string {
   return `${vm.power_state}${host && ` on ${host}`}${activity && `, ${activity}`}`;
 }
 
+/** One button, which starts or shuts down the VM, and a menu with all other actions. */
 function Actions({ vm }: { vm: Vm }) {
+  const isChoosingHost = useSignal(false);
+  const move = MOVES[vm.power_state];
   const renderButtons = (actions: Action[], style?: string) =>
     actions.filter((action) => appliesTo(vm, action)).map((action) => (
       <OperationButton key={action.label} vm={vm} operation={action.operation} class={style} onClick={() => void performAction(vm, action)}>
@@ -60,8 +76,9 @@ function Actions({ vm }: { vm: Vm }) {
     <>
       {renderButtons(START_ACTIONS, "primary")}
       {renderButtons(COMMON_ACTIONS.slice(0, 1))}
-      <HostSelect vm={vm} />
       <Menu label="More">
+        <button disabled={!isFullyLoaded(vm) || !isPermitted("VM.set_name_label")} onClick={() => (openForm.value = "settings")}><Icon name="edit" />Edit settings</button>
+        {move && hosts.value.length > 1 && <OperationButton vm={vm} operation={move.operation} onClick={() => (isChoosingHost.value = true)}><Icon name="host" />{move.label}</OperationButton>}
         {renderButtons([...COMMON_ACTIONS.slice(1), ...MENU_ACTIONS])}
         <OperationButton vm={vm} operation="snapshot" onClick={() => void takeSnapshot(vm)}><Icon name="snapshot" />Snapshot</OperationButton>
         <OperationButton vm={vm} operation="clone" onClick={() => void clone(vm)}><Icon name="clone" />Clone</OperationButton>
@@ -70,14 +87,14 @@ function Actions({ vm }: { vm: Vm }) {
         {renderButtons(FORCED_ACTIONS, "danger")}
         <OperationButton vm={vm} operation="destroy" class="danger" onClick={() => void remove(vm)}><Icon name="delete" />Delete</OperationButton>
       </Menu>
+      {isChoosingHost.value && move && <HostDialog vm={vm} verb={move.verb} onClose={() => (isChoosingHost.value = false)} />}
     </>
   );
 }
 
 async function clone(vm: Vm): Promise<void> {
   const text = { label: "Name of the clone", value: `${vm.name_label} clone` };
-  const input = await showDialog({ title: `Clone ${vm.name_label}`, confirmLabel: "Clone", text });
-  if (input) await runAndReport(`Clone ${vm.name_label}`, "VM.clone", vm.ref, input.text);
+  await showDialog({ title: `Clone ${vm.name_label}`, confirmLabel: "Clone", text, run: (input) => runTask("VM.clone", vm.ref, input.text) });
 }
 
 async function convertToTemplate(vm: Vm): Promise<void> {
@@ -96,24 +113,28 @@ async function remove(vm: Vm): Promise<void> {
 }
 
 /**
- * A list of all hosts. Choosing a host starts or resumes the VM there, or migrates it there. Hosts
- * for which that is not possible are disabled.
+ * The dialog that starts or resumes the VM on a chosen host, or migrates it there. It proposes the possible host with
+ * the most free memory, and closes without waiting for the task.
  */
-function HostSelect({ vm }: { vm: Vm }) {
-  const moves = hosts.value.map((host) => ({ host, action: moveActionFor(vm, host) }));
-  const action = moves.find(({ action }) => action)?.action;
-  const label = action && action.label !== "Migrate" ? `${action.label} on` : "Migrate to";
+function HostDialog({ vm, verb, onClose }: { vm: Vm; verb: string; onClose: () => void }) {
+  const freeMemory = (host: HostView) => Math.max(0, host.memoryTotal - host.memoryUsed);
+  const isPossible = (host: HostView) => !!moveActionFor(vm, host);
+  const { value: proposed } = useSignal(hosts.value.filter((host) => host.enabled && isPossible(host)).sort((a, b) => freeMemory(b) - freeMemory(a))[0]?.ref);
+  const describe = (host: HostView) => (host.ref === vm.resident_on ? "current host" : !host.live ? "not available" : host.enabled ? `${formatBytes(freeMemory(host))} free` : "disabled");
+
+  async function start(values: FormValues) {
+    const host = hosts.value.find(({ ref }) => ref === values.text("host"));
+    const action = host && moveActionFor(vm, host);
+    if (!action) return false;
+    void performAction(vm, action);
+    return true;
+  }
+
   return (
-    <ActionList
-      label={label}
-      aria-label={`${label} host`}
-      disabled={!action}
-      title={action ? "" : whyUnavailable(vm, "pool_migrate")}
-      options={moves.map(({ host, action }) => [host.ref, host.ref === vm.resident_on ? `${host.name_label} (current host)` : host.name_label, !action])}
-      onPick={(hostRef) => {
-        const { action } = moves.find(({ host }) => host.ref === hostRef) ?? {};
-        if (action) void performAction(vm, action);
-      }}
-    />
+    <Modal title={`${verb} ${vm.name_label}`} onClose={onClose}>
+      <EditForm label="Choose a host" saveLabel={verb} save={start} onDone={onClose}>
+        <Select label="Destination host" name="host" required initial={proposed} options={hosts.value.map((host): Option => [host.ref, `${host.name_label} (${describe(host)})`, !isPossible(host)])} />
+      </EditForm>
+    </Modal>
   );
 }

@@ -15,6 +15,7 @@ import { isReplicatedToHost } from "./protection";
 export interface ReplicaStatus {
   /** The location as it is displayed, for example "on host2" or "in pool rome". */
   place: string;
+  isRemote?: boolean;
   /** The point in time that the replica represents. Undefined until the first replica exists. */
   moment?: Date;
   next?: Date;
@@ -46,7 +47,7 @@ function parseStatus({ pool, host, state, whole, progress, problem = "", ...poli
   const percentage = task && task.progress > 0 && task.progress < 1 ? `${Math.round(100 * task.progress)} %` : "";
   const size = Number(policy.size) ? `${formatBytes(Number(policy.size))}${pool ? " sent" : ""}` : "";
   const place = pool ? `in pool ${pool}` : `on ${host}`;
-  return { place, moment: dateOf(policy.moment), next: dateOf(policy.next), size, progress: progress ?? percentage, problem, isLate: state === "late", fullCopySide: whole };
+  return { place, isRemote: !!pool, moment: dateOf(policy.moment), next: dateOf(policy.next), size, progress: progress ?? percentage, problem, isLate: state === "late", fullCopySide: whole };
 }
 
 /**

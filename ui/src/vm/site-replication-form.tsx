@@ -1,10 +1,10 @@
 // The form that sets up, edits and stops the replication of a VM to another pool.
 
 import { useSignal } from "@preact/signals";
-import { errorMessage } from "../api/errors";
 import type { Vm } from "../api/records";
 import { showDialog } from "../dialog";
 import { confirmEdit } from "../confirm-edit";
+import { EditForm } from "../form";
 import { NumberField } from "../number-field";
 import { call } from "../api/xenapi";
 import { remotePools } from "./site-replication";
@@ -12,38 +12,29 @@ import { remotePools } from "./site-replication";
 const MINUTE_S = 60;
 
 export function SiteReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
-  const problem = useSignal("");
   // The policy when the form was opened, so that status updates do not reset the user's input.
   const { value: original } = useSignal(vm.site_replication);
   const site = original.pool ?? "";
   const [last = 1, daily = 0, weekly = 0, monthly = 0] = (original.keep ?? "24,7").split(",").map(Number);
   const destinations = [...new Set([...(site ? [site] : []), ...remotePools()])];
 
-  const runAction = (action: Promise<unknown>) => void action.then(onDone, (error) => (problem.value = errorMessage(error)));
-
   async function save(form: FormData) {
     const keep = ["last", "daily", "weekly", "monthly"].map((name) => Number(form.get(name)));
     while (keep.length > 2 && keep.at(-1) === 0) keep.pop();
     const parameters = [vm.ref, form.get("site"), Math.round(MINUTE_S * Number(form.get("every"))), keep];
-    if (!(await confirmEdit("VM.replicate_to_pool", ...parameters))) return;
+    if (!(await confirmEdit("VM.replicate_to_pool", ...parameters))) return false;
     const detail = `The replicas in ${site} remain. The working snapshot here is deleted.`;
-    if (site && form.get("site") !== site && !(await showDialog({ title: "Change destination pool", detail, confirmLabel: "Change" }))) return;
-    await call("VM.replicate_to_pool", ...parameters);
-    onDone();
-  }
-
-  function submit(event: SubmitEvent) {
-    event.preventDefault();
-    save(new FormData(event.target as HTMLFormElement)).catch((error) => (problem.value = errorMessage(error)));
+    if (site && form.get("site") !== site && !(await showDialog({ title: "Change destination pool", detail, confirmLabel: "Change" }))) return false;
+    return call("VM.replicate_to_pool", ...parameters);
   }
 
   async function stopReplication() {
     const detail = `No further replicas are created. The replicas in ${site} remain, and the working snapshot here is deleted.`;
-    if (await showDialog({ title: `Stop replication of ${vm.name_label}`, detail, confirmLabel: "Stop replication", isDestructive: true })) runAction(call("VM.replicate_to_pool", vm.ref, ""));
+    return !!(await showDialog({ title: `Stop replication of ${vm.name_label}`, detail, confirmLabel: "Stop replication", isDestructive: true })) && call("VM.replicate_to_pool", vm.ref, "");
   }
 
   return (
-    <form class="settings" aria-label={`Replication of ${vm.name_label} to another pool`} onSubmit={submit}>
+    <EditForm label={`Replication of ${vm.name_label} to another pool`} save={save} onDone={onDone} removal={site ? { label: "Stop replication", run: stopReplication } : undefined}>
       <p class="detail">If this pool fails, the remote pool can run the VM from its latest replica.</p>
       <label>
         Destination pool
@@ -57,12 +48,6 @@ export function SiteReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void
         <NumberField label="Keep monthly" name="monthly" value={monthly} min={0} step="1" />
       </div>
       {site && <p class="detail">A shorter retention takes effect only when it is also set in {site}.</p>}
-      {problem.value && <p role="alert" class="problem">{problem}</p>}
-      <div class="buttons">
-        {site && <button type="button" class="danger" onClick={() => void stopReplication()}>Stop replication</button>}
-        <button type="button" onClick={onDone}>Cancel</button>
-        <button class="primary">Save</button>
-      </div>
-    </form>
+    </EditForm>
   );
 }

@@ -4,15 +4,15 @@ import { records } from "../api/live";
 import type { Ref, Vm } from "../api/records";
 import { reportFailure, reportError, runAndReport, runTask } from "../api/tasks";
 import { showDialog } from "../dialog";
-import { Form, type FormValues } from "../form";
+import { Icon } from "../icon";
 import { parseTime } from "../pool/view";
 import { formatDay, formatInstant, formatMoment } from "../time";
 import { deleteVm } from "./changes";
 import { OperationButton } from "./operation-button";
 import { EmptyState } from "../card";
 
-/** Take a snapshot. The default name is the current time. Errors are shown in a banner. */
-export const takeSnapshot = (vm: Vm, name = formatInstant(new Date())) => runAndReport(`Snapshot of ${vm.name_label}`, "VM.snapshot", vm.ref, name);
+/** Take a snapshot that is named after the current time. Errors are shown in a banner. */
+export const takeSnapshot = (vm: Vm) => runAndReport(`Snapshot of ${vm.name_label}`, "VM.snapshot", vm.ref, formatInstant(new Date()));
 
 /**
  * Return the formatted date and time of a snapshot, or "" if its name already contains the date.
@@ -28,17 +28,17 @@ const displayName = ({ name_label, snapshot_purpose }: Vm): string => (snapshot_
 export function Snapshots({ vm }: { vm: Vm }) {
   const snapshots = vm.snapshots.flatMap((ref) => records.vm.value.get(ref) ?? []).reverse();
 
-  function take(values: FormValues, form: HTMLFormElement) {
-    void takeSnapshot(vm, values.text("name") || undefined);
-    form.reset();
+  function take() {
+    const text = { label: "Name of the new snapshot", value: formatInstant(new Date()) };
+    void showDialog({ title: `Snapshot of ${vm.name_label}`, confirmLabel: "Take snapshot", text, run: (input) => runTask("VM.snapshot", vm.ref, input.text) });
   }
 
   return (
     <>
-      <Form class="move" onValues={take}>
-        <input name="name" aria-label="Name of the new snapshot" placeholder="Name (default: current time)" />
-        <OperationButton vm={vm} operation="snapshot">Take snapshot</OperationButton>
-      </Form>
+      <div class="section-heading">
+        <h3>Snapshots</h3>
+        <OperationButton vm={vm} operation="snapshot" onClick={take}><Icon name="snapshot" />Take snapshot…</OperationButton>
+      </div>
       {snapshots.length === 0 && <EmptyState icon="snapshot" title="No snapshots">A snapshot preserves the current state of the VM's disks, so that you can revert to it later.</EmptyState>}
       <ul class="devices boxed">
         {snapshots.map((snapshot) => (

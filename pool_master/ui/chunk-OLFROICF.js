@@ -1,1 +1,0 @@
-import{Da as n,Wa as a}from"./chunk-YYUGS6X4.js";async function l(i,{ref:r,name_label:e}){let t=await a({title:e?`Rename ${e}`:"Set name",confirmLabel:"Rename",text:{label:"Name",value:e}});t&&await n(`Rename ${e}`,`${i}.set_name_label`,r,t.text)}export{l as a};

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-B5LWQGRB.js";import"./chunk-HDQIZ6V2.js";import"./chunk-A6FJBC2B.js";import"./chunk-WVDTZ5SK.js";import"./chunk-664ROL46.js";import"./chunk-YYUGS6X4.js";export{a as CreateVm,c as images,b as isos};

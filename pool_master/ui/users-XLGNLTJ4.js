@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-N4IRQ6L2.js";import"./chunk-BCTLNKSP.js";import"./chunk-XKZCE3JY.js";import"./chunk-XZKOVB4N.js";import"./chunk-YLVLLLUG.js";import"./chunk-YVS2WJTN.js";import"./chunk-GVHFMHAS.js";import"./chunk-YYUGS6X4.js";export{a as UsersView,b as issueToken};

@@ -1,0 +1,99 @@
+// The dialogs that edit the VM whose panel is open: its settings, schedule and replication.
+
+import { signal, useSignal } from "@preact/signals";
+import { useEffect, useRef } from "preact/hooks";
+import { pastRecords, records } from "../api/live";
+import { byName, type Ref, type Vm } from "../api/records";
+import { Checkbox, EditForm, Field, optionsOf, Select, type FormValues } from "../form";
+import { Modal } from "../form-dialog";
+import { NumberField } from "../number-field";
+import { PLACEMENTS } from "../pool/groups";
+import { hosts } from "../pool/view";
+import { settingsOf, updateVm } from "./changes";
+import { HostReplicationForm } from "./host-replication-form";
+import { OptionFields, saveOptions, useVmRecords, type VmRecord } from "./options";
+import { ScheduleForm } from "./schedule";
+import { SiteReplicationForm } from "./site-replication-form";
+
+const FORMS = {
+  settings: { title: "Edit", Content: SettingsForm, isWide: true },
+  schedule: { title: "Schedule", Content: ScheduleForm, isWide: true },
+  hostReplication: { title: "Replicate", Content: HostReplicationForm, isWide: false },
+  siteReplication: { title: "Replicate", Content: SiteReplicationForm, isWide: false },
+};
+
+/** The form that is open, if any. */
+export const openForm = signal<keyof typeof FORMS | null>(null);
+const close = () => void (openForm.value = null);
+
+export function VmFormDialog({ vm }: { vm: Vm }) {
+  useEffect(() => close, []);
+  if (!openForm.value || pastRecords.value) return null;
+  const { title, Content, isWide } = FORMS[openForm.value];
+  return <Modal title={`${title} ${vm.name_label}`} isWide={isWide} onClose={close}><Content vm={vm} onDone={close} /></Modal>;
+}
+
+function Groups({ groups }: { groups: Ref[] }) {
+  return (
+    <>
+      {[...records.vm_group.value.values()].sort(byName).map(({ ref, name_label, placement }) => (
+        <Checkbox key={ref} name="group" value={ref} defaultChecked={groups.includes(ref)}>
+          <span>
+            Member of group {name_label} <span class="detail">{PLACEMENTS[placement]}</span>
+          </span>
+        </Checkbox>
+      ))}
+    </>
+  );
+}
+
+function SettingsForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
+  // The settings when the form was opened: only fields that differ from them are saved.
+  const { value: original } = useSignal(settingsOf(vm));
+  const options = useRef<VmRecord | undefined>(undefined);
+  const loaded = useVmRecords(vm);
+  options.current ??= loaded?.current;
+  const isHalted = vm.power_state === "Halted";
+
+  async function save(form: FormValues) {
+    // If the rounded value was not edited, keep the exact value.
+    const memory = Number(form.text("memory"));
+    const isSameMemory = memory === Number(original.memoryGib.toFixed(2));
+    const desired = {
+      name: form.text("name"),
+      description: form.text("description"),
+      memoryGib: isSameMemory ? original.memoryGib : memory,
+      cpus: Number(form.text("cpus")),
+      tags: form.text("tags") === original.tags.join(", ") ? original.tags : form.text("tags").split(",").map((tag) => tag.trim()).filter(Boolean),
+      autostart: form.has("autostart"),
+      isProtected: form.has("protected"),
+      preferredHost: form.has("home") ? form.text("home") : original.preferredHost,
+      groups: form.getAll("group").map(String).sort(),
+    };
+    await updateVm(vm, original, desired);
+    if (options.current) await saveOptions(vm.ref, options.current, form);
+  }
+
+  return (
+    <EditForm label={`Settings of ${vm.name_label}`} save={save} onDone={onDone}>
+      <div class="fields">
+        <Field label="Name" name="name" required defaultValue={original.name} />
+        <Field label="Tags (comma-separated)" name="tags" defaultValue={original.tags.join(", ")} />
+      </div>
+      <label>
+        Description
+        <textarea name="description" rows={2} defaultValue={original.description} />
+      </label>
+      <div class="field-grid">
+        <NumberField label="Memory (GiB)" name="memory" value={original.memoryGib} min={0.01} />
+        <NumberField label="CPUs" name="cpus" value={original.cpus} min={1} step="1" />
+        {hosts.value.length > 1 && <Select label="Preferred host" name="home" initial={original.preferredHost} options={[["", "none"], ...optionsOf(hosts.value)]} />}
+      </div>
+      {!isHalted && <p class="detail">Memory and CPUs are added immediately if possible. Other hardware changes apply at the next start.</p>}
+      <Groups groups={original.groups} />
+      <Checkbox name="autostart" defaultChecked={original.autostart}>Start automatically after a host power failure</Checkbox>
+      <Checkbox name="protected" defaultChecked={original.isProtected}>Protect with high availability (restart on another host after a failure)</Checkbox>
+      {options.current && <OptionFields record={options.current} />}
+    </EditForm>
+  );
+}
