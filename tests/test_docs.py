@@ -18,7 +18,7 @@ import pool_master.config
 from docs import generate
 from docs.errors import errors_of
 from pool_master.core.api.classes import method_table
-from pool_master.core.apply import alerts
+from pool_master.core.apply import alerts, sr_access_alerts
 from pool_master.shell.leader import floods, log_check
 from pool_master.shell.log import foreign
 from pool_master.shell.process.nats_server import find_binary
@@ -146,7 +146,7 @@ def test_every_method_of_a_vm_operation_documents_operation_blocked() -> None:
 
 
 def test_every_alert_is_documented() -> None:
-    decided = Path(alerts.__file__).read_text(encoding="utf-8")
+    decided = "".join(Path(x.__file__ or "").read_text("utf-8") for x in (alerts, sr_access_alerts))
     sent = {
         log_check.ALERT,
         foreign.ALERT,

@@ -257,7 +257,13 @@ class Agent:
         if self._coordinator is None:
             return
         topic, boot_id = self._topics.reports(self._config.host_uuid), self._machine.boot_id
-        sender = SrRequestSender(self._bus, topic, journal=self._journal, boot_id=boot_id)
+        sender = SrRequestSender(
+            self._bus,
+            topic,
+            journal=self._journal,
+            boot_id=boot_id,
+            host_epoch=self.lease.host_epoch,
+        )
         await self._coordinator.run(sender, lambda: loop_time() < self.lease.guard.valid_until)
 
     def _machine_watches(self) -> list[Callable[[], Awaitable[None]]]:

@@ -1,1 +1,1 @@
-import"./chunk-B7J5KMYT.js";
+import"./chunk-32QMCKSV.js";

@@ -34,7 +34,7 @@ class SrRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
             that another has overtaken.
         key: The key that this run of the agent has last seen registered for the host, or 0.
         lun: The reservation, or None if the host cannot read it.
-        revoked: The `SrResponse.revoked` that the host had received before it read `lun`.
+        preempted: The keys that the host has successfully preempted before it read `lun`.
         active: The volumes that are or may be mapped, each with whether it may be written.
         claims: The volumes that the host waits for, in groups that are granted as a whole.
         holds_lock: An LVM process on the host may be changing the metadata.
@@ -50,7 +50,7 @@ class SrRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     serial: int = 0
     key: int = 0
     lun: Reservation | None = None
-    revoked: tuple[int, ...] = ()
+    preempted: tuple[int, ...] = ()
     active: dict[str, bool] = {}
     claims: tuple[dict[str, bool], ...] = ()
     holds_lock: bool = False
@@ -62,7 +62,7 @@ class SrRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     def is_within_limits(self) -> bool:
         """Whether the numbers of keys and volumes, and the lengths of the names, are acceptable."""
         names = [self.sr_uuid, *self.active, *self.frees, *chain.from_iterable(self.claims)]
-        keys = len(self.revoked) + (len(self.lun.keys) if self.lun else 0)
+        keys = len(self.preempted) + (len(self.lun.keys) if self.lun else 0)
         is_small = len(names) + len(self.claims) <= VOLUMES_MAX and keys <= KEYS_MAX
         return is_small and all(0 < len(name) <= NAME_CHARACTERS_MAX for name in names)
 
@@ -87,8 +87,8 @@ class SrResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
         access: Whether the host may use the SR, or None if the leader has ignored the request.
         key: The key that the host must have registered on all its paths, or 0 if it may register
             none.
-        preempt: The keys that the host must preempt.
-        revoked: The keys for whose removal the leader needs a proof.
+        preempt: The keys on the LUN that the host must preempt.
+        revoked: The keys that the host must preempt even if they are absent, as a proof.
         stale: The volumes that the host must deactivate before it gets a new key.
         claims: The decision on each group of `SrRequest.claims`.
         lock: The decision on the metadata lock, if the host wants it.

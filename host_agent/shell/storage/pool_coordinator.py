@@ -30,13 +30,15 @@ log = structlog.get_logger(__name__)
 class SrRequestSender:
     """Numbers the requests of one run of the agent, and sends them on its topic for reports."""
 
-    def __init__(self, bus: Bus, topic: str, *, journal: Journal, boot_id: str) -> None:
+    def __init__(
+        self, bus: Bus, topic: str, *, journal: Journal, boot_id: str, host_epoch: Callable[[], int]
+    ) -> None:
         self._bus, self._topic, self._journal, self._boot_id = bus, topic, journal, boot_id
-        self._serials = count(1)
+        self._host_epoch, self._serials = host_epoch, count(1)
 
     async def send(self, request: SrRequest) -> SrResponse | None:
         """Send a request once, and return the response, or None if there is no valid one."""
-        state, serial = self._journal.state, next(self._serials)
+        state, serial, host_epoch = self._journal.state, next(self._serials), self._host_epoch()
         request = replace(request, journal=state.journal, epoch=state.epoch, serial=serial)
         data = encode(ReportBatch(reports=(), boot_id=self._boot_id, sr_request=request))
         try:
@@ -45,8 +47,9 @@ class SrRequestSender:
         except (BusUnavailable, DecodeError) as error:
             log.info("sr.request_not_answered", sr=request.sr_uuid, why=str(error))
             return None
-        # A deposed leader's grant is in the log, but its commands for keys may be outdated.
-        return response if response.term >= self._journal.state.highest_term else None
+        # A command to register a key is void after a leader change, or the host's own fencing.
+        is_current = response.term >= self._journal.state.highest_term
+        return response if is_current and host_epoch == self._host_epoch() else None
 
 
 class PoolCoordinator:

@@ -33,7 +33,7 @@ from shared.protocol.luns import Reservation
 from shared.protocol.sr_access import SrRequest, SrResponse, Verdict
 from shared.protocol.sr_locations import SHARED_GROUP_PREFIX
 from shared.protocol.storage import StorageConfig
-from shared.xenapi.errors import ReportedError, SrBusy, XenApiError
+from shared.xenapi.errors import ReportedError, SrBusy, VdiInUse, XenApiError
 
 KEY_CHECK_INTERVAL_S: Final = 10.0
 # These waits cover a leader change and a slow preemption.
@@ -44,6 +44,9 @@ RETRY_DELAY_S: Final = 0.05
 WAITING_RETRY_DELAY_S_MAX: Final = 0.4
 RETRY_DELAY_S_MAX: Final = 3.0
 _NO_LEADER: Final = tuple(SrBusy("the pool's leader does not respond").description)
+_OWN_CHANGE: Final = tuple(
+    SrBusy("this host has not finished its earlier changes of the SR's metadata").description
+)
 
 log = structlog.get_logger(__name__)
 
@@ -97,15 +100,15 @@ class SrSession:
         self._mapped: dict[str, bool] = {}
         self._is_mapped_outdated = True
         self._claimants: list[_Waiter] = []
-        self._local_lock = asyncio.Lock()
-        self._locker: _Waiter | None = None
+        # The callers that wait for the metadata lock, in order. At most one is granted.
+        self._lockers: list[_Waiter] = []
         self._leaver: _Waiter | None = None
         # An LVM process may outlive its caller, or the previous agent.
         self._may_be_changing = True
         self._frees: tuple[str, ...] = ()
         self._key, self._term = 0, 0
         self._lun: Reservation | None = None
-        self._revoked: tuple[int, ...] = ()
+        self._preempted: tuple[int, ...] = ()
         self._logged: dict[str, str] = {}
         self._last_commands: tuple[object, ...] = ()
         self._checked_at = -math.inf
@@ -132,19 +135,15 @@ class SrSession:
     @asynccontextmanager
     async def metadata_change(self, frees: Collection[str]) -> AsyncIterator[None]:
         """Hold the SR's metadata lock during the block, and until LVM's process has exited."""
-        try:
-            async with asyncio.timeout(LOCK_TIMEOUT_S):
-                await self._local_lock.acquire()
-        except TimeoutError:
-            raise SrBusy("earlier changes of the SR's metadata have not finished") from None
-        waiter = self._locker = _Waiter(dict.fromkeys(frees, True))
+        error = _OWN_CHANGE if self._lockers or self._may_be_changing else _NO_LEADER
+        waiter = _Waiter(dict.fromkeys(frees, True), error)
+        self._lockers.append(waiter)
         try:
             await self._wait(waiter, LOCK_TIMEOUT_S)
             yield
         finally:
             self._may_be_changing |= waiter.is_granted
-            self._locker = None
-            self._local_lock.release()
+            self._lockers.remove(waiter)
             self.wake()
 
     async def leave(self) -> None:
@@ -193,7 +192,7 @@ class SrSession:
                 await self._changed.wait(timeout_s=delay_s)
 
     def _waiters(self) -> list[_Waiter]:
-        waiters = (*self._claimants, self._locker, self._leaver)
+        waiters = (*self._claimants, *self._lockers, self._leaver)
         return [waiter for waiter in waiters if waiter is not None and waiter.is_waiting]
 
     async def _exchange(self, link: LeaderLink) -> bool:
@@ -205,7 +204,8 @@ class SrSession:
         if needs_mappings and not await self._check_kernel():
             return False
         claimants = [waiter for waiter in self._claimants if waiter.is_waiting]
-        locker, leaver, request = self._locker, self._leaver, self._request(claimants)
+        locker, leaver = self._next_locker(), self._leaver
+        request = self._request(claimants, locker)
         response = await link.send(request)
         if response is None:
             return False
@@ -220,9 +220,7 @@ class SrSession:
             return False
         for waiter, verdict in zip(claimants, response.claims, strict=False):
             waiter.apply(verdict)
-        if locker is not None and locker is self._locker and response.lock is not None:
-            locker.apply(response.lock)
-            self._frees = request.frees
+        self._apply_lock_verdict(locker, response)
         for waiter in self._waiters() if response.access.error else ():
             waiter.apply(response.access)
         await self._obey(link, request, response)
@@ -231,20 +229,38 @@ class SrSession:
         return not (response.access.error or response.revoked or is_pending)
 
     def _is_idle(self) -> bool:
-        return not (self.claims or self._mapped or self._locker or self._waiters())
+        return not (self.claims or self._mapped or self._holds_lock() or self._waiters())
 
-    def _request(self, claimants: list[_Waiter]) -> SrRequest:
+    def _holds_lock(self) -> bool:
+        return self._may_be_changing or any(waiter.is_granted for waiter in self._lockers)
+
+    def _next_locker(self) -> _Waiter | None:
+        waiting = (waiter for waiter in self._lockers if waiter.is_waiting)
+        return None if self._holds_lock() else next(waiting, None)
+
+    def _apply_lock_verdict(self, locker: _Waiter | None, response: SrResponse) -> None:
+        if locker in self._lockers and locker is not None and response.lock is not None:
+            locker.apply(response.lock)
+            self._frees = tuple(locker.volumes)
+            # A change that waits for another host's volume must not delay the other changes.
+            if response.lock.error[:1] == (VdiInUse.code,):
+                self._lockers.remove(locker)
+                self._lockers.append(locker)
+        # These callers may hold the stale claims that keep a fenced host from getting a key.
+        if response.access is not None and any(name in self.claims for name in response.stale):
+            for waiter in [waiter for waiter in self._lockers if waiter.is_waiting]:
+                waiter.apply(Verdict(error=response.access.error, is_final=True))
+
+    def _request(self, claimants: list[_Waiter], wanted: _Waiter | None) -> SrRequest:
         granted = (waiter.volumes for waiter in self._claimants if waiter.is_granted)
-        locker = self._locker
-        holds_lock = self._may_be_changing or (locker is not None and locker.is_granted)
-        wanted = locker if locker is not None and locker.is_waiting and not holds_lock else None
+        holds_lock = self._holds_lock()
         return SrRequest(
             sr_uuid=self.storage.sr_uuid,
             term=self._term,
             key=self._key,
             lun=self._lun,
-            revoked=self._revoked,
-            active=self._mapped | _merged(self.claims, *granted),
+            preempted=self._preempted,
+            active=_merged(self._mapped, self.claims, *granted),
             claims=tuple(waiter.volumes for waiter in claimants),
             holds_lock=holds_lock,
             wants_lock=wanted is not None,
@@ -262,7 +278,7 @@ class SrSession:
         self._is_mapped_outdated = False
         try:
             is_changing = await self._lvm.is_changing(self._group)
-            active = [x.name for x in await self._lvm.list_active() if x.group == self._group]
+            active = [x for x in await self._lvm.list_active() if x.group == self._group]
         except (XenApiError, OSError) as error:
             log.warning("sr.mappings_not_read", sr=self.storage.sr_uuid, why=str(error))
             self._is_mapped_outdated = True
@@ -270,8 +286,7 @@ class SrSession:
         if was_changing:
             self._may_be_changing = is_changing
         kept = {x: writes for x, writes in self._mapped.items() if is_changing or x not in before}
-        # The write access of a mapping that an earlier agent has created is unknown.
-        self._mapped = kept | {x: self.claims.get(x, self._mapped.get(x, True)) for x in active}
+        self._mapped = kept | {volume.name: volume.is_writable for volume in active}
         self._is_mapped_outdated |= is_changing
         return True
 
@@ -288,32 +303,35 @@ class SrSession:
 
     async def _obey(self, link: LeaderLink, request: SrRequest, response: SrResponse) -> None:
         """Register and preempt keys as the leader commands, and then read the keys again."""
-        lun, key, is_changed = request.lun, response.key, response.revoked != self._revoked
-        # The next reading follows this response, so it can prove that these keys are gone.
-        self._revoked = response.revoked
-        if is_changed or response.revoked or (response.access and response.access.error):
-            self._checked_at = -math.inf
+        lun, key = request.lun, response.key
+        self._preempted = ()
         self._is_mapped_outdated |= bool(response.stale)
+        if response.access is not None and response.access.error:
+            self._checked_at = -math.inf
         if lun is None or not key or not link.has_lease():
             return
+        # A revoked key may be gone while the array still aborts its commands. Only a preemption
+        # that has returned is proof, so it is sent for an absent key too.
+        victims = tuple(dict.fromkeys((*response.revoked, *response.preempt)))
+        if key in lun.keys:
+            self._key = key
+        if key in lun.keys and not victims:
+            return
+        self._checked_at = -math.inf
         with self._logging_errors("sr.keys_not_changed"):
-            if key in lun.keys:
-                self._key = key
-            else:
+            if key not in lun.keys:
                 await self._luns.register(self.storage, key)
                 log.info("sr.key_registered", sr=self.storage.sr_uuid, key=f"{key:#x}")
-                is_changed = True
-            for victim in response.preempt:
-                started_at = loop_time()
-                await self._luns.preempt(self.storage, key, victim)
-                took_s = round(loop_time() - started_at, 2)
-                log.warning(
-                    "sr.key_preempted", sr=self.storage.sr_uuid, key=f"{victim:#x}", took_s=took_s
-                )
-                is_changed = True
-            if is_changed:
-                self._checked_at = -math.inf
-                self._is_dirty |= self._is_new(response)
+            for victim in victims:
+                await self._preempt(key, victim)
+            self._is_dirty |= self._is_new(response)
+
+    async def _preempt(self, own: int, victim: int) -> None:
+        started_at = loop_time()
+        await self._luns.preempt(self.storage, own, victim)
+        self._preempted += (victim,)
+        took_s = round(loop_time() - started_at, 2)
+        log.warning("sr.key_preempted", sr=self.storage.sr_uuid, key=f"{victim:#x}", took_s=took_s)
 
     def _is_new(self, response: SrResponse) -> bool:
         """Return whether these commands differ from the last ones, so that a failure cannot spin."""

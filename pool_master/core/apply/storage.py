@@ -19,6 +19,7 @@ from pool_master.core.rules.alerts import alerts_of
 from pool_master.core.rules.disks import device_names, layers_of, vbds_of_vdi, vbds_of_vm
 from pool_master.core.rules.merges import CHAIN_TOO_DEEP, MERGE_FAILED
 from pool_master.core.rules.own_disks import is_subject_to_cleanup
+from pool_master.core.rules.sr_access import lacks_reservations
 from pool_master.core.rules.unknown_disks import mark_changed_during_scan
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.storage import Pbd, Sr, Vbd, Vdi
@@ -38,7 +39,9 @@ _POOL_SRS: Final = ("default_SR", "suspend_image_SR", "crash_dump_SR")
 
 @applies
 def _(pool: Pool, event: ev.SrCreated, _recorded: RecordedEvent) -> Touched:
-    sr = struct_from(Sr, event, ref=event.sr)
+    sr = struct_from(
+        Sr, event, ref=event.sr, lacks_reservations=lacks_reservations(pool, event.uuid)
+    )
     return pool.put(sr)
 
 

@@ -19,11 +19,11 @@ from pool_master.core.ha.planner import (
 from pool_master.core.ha.restart_throttle import awaited_hosts
 from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.disks import srs_of_vm
 from pool_master.core.rules.lookup import host_of, vm_of
 from pool_master.core.rules.scheduler import HostAssignments
 from pool_master.core.rules.vm_operations import restart_error
 from pool_master.core.schema.datamodel import BOOL, INT, STRING, map_of, query, ref_to
-from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.protocol.ranges import HOST_FAILURES_RANGE
@@ -98,9 +98,9 @@ def ha_compute_vm_failover_plan(
     reserved for further failures.
 
     Two keys are vmpool extensions. `awaits_hosts` means that so many hosts fail simultaneously that
-    restarts would wait for their return. `awaits_confirmation` means that the VM's host has neither
-    a watchdog nor a working fence agent, so the restart would wait until an operator declares it
-    dead.
+    restarts would wait for their return. `awaits_confirmation` means that the restart would wait
+    until an operator declares the VM's host dead. That host has no working fence agent, and either
+    has no watchdog or uses a LUN without persistent reservations for the VM.
     """
     failed = {ref: vm_of(pool, ref) for ref in failed_vms}
     before = layout_of(pool)
@@ -129,7 +129,7 @@ def ha_compute_vm_failover_plan(
         if vm.ref in placements:
             reason = layout.capacity.explain_choice(guest, placements[vm.ref])
             plan[str(vm.ref)] = {"host": str(placements[vm.ref]), "reason": reason, **waits}
-            if vm.resident_on in failed_hosts and not _can_be_fenced(pool.hosts[vm.resident_on]):
+            if vm.resident_on in failed_hosts and not _can_be_fenced(pool, vm):
                 plan[str(vm.ref)]["awaits_confirmation"] = "true"
         elif vm.ref in held:
             plan[str(vm.ref)] = {"error_code": HaOperationWouldBreakFailoverPlan.code}
@@ -168,8 +168,11 @@ def _place_unprotected(
     return placements | Layout(capacity, layout.guests, tuple(manual)).choose_hosts(), held
 
 
-def _can_be_fenced(host: Host) -> bool:
-    return host.has_watchdog or bool(host.trusted_fence_device)
+def _can_be_fenced(pool: Pool, vm: Vm) -> bool:
+    """Return whether the pool can prove, without an operator, that the VM's guest writes no more."""
+    host = pool.hosts[vm.resident_on]
+    needs_power_off = any(pool.srs[sr].lacks_reservations for sr in srs_of_vm(pool, vm.ref))
+    return (host.has_watchdog and not needs_power_off) or bool(host.trusted_fence_device)
 
 
 def _refusal(vm: Vm, *, has_host: bool) -> dict[str, str]:

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from pool_master.core.ha.headroom import remaining_failures
 from pool_master.core.ha.planner import Layout, layout_of, max_failures, plan_exists
-from pool_master.core.rules.responsiveness import unresponsive_hosts
+from pool_master.core.rules.responsiveness import avoided_hosts
 from pool_master.core.rules.scheduler import Guest, HostAssignments, place_all
 from pool_master.core.state.pool import Pool
 from shared.xenapi.refs import HostRef, VmRef
@@ -41,7 +41,7 @@ def _avoid_failed_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmRef]) -
         for x in host_guests
         if x.vm in waiting
     }
-    capacity = replace(layout.capacity.without(), avoided=unresponsive_hosts(pool))
+    capacity = replace(layout.capacity.without(), avoided=avoided_hosts(pool))
     for guest in guests:
         failed = _failed_hosts(pool, guest)
         if placements[guest.vm] not in failed or guest.may_boot_on <= failed:
@@ -65,7 +65,7 @@ def _avoid_unresponsive_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmR
     The layout is returned unchanged if the VMs do not all fit, or if fewer host failures could be
     tolerated afterwards.
     """
-    avoided = unresponsive_hosts(pool)
+    avoided = avoided_hosts(pool)
     if not any(x.vm in waiting for host in avoided for x in layout.guests.get(host, ())):
         return layout
     released = replace(layout, unplaced=()).without_guests(

@@ -40,7 +40,7 @@ from pool_master.core.rules.placement import (
     memory_needed,
     requirements_of,
 )
-from pool_master.core.rules.responsiveness import unresponsive_hosts
+from pool_master.core.rules.responsiveness import avoided_hosts
 from pool_master.core.rules.scheduler import GroupRule, count_violations
 from pool_master.core.rules.waits import TOTAL_WAIT_MAX
 from pool_master.core.state.evacuation import Evacuation
@@ -76,7 +76,7 @@ def decide_affinity_moves(pool: Pool, context: Context) -> list[ev.Event]:
         return []
     before_us = datetime_to_us(context.now) - delay_s * 1_000_000
     vms = [vm for vm in vms_where(pool, _is_candidate) if _is_settled(vm, before_us)]
-    avoided = unresponsive_hosts(pool)
+    avoided = avoided_hosts(pool)
     if not (vms := [vm for vm in vms if vm.resident_on not in avoided]):
         return []
     hosts = [

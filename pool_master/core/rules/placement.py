@@ -28,7 +28,7 @@ from pool_master.core.rules.disks import (
 )
 from pool_master.core.rules.hardware_version import hardware_version_error
 from pool_master.core.rules.reservations import members_with_reservations, reserved_host
-from pool_master.core.rules.responsiveness import unresponsive_hosts
+from pool_master.core.rules.responsiveness import avoided_hosts
 from pool_master.core.rules.scheduler import (
     GroupRule,
     Guest,
@@ -463,7 +463,7 @@ def capacity_of(
     """
     own = (placed.ref,) if placed and reserved_host(pool, placed) != NULL_HOST else ()
     members = members_with_reservations(pool, groups, without=own)
-    capacity = HostCapacity({}, members=members, avoided=unresponsive_hosts(pool))
+    capacity = HostCapacity({}, members=members, avoided=avoided_hosts(pool))
     for host in hosts:
         metrics, taken = (
             pool.host_metrics[pool.hosts[host].metrics],

@@ -91,6 +91,11 @@ def access_of(pool: Pool, sr_uuid: str, host: HostRef) -> SrAccess | None:
     return next((x for x in records if x.host == host and is_current_boot(pool, x)), None)
 
 
+def lacks_reservations(pool: Pool, sr_uuid: str) -> bool:
+    """Return whether a host has found that the SR's LUN has no persistent reservations."""
+    return any(not access.key for access in pool.sr_access.get(sr_uuid, ()))
+
+
 def accesses_without_key(pool: Pool, host: HostRef) -> list[SrAccess]:
     """Return the host's records on LUNs without reservations from which it is not yet fenced.
 
@@ -136,9 +141,10 @@ def _is_needed(pool: Pool, holder: SrAccess, name: str) -> bool:
         return True
     if pool.is_lost(holder.host):
         return False
-    operations = pool.in_flight(StorageOperationRecord).values()
-    disks = (ref for x in operations if x.host == holder.host for ref in _disks_of(x))
-    return name in _chains(pool, disks)
+    in_flight = pool.in_flight(StorageOperationRecord).values()
+    operations = [x for x in in_flight if x.host == holder.host]
+    is_new = any(disk.uuid in name for x in operations for disk in x.new_disks)
+    return is_new or name in _chains(pool, (ref for x in operations for ref in _disks_of(x)))
 
 
 def _may_write_together(pool: Pool, own: SrAccess, holder: SrAccess, name: str) -> bool:

@@ -60,6 +60,13 @@ class Sr(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     tags: Annotated[tuple[str, ...], rw("user-specified tags for categorization purposes")] = ()
     sm_config: Annotated[StringMap, rw("data specific to the storage backend")] = NO_ENTRIES
+    lacks_reservations: Annotated[
+        bool,
+        runtime(
+            "vmpool extension: the SR's shared LUN has no SCSI-3 persistent reservations, so only a"
+            " fence agent or an operator can fence a failed host"
+        ),
+    ] = False
     space_reserve: Annotated[
         int,
         rw(

@@ -1,7 +1,7 @@
 """Decides which keys of a LUN's persistent reservation are valid, and which must be preempted.
 
-A key has 64 bits. The upper half identifies the pool and the host. The lower half is the event
-sequence at which the key was issued, so that a host never gets a key twice.
+A key has 64 bits. The upper half identifies the pool, the SR and the host. The lower half is the
+event sequence at which the key was issued, so that a host never gets a key twice.
 
 Safety (I41, I42): a key that the event log does not record as valid can write to volumes that the
 log considers free. Nothing is granted while such a key is on the LUN. The key is preempted, unless
@@ -37,15 +37,15 @@ class KeyCheck(NamedTuple):
     unreported: tuple[HostRef, ...]
 
 
-def new_key(pool: Pool, host: HostRef) -> int:
+def new_key(pool: Pool, sr_uuid: str, host: HostRef) -> int:
     """Return the key to issue to a host with the next event."""
     serial = pool.sequence % ((1 << _SERIAL_BITS) - 1) + 1
-    return _host_number(pool, pool.hosts[host].uuid) << _SERIAL_BITS | serial
+    return _host_number(pool, sr_uuid, pool.hosts[host].uuid) << _SERIAL_BITS | serial
 
 
-def keys_of_host(pool: Pool, host: HostRef, lun: Reservation) -> list[int]:
+def keys_of_host(pool: Pool, sr_uuid: str, host: HostRef, lun: Reservation) -> list[int]:
     """Return the keys on the LUN that this pool has issued to the host."""
-    number = _host_number(pool, pool.hosts[host].uuid)
+    number = _host_number(pool, sr_uuid, pool.hosts[host].uuid)
     return [key for key in lun.keys if key >> _SERIAL_BITS == number]
 
 
@@ -55,15 +55,15 @@ def keys_in_state(pool: Pool, sr_uuid: str, state: KeyState) -> tuple[int, ...]:
 
 
 def belongs_to_others(pool: Pool, sr_uuid: str, lun: Reservation) -> bool:
-    """Return whether the LUN has keys, and this pool has issued none of them.
+    """Return whether the LUN has keys, and this pool has issued none of them for the SR.
 
-    Another pool or cluster then uses the LUN, or has taken it over.
+    Another SR, pool or cluster then uses the LUN, or has taken it over.
     """
     recorded = frozenset(x.key for x in pool.sr_access.get(sr_uuid, ()))
     if not lun.keys or not recorded.isdisjoint(lun.keys):
         return False
     uuids = (*(host.uuid for host in pool.hosts.values()), *pool.record.forgotten_hosts)
-    numbers = frozenset(_host_number(pool, uuid) for uuid in uuids)
+    numbers = frozenset(_host_number(pool, sr_uuid, uuid) for uuid in uuids)
     return all(key >> _SERIAL_BITS not in numbers for key in lun.keys)
 
 
@@ -80,7 +80,7 @@ def check_keys(pool: Pool, sr_uuid: str, lun: Reservation) -> KeyCheck:
     ]
     if not lun.is_supported:
         return KeyCheck((), False, tuple(x for x in unknown if not _is_off(pool, x)))
-    spared = {x: keys_of_host(pool, x, lun) for x in unknown if not pool.is_lost(x)}
+    spared = {x: keys_of_host(pool, sr_uuid, x, lun) for x in unknown if not pool.is_lost(x)}
     valid = frozenset(keys_in_state(pool, sr_uuid, KeyState.VALID)).union(*spared.values())
     preempt = tuple(key for key in lun.keys if key not in valid)
     revoked = keys_in_state(pool, sr_uuid, KeyState.REVOKED)
@@ -109,5 +109,5 @@ def _pbds_of(pool: Pool, sr_uuid: str) -> list[Pbd]:
     return [pool.pbds[PbdRef(ref)] for ref in refs]
 
 
-def _host_number(pool: Pool, host_uuid: str) -> int:
-    return int(derive(pool.record.uuid, f"key/{host_uuid}")[:8], 16) & _HOST_MASK
+def _host_number(pool: Pool, sr_uuid: str, host_uuid: str) -> int:
+    return int(derive(pool.record.uuid, f"key/{sr_uuid}/{host_uuid}")[:8], 16) & _HOST_MASK

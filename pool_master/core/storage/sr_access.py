@@ -186,7 +186,8 @@ class _Decision:
 
     def _adopt(self, lun: Reservation) -> None:
         """Record the state of a host that can write to the LUN, although it has no record."""
-        found = keys.keys_of_host(self._pool, self._host, lun) if lun.is_supported else [0]
+        found = keys.keys_of_host(self._pool, self._sr_uuid, self._host, lun)
+        found = found if lun.is_supported else [0]
         if not found or any(x.host == self._host for x in self._records):
             return
         own = self._issue(self._request.key if self._request.key in found else max(found))
@@ -229,7 +230,7 @@ class _Decision:
         return None
 
     def _new_key(self, lun: Reservation) -> int:
-        return keys.new_key(self._pool, self._host) if lun.is_supported else 0
+        return keys.new_key(self._pool, self._sr_uuid, self._host) if lun.is_supported else 0
 
     def _check_lun(self, own: SrAccess, lun: Reservation) -> Verdict:
         """Return whether the hosts that can write to the LUN are exactly those in the log."""
@@ -249,10 +250,10 @@ class _Decision:
     def _record_fencing(self, lun: Reservation) -> None:
         """Record the hosts whose revoked keys are gone, and delete the records of ended boots.
 
-        The reading counts only if the requester knew of the revocation before it (I41).
+        The requester's reading counts only if it follows the requester's own preemption (I41).
         """
         for access in self._records:
-            is_gone = access.key in self._request.revoked and access.key not in lun.keys
+            is_gone = access.key in self._request.preempted and access.key not in lun.keys
             if access.state is KeyState.REVOKED and is_gone and lun.is_held:
                 evidence = f"{self._name(self._host)} confirms that its key was preempted"
                 self._draft.add(_event(aev.SrHostFenced, access, evidence=evidence))

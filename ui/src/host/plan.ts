@@ -161,7 +161,7 @@ async function fetchFailoverPlan(host: HostView): Promise<Placements> {
   return new Map(
     Object.entries(result).map(([vm, { host, reason, error_code, awaits_confirmation }]) => {
       const problem = RESTART_PROBLEMS[error_code ?? ""] ?? "No other host can run this VM. Select the VM and click Explain for details.";
-      const delay = awaits_confirmation ? ", but only after you declare its current host dead, because that host has no watchdog or working fence agent" : "";
+      const delay = awaits_confirmation ? ", but only after you declare its current host dead, because the pool cannot fence that host without a working fence agent" : "";
       return [vm, { host, reason: host ? `${reason ?? ""}${delay}` : problem }];
     }),
   );

@@ -63,9 +63,13 @@ MASS_FAILURE_WARNING: Final = (
 )
 DELAY_WARNINGS: Final = {
     "awaits_hosts": MASS_FAILURE_WARNING,
-    "awaits_confirmation": "Restarts would wait for `vmpool host declare-dead`, because the failed host has neither a"
-    " watchdog nor a working fence agent.",
+    "awaits_confirmation": "Restarts would wait for `vmpool host declare-dead`, because the failed host has no"
+    " working fence agent, and either has no watchdog or uses a LUN without persistent reservations.",
 }
+NO_RESERVATIONS_WARNING: Final = (
+    "The LUN of the SR {name} has no persistent reservations. Its VMs restart only when a fence agent"
+    " or `vmpool host declare-dead` has confirmed that their host is off."
+)
 KillOption = Annotated[
     list[str] | None,
     typer.Option(metavar="HOST", help="Simulate the failure of this host (repeatable)."),
@@ -93,13 +97,14 @@ def plan(
         others = _unplanned_vms(client, hosts, moves)
         awaited = view.awaited_hosts(record, client.call("host.get_all_records"))
         quorum = _quorum_loss(client, record, tolerated, hosts)
-        pending = restart_lines(client)
+        pending, unfenced = restart_lines(client), _srs_without_reservations(client)
     if terminal.is_json:
         result = {"ha_enabled": bool(record["ha_enabled"]), "bears_host_failures": tolerated}
         extra = {
             "timeout_s": view.ha_timeout_s(record),
             "pending_restarts": pending,
             "quorum": quorum,
+            "srs_without_reservations": unfenced,
         }
         terminal.print_json(
             {**result, **extra, "awaited": awaited, "moves": rows, "others": others}
@@ -116,12 +121,21 @@ def plan(
         terminal.print_text(PLAN_HINT, "yellow")
     if awaited:
         terminal.print_text(view.awaited_hosts_notice(awaited), "bold red")
-    for line in pending:
+    for line in (*pending, *(NO_RESERVATIONS_WARNING.format(name=name) for name in unfenced)):
         terminal.print_text(line, "yellow")
     if hosts and not rows:
         terminal.print_text("No protected VM runs on these hosts.")
     _print_moves(terminal, rows)
     _print_delay_warnings(terminal, moves)
+    _print_unplanned_vms(terminal, others)
+
+
+def _srs_without_reservations(client: PoolClient) -> list[str]:
+    srs = client.call("SR.get_all_records").values()
+    return sorted(sr["name_label"] for sr in srs if sr.get("lacks_reservations"))
+
+
+def _print_unplanned_vms(terminal: Terminal, others: list[dict[str, str]]) -> None:
     for priority, outcome in OUTCOMES.items():
         if names := [other["vm"] for other in others if other["priority"] == priority]:
             terminal.print_text(f"{outcome}: {', '.join(names)}")

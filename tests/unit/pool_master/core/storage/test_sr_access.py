@@ -10,6 +10,7 @@ from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.ha_events import HostBootAccepted, HostSilent
 from pool_master.core.reconciler.host_death import decide_host_dead
+from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.sr_access import access_of
 from pool_master.core.state.sr_access import KeyState
 from pool_master.core.storage.sr_access import decide_sr_request
@@ -102,7 +103,7 @@ class San:
         if response.key:
             self.keys[number] = response.key
         self.keys = {x: key for x, key in self.keys.items() if key not in response.preempt}
-        return self.ask(number, revoked=response.revoked)
+        return self.ask(number, preempted=response.revoked)
 
     def claim(self, number: int, name: str = DISK, *, writes: bool = True) -> Verdict:
         response = self.ask(number, claims=({name: writes},))
@@ -133,6 +134,9 @@ class San:
         assert self.claim(2).error
         self.obey(2)
         assert self.claim(2) == GRANTED
+
+    def alerts(self) -> list[str]:
+        return [alert.name for alert in self.pool.alerts.values() if alert.name.startswith("SR_")]
 
     def restore(self) -> None:
         hosts = tuple(host_ref(number) for number in (1, 2, 3))
@@ -288,16 +292,16 @@ def test_a_host_is_not_fenced_for_the_disk_of_a_guest_that_it_may_still_run() ->
     assert san.state(1) is KeyState.VALID
 
 
-def test_a_missing_key_proves_fencing_only_in_a_later_reading_of_a_reserved_lun() -> None:
+def test_a_missing_key_proves_fencing_only_after_a_preemption_on_a_reserved_lun() -> None:
     san = San()
     san.claim(1)
     san.given(lost(1))
     san.claim(2)
     key = san.keys.pop(1)
     san.ask(2)
-    san.ask(2, revoked=(key,), lun=Reservation(keys=(san.keys[2],), is_held=False))
+    san.ask(2, preempted=(key,), lun=Reservation(keys=(san.keys[2],), is_held=False))
     assert san.state(1) is KeyState.REVOKED
-    san.ask(2, revoked=(key,))
+    san.ask(2, preempted=(key,))
     assert san.state(1) is KeyState.FENCED
 
 
@@ -320,6 +324,7 @@ def test_a_key_that_the_lun_has_lost_is_replaced() -> None:
     assert (response.key in {0, old}, response.claims) == (False, ())
     assert san.obey(2).access == GRANTED
     assert san.claim(2).error
+    assert san.alerts() == ["SR_RESERVATION_LOST"]
 
 
 def test_the_volumes_of_an_ended_boot_are_free_once_its_key_is_gone() -> None:
@@ -394,6 +399,15 @@ def test_a_fenced_host_gets_a_new_key_only_with_the_mappings_of_its_own_guests()
     assert san.claim(2, OTHER_DISK).error
 
 
+def test_a_fenced_host_has_an_alert_and_gets_no_new_work_until_it_has_a_key() -> None:
+    san, hosts = San(), [host_ref(1), host_ref(2)]
+    san.fence()
+    san.given(alive(1))
+    assert (san.alerts(), prefer_responsive(san.pool, hosts)) == (["SR_HOST_FENCED"], hosts[1:])
+    san.release(1)
+    assert (san.alerts(), prefer_responsive(san.pool, hosts)) == ([], hosts)
+
+
 def test_a_stale_mapping_stays_stale_if_its_vm_is_sent_back_to_the_fenced_host() -> None:
     san = San()
     san.fence()
@@ -431,6 +445,24 @@ def test_without_reservations_only_a_confirmation_fences_a_host() -> None:
     san.given(*decide_host_dead(san.pool, host_ref(1), "it is off"))
     assert san.claim(2) == GRANTED
     assert not needs_power_cut(san.pool, san.pool.hosts[host_ref(1)])
+
+
+def test_without_reservations_the_sr_and_the_failover_plan_say_so() -> None:
+    san = San(has_keys=False)
+    san.given(vm_started())
+    plan = san.example.answer("pool.ha_compute_vm_failover_plan", [host_ref(1)], [VM])
+    assert "awaits_confirmation" in plan[VM]
+    assert (san.pool.srs[SR].lacks_reservations, san.alerts()) == (
+        True,
+        ["SR_WITHOUT_RESERVATIONS"],
+    )
+
+
+def test_an_sr_that_is_created_on_a_lun_without_reservations_raises_an_alert() -> None:
+    issued = aev.SrKeyIssued(host=host_ref(1), sr_uuid=SR_UUID)
+    pool = given(*a_pool(), issued, *an_sr(1, type="lvmoiscsi")).pool
+    assert pool.srs[SR].lacks_reservations
+    assert "SR_WITHOUT_RESERVATIONS" in [alert.name for alert in pool.alerts.values()]
 
 
 def test_without_reservations_a_new_boot_frees_the_volumes() -> None:

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-6PQSOEWI.js";import"./chunk-RFDD3NIS.js";import"./chunk-HPGAOJLT.js";import"./chunk-VAJ3DDBK.js";import"./chunk-GUWX5X3K.js";import"./chunk-B7J5KMYT.js";export{a as CreateVm,c as images,b as isos};

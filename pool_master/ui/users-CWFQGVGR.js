@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-DVQK46ZF.js";import"./chunk-YPXJDAXX.js";import"./chunk-63PNMC54.js";import"./chunk-ITGIKUB4.js";import"./chunk-3FJUWKA4.js";import"./chunk-WA6R6JEW.js";import"./chunk-HSH4WSRD.js";import"./chunk-B7J5KMYT.js";export{a as UsersView,b as issueToken};
