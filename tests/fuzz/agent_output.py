@@ -12,7 +12,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 from xml.etree.ElementTree import ParseError
@@ -34,10 +34,12 @@ from host_agent.shell.networks.interfaces import parse_connection
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
+from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.storage.guest_volumes import GuestVolumes
 from host_agent.shell.storage.isos import IsoLibraries
 from host_agent.shell.storage.router import StorageRouter
 from host_agent.shell.storage.shares import NfsMounts
+from host_agent.shell.storage.volumes import PoolStorage
 from host_agent.shell.transfers.disks import DiskTransfers
 from shared.protocol.messages import (
     ConnectNetwork,
@@ -120,7 +122,9 @@ async def _nothing(*_: object) -> None:
 
 
 def _host(folder: Path) -> Host:
-    storage = StorageRouter(_NoLibvirt())
+    storage = StorageRouter(
+        {SrDriver.DIRECTORY: FileStorage, SrDriver.CEPH: partial(PoolStorage, _NoLibvirt())}
+    )
     return Host(
         hypervisor=SimulatedHypervisor(SimulatedFabric(), "here"),
         domains_changed=Notifier(),

@@ -26,15 +26,19 @@ from shared.protocol.sr_locations import SHARED_GROUP_PREFIX
 from shared.protocol.storage import DiskSpec, StorageConfig
 from shared.xenapi.errors import VdiInUse
 from tests.support.lab.lvm import loop_device, needs_lvm
+from tests.support.loop_volumes import LoopLvm, loop_lvm
 
 MIB: Final = 1 << 20
 LOCAL, SHARED, ISCSI = "local group", "shared group on a loop device", "iSCSI LUN"
+# The driver and QEMU's tools without LVM, for a kernel that has no device mapper.
+LOOPS: Final = "a loop device for each volume"
 # The device_config of an iSCSI LUN that the tests may overwrite, as JSON.
 LUN_VARIABLE: Final = "VMPOOL_TEST_LUN"
 _KEY: Final = 1
 _REAL: Final = [needs_lvm, pytest.mark.nightly]
 _NEEDS_LUN: Final = pytest.mark.skipif(LUN_VARIABLE not in os.environ, reason="needs an iSCSI LUN")
 SHARED_KINDS: Final = [
+    LOOPS,
     pytest.param(SHARED, marks=_REAL),
     pytest.param(ISCSI, marks=[*_REAL, _NEEDS_LUN]),
 ]
@@ -51,8 +55,8 @@ def run(*argv: object) -> str:
 class DeviceLuns:
     """The part of `Luns` that the driver uses, with a loop device as the LUN."""
 
-    def __init__(self, device: str) -> None:
-        self._device = device
+    def __init__(self, device: str, lvm: Lvm) -> None:
+        self._device, self._lvm = device, lvm
         self._connected: dict[str, StorageConfig] = {}
 
     async def connect(self, storage: StorageConfig) -> str:
@@ -66,16 +70,22 @@ class DeviceLuns:
         self._connected.pop(storage.sr_uuid, None)
 
     async def inspect(self, storage: StorageConfig) -> Lun:
-        with open(self._device, "rb") as device:  # noqa: ASYNC230
-            _, found, rest = device.read(MIB).partition(SHARED_GROUP_PREFIX.encode())
+        if isinstance(self._lvm, LoopLvm):
+            head = self._lvm.group.name.encode() if self._lvm.group else b""
+        else:
+            with open(self._device, "rb") as device:  # noqa: ASYNC230
+                head = device.read(MIB)
+        _, found, rest = head.partition(SHARED_GROUP_PREFIX.encode())
         content = LunContent.SR if found else LunContent.EMPTY
         return Lun(scsi_id="1", size=0, content=content, sr_uuid=rest[:36].decode())
 
     async def erase(self, storage: StorageConfig) -> None:
-        run("blkdiscard", "-zf", "-l", MIB, self._device)
+        if not isinstance(self._lvm, LoopLvm):
+            run("blkdiscard", "-zf", "-l", MIB, self._device)
 
     async def rescan(self, storage: StorageConfig) -> int:
-        run("losetup", "--set-capacity", self._device)
+        if not isinstance(self._lvm, LoopLvm):
+            run("losetup", "--set-capacity", self._device)
         return 0
 
     async def register(self, storage: StorageConfig, key: int) -> None:
@@ -174,21 +184,25 @@ class GroupHost:
 
 
 @asynccontextmanager
-async def group_host(kind: str) -> AsyncIterator[GroupHost]:
+async def group_host(kind: str, directory: Path) -> AsyncIterator[GroupHost]:
     """Yield a host with a new SR, and afterwards check that nothing is left active."""
     async with AsyncExitStack() as stack:
         luns: Luns
+        lvm: Lvm = LvmCommands()
         if kind == ISCSI:
             luns, device, config = MachineLuns(), "", json.loads(os.environ[LUN_VARIABLE])
+        elif kind == LOOPS:
+            lvm = stack.enter_context(loop_lvm(directory))
+            luns, device, config = cast("Luns", DeviceLuns("none", lvm)), "", {"SCSIid": "1"}
         else:
             device = stack.enter_context(loop_device())
-            luns, config = cast("Luns", DeviceLuns(device)), {"SCSIid": "1"}
+            luns, config = cast("Luns", DeviceLuns(device, lvm)), {"SCSIid": "1"}
         if kind == LOCAL:
             config = {"vg": f"test-{os.getpid()}", "device": device}
             stack.callback(run, "vgremove", "--force", config["vg"])
-        sr_type = {LOCAL: "lvm", SHARED: "lvmohba", ISCSI: "lvmoiscsi"}[kind]
+        sr_type = {LOCAL: "lvm", ISCSI: "lvmoiscsi"}.get(kind, "lvmohba")
         sr = StorageConfig(sr_uuid=str(uuid.uuid4()), type=sr_type, device_config=config)
-        host = GroupHost(sr, LvmCommands(), luns, device)
+        host = GroupHost(sr, lvm, luns, device)
         await host.storage.attach(sr, is_new=True)
         try:
             yield host

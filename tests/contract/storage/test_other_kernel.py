@@ -1,5 +1,7 @@
 """Runs the LVM and NFS tests under a distribution's kernel if this one lacks them."""
 
+import json
+import shlex
 import sys
 from pathlib import Path
 from typing import Final
@@ -8,7 +10,9 @@ import pytest
 
 from deploy.lab.hosts import default_cache
 from deploy.lab.preflight import lab_unavailable_reason
+from tests.support.linux import san as lab
 from tests.support.linux.machine import run_under_linux
+from tests.support.volume_groups import LUN_VARIABLE
 
 FOLDER: Final = Path(__file__).parent
 SECONDS_MAX: Final = 7_200
@@ -20,7 +24,11 @@ SECONDS_MAX: Final = 7_200
 @pytest.mark.parametrize(
     ("modules", "tests"),
     [
-        ("loop dm-mod bridge veth", "test_pool_storage.py -m nightly -k 'real and group'"),
+        ("loop dm-mod", "test_lvm.py -m nightly -k 'local and group'"),
+        (
+            "loop dm-mod",
+            "test_lvm.py test_lvm_runbook.py -m nightly -k 'runbook or shared and group'",
+        ),
         ("loop dm-mod dm-log-writes", "../../integration/nats/test_power_cut.py -m nightly"),
         ("nfsd nfsv4", "test_nfs.py"),
         ("nfsd nfsv4 bridge veth", "../../e2e/lab/test_nfs_pool.py -m nightly"),
@@ -43,3 +51,23 @@ def test_storage_that_needs_a_kernels_driver(modules: str, tests: str) -> None:
     )
     assert ended.code == 0, ended.output
     assert " passed" in ended.output, ended.output
+
+
+@pytest.mark.nightly
+@pytest.mark.lab
+@pytest.mark.timeout(SECONDS_MAX + 300)
+def test_the_lvm_driver_on_an_iscsi_lun_with_two_paths(tmp_path: Path) -> None:
+    if reason := lab_unavailable_reason():
+        pytest.skip(reason)
+    config = {
+        "target": ",".join(lab.PORTALS),
+        "targetIQN": lab.TARGET_IQN,
+        "SCSIid": lab.scsi_id(0),
+        "chapuser": lab.CHAP_USER,
+        "chappassword": lab.CHAP_PASSWORD,
+    }
+    variable = f"{LUN_VARIABLE}={shlex.quote(json.dumps(config))}"
+    tests = "-m pytest -p no:cacheprovider -o timeout=3600 test_lvm.py -m nightly -k iSCSI"
+    with lab.running_san(tmp_path, hosts=1) as san:
+        script = f"cd {FOLDER} && {variable} {sys.executable} {tests}"
+        assert " passed" in san.hosts[0].check(script, timeout_s=SECONDS_MAX)
