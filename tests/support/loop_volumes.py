@@ -188,6 +188,9 @@ class _OneLun:
     async def connect(self, storage: StorageConfig) -> str:
         return "/dev/null"
 
+    async def rescan(self, storage: StorageConfig) -> None:
+        pass
+
     def connected(self) -> tuple[StorageConfig, ...]:
         return (self._storage,)
 

@@ -14,7 +14,7 @@ all disks in use exist, so it never combines copies of different points in time.
 from functools import partial
 
 from host_agent.shell.commands.bulk_jobs import run_with_space_claim
-from host_agent.shell.ports.hypervisor import CopyDisks, Hypervisor
+from host_agent.shell.ports.hypervisor import AbortJob, CopyDisks, Hypervisor
 from host_agent.shell.ports.storage import CommandControl, Storage
 from host_agent.shell.storage.bulk_writes import claim_for_copies
 from shared.protocol.storage import CopyLiveDisks, DiskConfig, DiskSpec, StorageObservation
@@ -42,6 +42,9 @@ async def copy_live(
     unused = tuple(spec for spec in action.orders if spec.name not in action.places)
     try:
         if not await storage.has_all(in_use):
+            if is_resumed:  # A volume that the earlier job has open cannot be removed.
+                abort = AbortJob(job=CopyDisks(targets=()))
+                await hypervisor.run_disk_job(action.vm_uuid, action.incarnation, abort, control)
             job = partial(_run_copy_job, storage, hypervisor, action, in_use)
             await run_with_space_claim(
                 claim_for_copies(storage, in_use, control), job, may_be_running=is_resumed

@@ -33,6 +33,7 @@ from host_agent.shell.commands.bulk_jobs import run_with_space_claim
 from host_agent.shell.commands.handlers import Host, Result, command_handler
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.hypervisor import (
+    AbortJob,
     HypervisorUnavailable,
     MigrationStatus,
     MirrorDisk,
@@ -202,6 +203,10 @@ async def _(host: Host, pending: PendingCommand, move: MoveDisk) -> Result:
         wanted = AttachedDisk(device=move.disk.device, source=move.disk.source)
         if seen is not None and seen.incarnation == incarnation and wanted in (seen.disks or ()):
             return seen
+        # A mirror that stayed running would keep the new disk open, and prevent its deletion.
+        with suppress(XenApiError):
+            abort = AbortJob(job=MirrorDisk(disk=move.disk))
+            await hypervisor.run_disk_job(vm_uuid, incarnation, abort, control)
         # Only the pool may resume the guest on the new disk. Resuming it on the old disk is safe.
         with suppress(VmBadPowerState):
             await hypervisor.unpause(vm_uuid, incarnation)

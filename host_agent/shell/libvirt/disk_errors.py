@@ -18,9 +18,10 @@ import structlog
 from host_agent.core.domains.moved_xml import pool_disks
 from host_agent.core.domains.xml import read_disks
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
-from host_agent.shell.ports.hypervisor import FullDisk, StalledGuest
+from host_agent.shell.ports.hypervisor import StalledGuest
 from host_agent.shell.qemu.lost_locks import LostLockProbe
 from shared.protocol.messages import DomainObservation
+from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import XenApiError
 
 # If the disk still fails, QEMU pauses the guest again within this time. The guest is not reported
@@ -74,7 +75,7 @@ class DiskErrorRecovery:
         return tuple(await asyncio.gather(*map(self._describe, self._tracker.stalled())))
 
     async def _describe(self, seen: DomainObservation) -> StalledGuest:
-        vm_uuid, incarnation, full = seen.vm_uuid, seen.incarnation, tuple[FullDisk, ...]()
+        vm_uuid, incarnation, full = seen.vm_uuid, seen.incarnation, tuple[DiskConfig, ...]()
         with contextlib.suppress(XenApiError, OSError):
             full = await self._call(lambda x: x.on_domain(vm_uuid, incarnation, _full_disks))
         return StalledGuest(vm_uuid=vm_uuid, incarnation=incarnation, full_disks=full)
@@ -100,21 +101,32 @@ class DiskErrorRecovery:
                 await asyncio.sleep(_RESUME_CHECK_DELAY_S)
 
 
-def _full_disks(domain: Any) -> tuple[FullDisk, ...]:
-    """Return the domain's disks whose last error was a lack of space."""
-    errors, xml = domain.diskErrors(), domain.XMLDesc(0)
+def _full_disks(domain: Any) -> tuple[DiskConfig, ...]:
+    """Return the domain's disks on which QEMU has tried to write beyond the end of the volume.
+
+    The kind of the error cannot decide that. QEMU keeps reporting a disk's first error after the
+    guest has resumed, and a full thin-provisioned array causes the same error as a full volume.
+    """
+    xml = domain.XMLDesc(0)
     in_use = {(disk.device, disk.source) for disk in read_disks(xml)}
     stats = domain.connect().domainListGetStats([domain], libvirt.VIR_DOMAIN_STATS_BLOCK)[0][1]
-    written = {
+    # For a block device, the allocation is the end of the furthest write, even of a failed one.
+    ends = {
         stats.get(f"block.{number}.name"): stats.get(f"block.{number}.allocation", 0)
         for number in range(stats.get("block.count", 0))
     }
     return tuple(
-        FullDisk(disk=disk, written_bytes=written.get(disk.device, 0))
+        disk
         for disk in pool_disks(xml)
-        if errors.get(disk.device) == libvirt.VIR_DOMAIN_DISK_ERROR_NO_SPACE
+        if disk.storage is not None
         and (disk.device, disk.source) in in_use
+        and ends.get(disk.device, 0) > _volume_size(disk.source)
     )
+
+
+def _volume_size(path: str) -> int:
+    with open(path, "rb", buffering=0) as volume:
+        return volume.seek(0, os.SEEK_END)
 
 
 def _resume(domain: Any) -> None:

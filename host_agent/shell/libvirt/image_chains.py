@@ -47,7 +47,14 @@ from host_agent.shell.libvirt.disk_copy_jobs import (
 from host_agent.shell.libvirt.jobs import CHECKPOINT, OPERATION, current_job
 from host_agent.shell.libvirt.merge_jobs import abort_merges, merge_job
 from host_agent.shell.libvirt.saved_domains import is_image_of, remove_console_log
-from host_agent.shell.ports.hypervisor import CopyDisks, DiskJob, GrowDisk, MergeDisk, MirrorDisk
+from host_agent.shell.ports.hypervisor import (
+    AbortJob,
+    CopyDisks,
+    DiskJob,
+    GrowDisk,
+    MergeDisk,
+    MirrorDisk,
+)
 from shared.protocol.disk_images import QCOW2
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import OperationNotAllowed, SrBackendFailure
@@ -213,6 +220,8 @@ def job_steps(job: DiskJob) -> JobSteps:
             partial(mirror_progress, disk=job.disk),
             partial(abort_mirror, disk=job.disk),
         )
+    if isinstance(job, AbortJob):
+        return JobSteps(job_steps(job.job).abort, lambda _: 1.0, lambda _: None)
     if isinstance(job, GrowDisk):
         return JobSteps(partial(_grow, job=job), lambda _: 1.0, lambda _: None)
     return JobSteps(partial(_begin_merge, job=job), partial(_merge_progress, job=job), abort_merges)

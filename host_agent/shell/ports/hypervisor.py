@@ -108,7 +108,14 @@ class GrowDisk:
     size: int
 
 
-DiskJob = CopyDisks | MergeDisk | MirrorDisk | GrowDisk
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AbortJob:
+    """A disk job that aborts a copy or a mirror, if it is running, so that its targets are closed."""
+
+    job: CopyDisks | MirrorDisk
+
+
+DiskJob = CopyDisks | MergeDisk | MirrorDisk | GrowDisk | AbortJob
 LiveChange = DomainTuning | DeviceChange | UseOverlays | UseMirror
 AS_SAVED: Final = ResumeDomain(image="")
 # Live changes that are also allowed while the domain is paused, or stopped after a crash.
@@ -116,23 +123,15 @@ WHILE_PAUSED: Final = (AttachDisk, UseOverlays, UseMirror)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FullDisk:
-    """A disk whose image had no space for a write.
-
-    `written_bytes` is the highest offset in the image to which the guest's process has written.
-    """
-
-    disk: DiskConfig
-    written_bytes: int
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class StalledGuest:
-    """A guest that a disk error has paused. `full_disks` is empty unless space was lacking."""
+    """A guest that a disk error has paused.
+
+    `full_disks` are its disks on volumes that are too small for a write that it has attempted.
+    """
 
     vm_uuid: str
     incarnation: int
-    full_disks: tuple[FullDisk, ...] = ()
+    full_disks: tuple[DiskConfig, ...] = ()
 
 
 class HypervisorUnavailable(OSError):

@@ -3,9 +3,6 @@
 QEMU pauses a guest when a request fails: its SR is full or unreachable, or its host is fenced from
 the LUN. When the guest is resumed, QEMU repeats the request, so the guest notices only a delay. If
 the request fails again, the guest is paused again. Resuming it is therefore always safe.
-
-A thin-provisioned array that is full causes the same error as a full volume. A volume is therefore
-extended a second time only if its guest has written further since the first time.
 """
 
 from contextlib import suppress
@@ -15,7 +12,6 @@ import anyio
 import structlog
 
 from host_agent.shell.ports.hypervisor import (
-    FullDisk,
     Hypervisor,
     HypervisorUnavailable,
     StalledGuest,
@@ -24,6 +20,7 @@ from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import Storage
 from shared.protocol.disk_images import QCOW2
 from shared.protocol.messages import DomainChanged
+from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import XenApiError
 
 RETRY_INTERVAL_S: Final = 10.0
@@ -41,8 +38,6 @@ class DiskErrorWatch:
         self._storage = storage
         self._paused = Notifier()
         self._recovering: set[str] = set()
-        # By path, the end of the written data at the time of the volume's last extension.
-        self._extended_at: dict[str, int] = {}
 
     def note_change(self, changed: DomainChanged) -> None:
         """Start the recovery of a guest immediately if a disk error has just paused it."""
@@ -57,33 +52,28 @@ class DiskErrorWatch:
         async with anyio.create_task_group() as tasks:
             while True:
                 await self._paused.wait(timeout_s=RETRY_INTERVAL_S)
-                guests = await self._hypervisor.stalled_guests()
-                full = {each.disk.source for guest in guests for each in guest.full_disks}
-                self._extended_at = {x: end for x, end in self._extended_at.items() if x in full}
-                for guest in guests:
+                for guest in await self._hypervisor.stalled_guests():
                     if guest.vm_uuid not in self._recovering:
                         self._recovering.add(guest.vm_uuid)
                         tasks.start_soon(self._recover, guest)
 
     async def _recover(self, guest: StalledGuest) -> None:
         try:
-            for full in guest.full_disks:
+            for disk in guest.full_disks:
                 try:
-                    await self._extend(full)
+                    await self._extend(disk)
                 except (OSError, XenApiError) as error:
-                    log.warning("volume.not_extended", volume=full.disk.source, why=str(error))
+                    log.warning("volume.not_extended", volume=disk.source, why=str(error))
             with suppress(HypervisorUnavailable):
                 await self._hypervisor.retry_io(guest.vm_uuid, guest.incarnation)
             await anyio.sleep(RETRY_INTERVAL_S_MIN)
         finally:
             self._recovering.discard(guest.vm_uuid)
 
-    async def _extend(self, full: FullDisk) -> None:
+    async def _extend(self, disk: DiskConfig) -> None:
         """Extend the volume of a qcow2 image. A raw image never needs more than its volume."""
-        disk, sr = full.disk, full.disk.storage
+        sr = disk.storage
         if sr is None or disk.format != QCOW2 or disk.source != f"{sr.location}/{disk.location}":
             return
-        if full.written_bytes > self._extended_at.get(disk.source, -1):
-            await self._storage.extend(sr, disk.location, image_format=disk.format, size=0)
-            self._extended_at[disk.source] = full.written_bytes
-            log.info("volume.extended", volume=disk.source)
+        await self._storage.extend(sr, disk.location, image_format=disk.format, size=0)
+        log.info("volume.extended", volume=disk.source)

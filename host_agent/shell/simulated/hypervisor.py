@@ -18,8 +18,8 @@ from host_agent.shell.networks.bridges import free_interfaces
 from host_agent.shell.ports.hypervisor import (
     AS_SAVED,
     WHILE_PAUSED,
+    AbortJob,
     DiskJob,
-    FullDisk,
     HostDescription,
     HypervisorUnavailable,
     Image,
@@ -297,9 +297,7 @@ class SimulatedHypervisor:
                 vm_uuid=domain.config.vm_uuid,
                 incarnation=domain.config.incarnation,
                 full_disks=tuple(
-                    FullDisk(disk=disk, written_bytes=domain.changes)
-                    for disk in domain.config.disks
-                    if disk.device in domain.full_devices
+                    disk for disk in domain.config.disks if disk.device in domain.full_devices
                 ),
             )
             for domain in self._fabric.domains(self._host)
@@ -372,6 +370,8 @@ class SimulatedHypervisor:
         await self._simulate_call("disk_job", duration_s=merge_s)
         domain = require_started(self._fabric.get(self._host, vm_uuid), vm_uuid, incarnation)
         assert_has_job_disks(domain, job)
+        if isinstance(job, AbortJob):
+            return  # A simulated job never outlasts its call.
         control.check()
         if isinstance(job, MirrorDisk):
             self._fabric.mirror(self._host, domain, self._host, job.disk)

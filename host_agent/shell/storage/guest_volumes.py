@@ -29,7 +29,7 @@ from shared.xenapi.errors import SrBackendFailure, XenApiError
 
 # libvirt may still be starting a guest for the previous agent, whose holds are gone.
 FIRST_SWEEP_DELAY_S: Final = 10.0
-SWEEP_INTERVAL_S_MIN: Final = 0.2
+SWEEP_INTERVAL_S_MIN: Final = 0.5
 SWEEP_INTERVAL_S_MAX: Final = 10.0
 ARRIVAL_CHECK_INTERVAL_S: Final = 5.0
 # The leader expects a guest only after it has received the report of the activation.
