@@ -239,7 +239,7 @@ class SrSession:
         return None if self._holds_lock() else next(waiting, None)
 
     def _apply_lock_verdict(self, locker: _Waiter | None, response: SrResponse) -> None:
-        if locker in self._lockers and locker is not None and response.lock is not None:
+        if locker is not None and locker in self._lockers and response.lock is not None:
             locker.apply(response.lock)
             self._frees = tuple(locker.volumes)
             # A change that waits for another host's volume must not delay the other changes.

@@ -90,7 +90,11 @@ class San:
     def ask(self, number: int, **fields: Any) -> SrResponse:
         keys = tuple(self.keys.values())
         lun = Reservation(is_supported=self.has_keys, keys=keys, is_held=bool(keys))
-        defaults = {"term": self.pool.term, "lun": lun, "active": self.active[number]}
+        defaults: dict[str, Any] = {
+            "term": self.pool.term,
+            "lun": lun,
+            "active": self.active[number],
+        }
         request = SrRequest(sr_uuid=SR_UUID, **(defaults | fields))
         context = self.example.next_context("SrRequest")
         self.events, response = decide_sr_request(self.pool, host_ref(number), request, context)
