@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from typing import Final
 
 _CORE: Final = "tests/unit/pool_master/core"
+_SR_RULES: Final = "pool_master/core/rules/sr_access.py"
+_SCENARIO: Final = "tests/sim/test_scenarios.py::test_scenario_passes"
 _HOST: Final = "tests/unit/host_agent/core"
 
 
@@ -283,4 +285,49 @@ API: Final = (
     ),
 )
 
-PLANTED: Final = (*LOG, *HOSTS, *LEASES, *API)
+SAN: Final = (
+    Mutant(
+        rule="a volume on a SAN is opened only after its last writer has let go or is fenced",
+        file=_SR_RULES,
+        old="            if not holder.volumes.get(name) or name == HEARTBEAT_VOLUME:\n",
+        new="            if pool.is_lost(holder.host) or not holder.volumes.get(name):\n",
+        tests=(f"{_SCENARIO}[san-late-write]",),
+    ),
+    Mutant(
+        rule="a change of a SAN's metadata ends only when LVM's process has exited",
+        file="host_agent/shell/storage/sr_session.py",
+        old="            self._may_be_changing = is_changing\n",
+        new="            self._may_be_changing = False\n",
+        tests=(f"{_SCENARIO}[san-stalled-lvm-command]",),
+    ),
+    Mutant(
+        rule="a volume on a SAN is removed only when no other host has it mapped",
+        file=_SR_RULES,
+        old="        mapped = (name for name in frees if name in holder.volumes)\n",
+        new="        mapped = ()\n",
+        tests=(f"{_SCENARIO}[san-stale-mapping]",),
+    ),
+    Mutant(
+        rule="a host counts as fenced from a SAN only when its key is gone",
+        file="pool_master/core/storage/sr_access.py",
+        old="        if access.state is not KeyState.FENCED and not (access.key or is_current):\n",
+        new="        if access.state is not KeyState.FENCED:\n",
+        tests=(f"{_SCENARIO}[san-late-write]",),
+    ),
+    Mutant(
+        rule="only a dead host is fenced from a SAN",
+        file=_SR_RULES,
+        old="    return pool.is_lost(access.host) or not is_current_boot(pool, access)\n",
+        new="    return True\n",
+        tests=(f"{_SCENARIO}[san-late-write-after-forced-shutdown]",),
+    ),
+    Mutant(
+        rule="a fenced host gets a new key on a SAN only without stale mappings",
+        file=_SR_RULES,
+        old="    return tuple(x for x in active if x != HEARTBEAT_VOLUME and not is_retained(x))\n",
+        new="    return ()\n",
+        tests=(f"{_SCENARIO}[san-agent-returns-with-stale-mappings]",),
+    ),
+)
+
+PLANTED: Final = (*LOG, *HOSTS, *LEASES, *API, *SAN)

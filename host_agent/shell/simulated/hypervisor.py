@@ -373,11 +373,14 @@ class SimulatedHypervisor:
         if isinstance(job, AbortJob):
             return  # A simulated job never outlasts its call.
         control.check()
+        self._finish_disk_job(domain, job)
+        self._raise_fault("disk_job.answer")
+
+    def _finish_disk_job(self, domain: SimulatedDomain, job: DiskJob) -> None:
         if isinstance(job, MirrorDisk):
             self._fabric.mirror(self._host, domain, self._host, job.disk)
         elif isinstance(job, MergeDisk):
             self._fabric.merge(self._host, domain, job)
-        self._raise_fault("disk_job.answer")
 
     async def signal(self, vm_uuid: str, incarnation: int, signal: DomainSignal) -> None:
         """Apply a SysRq key or a trigger to the guest, which may reboot, stop or crash it.
@@ -521,7 +524,8 @@ class SimulatedHypervisor:
         """
         await self._simulate_call("migrate")
         target = destination.destination_uri.removeprefix(SCHEME) or destination.destination_host
-        require_running(self._fabric.get(self._host, vm_uuid), vm_uuid, incarnation)
+        guest = require_running(self._fabric.get(self._host, vm_uuid), vm_uuid, incarnation)
+        self._assert_destination_ready(guest, target, destination)
         begins_at = self._fabric.now()
         # A migration needs a nonzero duration, during which it can fail.
         ends_at = begins_at + max(self._timings.migrate_s, 1e-6)
@@ -551,6 +555,11 @@ class SimulatedHypervisor:
         self._raise_fault("migrate.answer")
         self._departures.pop(vm_uuid, asyncio.Event()).set()
         await self._simulate_call("migrate.tidy")
+
+    def _assert_destination_ready(
+        self, domain: SimulatedDomain, target: str, destination: MigrateDomain
+    ) -> None:
+        """Raise VmMigrateFailed if `target` cannot open the disks. Files can always be opened."""
 
     async def wait_handed_over(self, vm_uuid: str) -> None:
         """Wait for a migration's hand-over, which is one call duration before `migrate` returns.

@@ -19,7 +19,7 @@ from typing import Final
 
 import pytest
 
-from tests.sim.planted import agent_bugs, master_bugs, replication_bugs
+from tests.sim.planted import agent_bugs, master_bugs, replication_bugs, san_bugs
 from tests.support.parallel import background_processes
 from vmpool.simulator.runs.simulation import simulate
 from vmpool.simulator.scenarios.player import play
@@ -208,6 +208,16 @@ BUGS: Final = (
         seen_by="step",
         scenario="host-returns-while-it-is-given-up",
     ),
+    Bug(name="grants_volumes_of_unfenced_hosts", seen_by="38 ", scenario="san-late-write"),
+    Bug(name="ignores_orphaned_lvm_processes", seen_by="39 ", scenario="san-stalled-lvm-command"),
+    Bug(name="frees_extents_that_others_map", seen_by="40 ", scenario="san-stale-mapping"),
+    Bug(name="records_fencing_without_preemption", seen_by="41 ", scenario="san-late-write"),
+    Bug(name="fences_living_hosts", seen_by="42 ", scenario="san-late-write-after-forced-shutdown"),
+    Bug(
+        name="issues_a_key_despite_stale_mappings",
+        seen_by="43 ",
+        scenario="san-agent-returns-with-stale-mappings",
+    ),
 )
 
 
@@ -280,7 +290,7 @@ def seeds_that_see(bug: Bug) -> list[str]:
 
 
 def put_in(patch: pytest.MonkeyPatch, name: str) -> None:
-    modules = (agent_bugs, master_bugs, replication_bugs)
+    modules = (agent_bugs, master_bugs, replication_bugs, san_bugs)
     next(getattr(module, name) for module in modules if hasattr(module, name))(patch)
 
 

@@ -107,6 +107,9 @@ FaultRate = Annotated[
 HaFlag = Annotated[
     bool, typer.Option("--ha", help="Enable high availability, and protect every VM.")
 ]
+SanFlag = Annotated[
+    bool, typer.Option("--san", help="Put the disks on a SAN in every seed, not only in some.")
+]
 
 
 # The options that can be combined with --scenario. The scenario defines everything else.
@@ -142,6 +145,7 @@ def sim(
     fault_rate: FaultRate = 0,
     troubles: Annotated[int, typer.Option(hidden=True, min=0)] = 0,  # Alias of --fault-rate.
     ha: HaFlag = False,
+    san: SanFlag = False,
     timeline: TimelineFile = None,
     picture: Annotated[Path | None, typer.Option(hidden=True)] = None,  # Alias of --timeline.
     resume: LedgerFile = None,
@@ -168,6 +172,7 @@ def sim(
         kinds=parse_fault_kinds(faults),
         only=parse_fault_numbers(only),
         is_protected=ha,
+        uses_san=san,
         operations=operations,
         fault_rate=fault_rate or troubles,
         log="" if from_log is None else validate_log_file(from_log),

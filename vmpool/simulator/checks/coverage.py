@@ -68,6 +68,10 @@ class Situation(StrEnum):
     ANSWER_DIED_WITH_ITS_SERVER = "a nats-server died between storing and acknowledging a message"
     STALE_READ = "a nats-server served a stale read of the event log"
     ASKED_A_FORMER_LEADER = "an isolated nats-server responded as a stale leader"
+    KEY_PREEMPTED = "a host's reservation key was preempted"
+    LATE_WRITE = "a write reached the SAN after its guest had ended"
+    LVM_PROCESS_FENCED = "LVM metadata was changed while a fenced host had a stalled LVM process"
+    REJOINED_WITH_GUESTS = "a fenced host got a new key while it still had guests on the SAN"
 
 
 _SITUATION_BY_FAULT_POINT: Final = {

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
 from vmpool.simulator.checks.log_checks import LogChecks
-from vmpool.simulator.clients.client import Client
+from vmpool.simulator.clients.client import Client, Session
 from vmpool.simulator.world.port import World
 
 GIB: Final = 1 << 30
@@ -18,6 +18,22 @@ SNAPSHOTS_MAX: Final = 4
 
 # An action of the client. It receives the reference of the first shared SR.
 Action = Callable[[str], Awaitable[None]]
+
+
+async def create_vdi(session: Session, sr: str) -> str:
+    """Create an empty disk in the SR, and return its reference."""
+    record: dict[str, Any] = {"SR": sr, "virtual_size": str(GIB), "name_label": "disk"}
+    record |= {"type": "user", "sharable": False, "read_only": False, "other_config": {}}
+    return str(await session.call("VDI.create", record))
+
+
+async def add_vbd(session: Session, vm: str, vdi: str) -> str:
+    """Connect a disk to a VM for writing, without plugging it, and return the VBD's reference."""
+    vbd: dict[str, Any] = {"VM": vm, "VDI": vdi}
+    vbd |= {"userdevice": "autodetect", "bootable": False, "mode": "RW", "type": "Disk"}
+    vbd |= {"empty": False, "other_config": {}}
+    vbd |= {"qos_algorithm_type": "", "qos_algorithm_params": {}}
+    return str(await session.call("VBD.create", vbd))
 
 
 class DiskClient(Client):
@@ -68,25 +84,14 @@ class DiskClient(Client):
 
         A VM is created if there is none.
         """
-        call = self.session.call
         disks = await self._disks()
         if len(disks) < DISKS_MAX:
-            record: dict[str, Any] = {
-                "SR": sr,
-                "virtual_size": str(GIB),
-                "name_label": "disk",
-                "type": "user",
-            }
-            record |= {"sharable": False, "read_only": False, "other_config": {}}
-            disks = [await call("VDI.create", record)]
+            disks = [await create_vdi(self.session, sr)]
         vms = await self._vms()
         if not vms:
             vms = [await self.create()]
-        vbd: dict[str, Any] = {"VM": self._rng.choice(vms), "VDI": self._rng.choice(disks)}
-        vbd |= {"userdevice": "autodetect", "bootable": False, "mode": "RW", "type": "Disk"}
-        vbd |= {"empty": False, "other_config": {}}
-        vbd |= {"qos_algorithm_type": "", "qos_algorithm_params": {}}
-        await self._plug(await call("VBD.create", vbd))
+        vm, vdi = self._rng.choice(vms), self._rng.choice(disks)
+        await self._plug(await add_vbd(self.session, vm, vdi))
 
     async def _plug(self, vbd: str) -> None:
         if "plug" in await self.session.call("VBD.get_allowed_operations", vbd):

@@ -207,9 +207,9 @@ class TransferClient(DiskClient):
     async def _simulate_guest_writes(self, _sr: str) -> None:
         """Write new content to the writable disks of all running guests.
 
-        Excluded guests and guests on a frozen host are skipped.
+        Excluded guests and guests on a frozen host are skipped. `SanGuests` writes to the SAN.
         """
-        store, disks = self._cluster.store, self._cluster.storage
+        store, disks, san = self._cluster.store, self._cluster.storage, self._cluster.san
         for guest in self._cluster.fabric.running_guests():
             domain = store.read(guest.host, guest.vm_uuid)
             if (
@@ -221,5 +221,5 @@ class TransferClient(DiskClient):
                 continue
             for disk in domain.config.disks:
                 key = disk_key(guest.host, disk)
-                if key in disks and not disk.read_only:
+                if key in disks and not disk.read_only and not san.volumes_among([key]):
                     write_content(disks, key, self._new_content())

@@ -21,6 +21,13 @@ from vmpool.simulator.faults.messaging import (
     ServerSlow,
     StreamStall,
 )
+from vmpool.simulator.faults.san import (
+    ControllerFailover,
+    LateWrite,
+    LvmStall,
+    PathLoss,
+    VolumeFull,
+)
 from vmpool.simulator.faults.schedule import (
     AgentCrash,
     AgentPause,
@@ -84,6 +91,8 @@ from vmpool.simulator.world.config import (
     PROTECTION,
     REPLICATION,
     S_PER_HOUR,
+    SAN,
+    SAN_FAULTS,
     SERVERS,
     SPLITS,
     STORAGE,
@@ -134,6 +143,7 @@ HOST_FAILURE_DURATION_S: Final = (8.0, 28.0)
 # Otherwise faults overlap so often that they justify almost any kill (I33).
 SPARSE_SHARE: Final = 0.5
 SPARSE_STEP: Final = 4
+CONTROLLER_FAILOVER_S_MAX: Final = 180.0
 MASTER_RATES: Final = (0.99, 1.01)
 GUEST_ACTIONS: Final = ("power_off", "reboot", "crash")
 
@@ -176,6 +186,7 @@ def draw_faults(seed: int, config: SimulationConfig) -> tuple[Fault, ...]:
         use = DiskUse(at=0.0, lasts=config.duration_s(seed), moves=moves, transfers=transfers)
         faults.append(use)
     faults += _replication_faults(seed, config) + _lock_faults(seed, config)
+    faults += _san_faults(seed, config)
     copying = random.Random(f"machine copies/{seed}")
     faults += _FaultGenerator(copying, config, seed).draw_some(MACHINE_CLONES, (0, 1))
     # Merge faults are not part of the default selection, so existing seeds reproduce the same runs.
@@ -186,9 +197,13 @@ def draw_faults(seed: int, config: SimulationConfig) -> tuple[Fault, ...]:
         wanted = round(config.fault_rate * config.duration_s(seed) / S_PER_HOUR)
         draw = _FaultGenerator(random.Random(f"troubles/{seed}"), config, seed)
         kinds = [x for x in config.kinds_of(seed) if x not in MERGES or config.kinds != KINDS]
-        faults = draw.draw_exactly(
-            tuple(x for x in kinds if x not in (*INSTALLED_POOL, *FENCE_DEVICES)), wanted
+        others = (
+            *INSTALLED_POOL,
+            *FENCE_DEVICES,
+            *SAN,
+            *(() if config.has_san(seed) else SAN_FAULTS),
         )
+        faults = draw.draw_exactly(tuple(x for x in kinds if x not in others), wanted)
     if config.is_installed(seed):
         faults = [part for fault in faults for part in _expand_to_machine(fault, seed)]
     drawn = sorted(faults, key=lambda fault: fault.at)
@@ -264,6 +279,24 @@ def _lock_faults(seed: int, config: SimulationConfig) -> list[Fault]:
         lasts = round(stale.lasts * rng.uniform(0.6, 1.0), 3)
         when: dict[str, Any] = {"at": stale.at, "lasts": lasts, "host": stale.host}
         faults.append(rng.choice((PowerCut(**when), CableCut(loses_storage=True, **when))))
+    return faults
+
+
+def _san_faults(seed: int, config: SimulationConfig) -> list[Fault]:
+    """Return the faults of the SAN, if the seed has one.
+
+    A host whose requests or LVM processes hang soon loses its network or its agent too. That fault
+    ends before or after the hang, so that the host returns with and without stale I/O.
+    """
+    if not config.has_san(seed):
+        return []
+    rng = random.Random(f"san faults/{seed}")
+    faults = _FaultGenerator(rng, config, seed).draw_some(SAN_FAULTS, (1, 4))
+    for hang in [fault for fault in faults if isinstance(fault, LateWrite | LvmStall)]:
+        at = round(hang.at + min(rng.uniform(0.0, 4.0), hang.lasts), 3)
+        lasts = round(min(hang.lasts * rng.uniform(0.6, 1.2), config.duration_s(seed) - at), 3)
+        when: dict[str, Any] = {"at": at, "lasts": max(lasts, 0.0), "host": hang.host}
+        faults.append(rng.choice((CableCut(**when), CableCut(**when), AgentCrash(**when))))
     return faults
 
 
@@ -364,6 +397,17 @@ def _duration_near_timeout(draw: _FaultGenerator) -> float:
         (fence_s + 5.0, fence_s + 25.0),
     )
     return round(min(draw.rng.uniform(*draw.rng.choice(ranges)), _remaining_time(draw)), 3)
+
+
+def _duration_of_failover(draw: _FaultGenerator) -> float:
+    """Return the duration of a controller failover, within the fault phase."""
+    return round(min(draw.rng.uniform(0.0, CONTROLLER_FAILOVER_S_MAX), _remaining_time(draw)), 3)
+
+
+def _duration_beyond_timeout(draw: _FaultGenerator) -> float:
+    """Return a random duration that is long enough for a failover, within the fault phase."""
+    fence_s = draw.timeout_s + RECONNECT_MARGIN_S
+    return round(min(fence_s + draw.rng.uniform(0.0, 30.0), _remaining_time(draw)), 3)
 
 
 def _early_start(draw: _FaultGenerator) -> float:
@@ -469,5 +513,16 @@ FAULT_KINDS: Final = {
         lasts=_remaining_time,
         host=_random_host,
     ),
+    "late-write": FaultKind(
+        4, LateWrite, at=_early_start, lasts=_duration_beyond_timeout, host=_random_host
+    ),
+    "path-loss": FaultKind(
+        3, PathLoss, lasts=_duration_near_timeout, is_total=(True, True, False), host=_random_host
+    ),
+    "controller-failover": FaultKind(1, ControllerFailover, lasts=_duration_of_failover),
+    "lvm-stall": FaultKind(
+        3, LvmStall, at=_early_start, lasts=_duration_beyond_timeout, host=_random_host
+    ),
+    "volume-full": FaultKind(1, VolumeFull, lasts=0.0, host=_random_host),
     "timeout-changes": FaultKind(1, TimeoutChanges, at=_early_start, lasts=_remaining_time),
 }

@@ -31,8 +31,10 @@ def freeze(cluster: Cluster, host: Host) -> Undo | None:
     process.pause()
     cluster.store.frozen.append(host.name)
     host.watchdog.pause()
+    release_requests = host.initiator.request_stall.begin()
 
     def thaw() -> None:
+        release_requests()
         host.watchdog.resume()
         cluster.store.thaw(host.name)
         process.resume()

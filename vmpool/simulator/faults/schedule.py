@@ -20,6 +20,7 @@ from vmpool.simulator.faults.messaging import (
     inject_messaging_fault,
     messaging_disruption,
 )
+from vmpool.simulator.faults.san import SanFault, inject_san_fault
 from vmpool.simulator.memory.broker import LinkFaults
 from vmpool.simulator.world.cluster import Cluster, Host, Machine, MasterNode
 from vmpool.simulator.world.direct_links import DirectLinks
@@ -410,6 +411,8 @@ def start_fault(cluster: Cluster, fault: Fault) -> Callable[[], None]:
     """
     if isinstance(fault, DiskLocks):
         return _enforce_locks(cluster, fault)
+    if isinstance(fault, SanFault):
+        return inject_san_fault(cluster, fault) or no_undo
     if isinstance(fault, MachinePowerCut):
         return _cut_power_of_machine(cluster, cluster.machine(fault.machine))
     undo = _inject(cluster, fault)

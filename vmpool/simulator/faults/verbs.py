@@ -19,6 +19,14 @@ from vmpool.simulator.faults.messaging import (
     ServerSlow,
     StreamStall,
 )
+from vmpool.simulator.faults.san import (
+    ControllerFailover,
+    KeysLost,
+    LateWrite,
+    LvmStall,
+    PathLoss,
+    VolumeFull,
+)
 from vmpool.simulator.faults.schedule import (
     AgentCrash,
     AgentPause,
@@ -162,6 +170,16 @@ FAULTS: Final[dict[str, Verb]] = {
         optional=1,
     ),
     "storage-stall": Verb(("host",), lambda host: StorageStall(at=0.0, host=number_of(host))),
+    "late-write": Verb(("host",), lambda host: LateWrite(at=0.0, host=number_of(host))),
+    "path-loss": Verb(
+        ("host", "one|all"),
+        lambda host, paths="all": PathLoss(at=0.0, host=number_of(host), is_total=paths == "all"),
+        optional=1,
+    ),
+    "controller-failover": Verb((), lambda: ControllerFailover(at=0.0)),
+    "lvm-stall": Verb(("host",), lambda host: LvmStall(at=0.0, host=number_of(host))),
+    "volume-full": Verb(("host",), lambda host: VolumeFull(at=0.0, host=number_of(host))),
+    "lose-keys": Verb((), lambda: KeysLost(at=0.0)),
     "disk-locks": Verb((), lambda: DiskLocks(at=0.0)),
     "stale-locks": Verb(("host",), lambda host: StaleLocks(at=0.0, host=number_of(host))),
     "stall": Verb(("|".join(STALL_TARGETS),), lambda stream: StreamStall(at=0.0, stream=stream)),

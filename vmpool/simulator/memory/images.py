@@ -6,7 +6,7 @@ images.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, MutableMapping
+from collections.abc import AsyncIterator, Callable, MutableMapping
 from contextlib import asynccontextmanager
 from typing import Final
 
@@ -25,12 +25,13 @@ from host_agent.shell.simulated.storage import (
 from shared.protocol.codec import decode, encode
 from shared.protocol.storage import DiskSpec, StorageConfig
 from shared.protocol.transfer import CHUNK_BYTES_MAX
+from vmpool.simulator.memory.san import Initiator
 from vmpool.simulator.memory.stall import StorageStall
 
 CHUNKS: Final = 2
 DISK_BYTES: Final = CHUNKS * CHUNK_BYTES_MAX
 ACCESS_DELAY_S: Final = 0.01
-_KEY: Final = "memory"
+IMAGE_KEY: Final = "memory"
 _SEPARATOR: Final = "+"
 
 
@@ -79,9 +80,16 @@ class MemoryImage:
     path = ""
 
     def __init__(
-        self, disks: MutableMapping[str, bytes], key: str, faults: Faults, *, stall: StorageStall
+        self,
+        disks: MutableMapping[str, bytes],
+        key: str,
+        faults: Faults,
+        *,
+        stall: StorageStall,
+        initiator: Initiator | None = None,
     ) -> None:
         self._stall = stall
+        self._initiator = initiator
         self._disks = disks
         self._key = key
         self._faults = faults
@@ -93,10 +101,13 @@ class MemoryImage:
 
     async def write(self, offset: int, data: bytes) -> None:
         """Write `data`, which must consist of whole chunks, at `offset`."""
-        await self._access("storage.write")
-        image = bytearray(image_bytes(read_content(self._disks, self._key)))
-        image[offset : offset + len(data)] = data
-        write_content(self._disks, self._key, content_from_bytes(bytes(image)))
+
+        def apply() -> None:
+            image = bytearray(image_bytes(read_content(self._disks, self._key)))
+            image[offset : offset + len(data)] = data
+            write_content(self._disks, self._key, content_from_bytes(bytes(image)))
+
+        await self._access("storage.write", apply)
 
     async def flush(self) -> None:
         """Do nothing, because simulated writes are durable immediately."""
@@ -106,22 +117,36 @@ class MemoryImage:
         if read_content(self._disks, self._key) == ZEROS:
             write_content(self._disks, self._key, ALL_ZEROS)
 
-    async def _access(self, point: str) -> None:
+    async def _access(self, point: str, write: Callable[[], None] | None = None) -> None:
         await asyncio.sleep(ACCESS_DELAY_S)
-        await self._stall.wait()
+        if self._initiator is None:
+            await self._stall.wait()
         if error := self._faults(point):
             raise error
         if self._key not in self._disks:
             raise FileNotFoundError(self._key)
+        if self._initiator is not None:
+            request = self._initiator.access(
+                {self._key: write is not None}, write or (lambda: None)
+            )
+            await asyncio.shield(self._initiator.spawn(request))
+        elif write is not None:
+            write()
 
 
 class MemoryImages:
     """Access to the simulated disk images of one host."""
 
     def __init__(
-        self, disks: MutableMapping[str, bytes], faults: Faults, *, stall: StorageStall
+        self,
+        disks: MutableMapping[str, bytes],
+        faults: Faults,
+        *,
+        stall: StorageStall,
+        initiator: Initiator | None = None,
     ) -> None:
         self._stall = stall
+        self._initiator = initiator
         self._disks = disks
         self._faults = faults
 
@@ -129,9 +154,15 @@ class MemoryImages:
     async def open_image(
         self, image_options: ImageOptions, *, writes: bool
     ) -> AsyncIterator[MemoryImage]:
-        """Yield the image that the options identify. It is always writable."""
-        del writes
-        yield MemoryImage(self._disks, image_options.options[_KEY], self._faults, stall=self._stall)
+        """Yield the image that the options identify. The volumes of its chain must be active."""
+        key, host = image_options.options[IMAGE_KEY], self._initiator
+        if host is None or not host.san.volumes_among([key]):
+            yield MemoryImage(self._disks, key, self._faults, stall=self._stall)
+            return
+        with host.open_for_agent(
+            dict.fromkeys(read_chain(self._disks, key), False) | {key: writes}
+        ):
+            yield MemoryImage(self._disks, key, self._faults, stall=self._stall, initiator=host)
 
     async def add_blocks(
         self,
@@ -148,13 +179,13 @@ class MemoryImages:
         """
         del stored
         control.check()
-        chain = list(read_chain(self._disks, image_options.options[_KEY]).values())
+        chain = list(read_chain(self._disks, image_options.options[IMAGE_KEY]).values())
         if any(disk.content for disk in chain[:layers]):
             blocks.add(0, blocks.size)
 
     async def layers_above(self, image_options: ImageOptions, name: str) -> int | None:
         """Return the number of images above the image `name`, or None if it is not in the chain."""
-        chain = read_chain(self._disks, image_options.options[_KEY])
+        chain = read_chain(self._disks, image_options.options[IMAGE_KEY])
         names = [key.rpartition("|")[2] for key in chain]
         return names.index(name) if name in names else None
 
@@ -187,10 +218,10 @@ class MemoryStorage(SimulatedStorage):
         """Return the options with which `MemoryImages` opens the disk."""
         await self._simulate_call("image_options")  # Must match the name in TRANSFER_POINTS.
         self._read(storage, location)
-        return ImageOptions(options={_KEY: self._key(storage, location)})
+        return ImageOptions(options={IMAGE_KEY: self._key(storage, location)})
 
     async def empty(self, disk: DiskSpec, _control: CommandControl) -> ImageOptions:
         """Zero the whole disk, and return the options with which to open it."""
         await self._simulate_call("empty")
         self.write(disk.storage, disk.name, ZEROS)
-        return ImageOptions(options={_KEY: self._key(disk.storage, disk.name)})
+        return ImageOptions(options={IMAGE_KEY: self._key(disk.storage, disk.name)})

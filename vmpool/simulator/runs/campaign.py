@@ -19,6 +19,7 @@ from vmpool.simulator.checks.contracts import (
 from vmpool.simulator.checks.coverage import Situation
 from vmpool.simulator.checks.disks import ONE_DISK_WRITER
 from vmpool.simulator.checks.fencing import SHORT_OUTAGES_ARE_HARMLESS
+from vmpool.simulator.checks.san import SAN_INVARIANTS
 from vmpool.simulator.checks.vm_replication import (
     DATA_LOSS_IS_BOUNDED,
     NEWEST_COMPLETE_REPLICA,
@@ -51,6 +52,7 @@ INVARIANTS: Final = (
     DATA_LOSS_IS_BOUNDED,
     UNIQUE_DATA_IS_RETAINED,
     SHORT_OUTAGES_ARE_HARMLESS,
+    *SAN_INVARIANTS,
 )
 
 

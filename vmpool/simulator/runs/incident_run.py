@@ -18,6 +18,7 @@ from vmpool.simulator.faults.schedule import CutOff, DiskFull, FlakyLink, SlowDi
 from vmpool.simulator.runs.fence_devices import watch_fence_devices
 from vmpool.simulator.runs.generated_pool import generate_pool
 from vmpool.simulator.runs.incident import Incident, IncidentError, load_incident
+from vmpool.simulator.runs.incident_san import san_srs
 from vmpool.simulator.runs.incident_world import create_cluster, restore_state, start_pool
 from vmpool.simulator.runs.simulation import (
     OnProgress,
@@ -73,6 +74,7 @@ def with_size_of_log(config: SimulationConfig) -> SimulationConfig:
         hosts=len(incident.hosts),
         masters=sum(machine.is_master for machine in incident.machines),
         log_timeout_s=timeout_of(incident.pool.record.ha_configuration),
+        uses_san=bool(san_srs(incident.pool)),
     )
 
 

@@ -54,6 +54,7 @@ from vmpool.simulator.checks.failover_plan import plan_differences
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.memory.replica import LogOrigin
 from vmpool.simulator.runs.incident import Incident, IncidentError
+from vmpool.simulator.runs.incident_san import restore_san, simulated_access
 from vmpool.simulator.runs.topology import (
     boot_time_of,
     has_storage_heartbeats,
@@ -161,12 +162,14 @@ def restore_state(cluster: Cluster, pool: Pool) -> None:
     for vm in pool.vms.values():
         if not vm.is_control_domain:
             _restore_guest(cluster, pool, vm)
+    restore_san(cluster, pool)
     _begin_log(cluster, _simulated_state(cluster, pool))
 
 
 def _simulated_state(cluster: Cluster, real: Pool) -> Pool:
     """Return a copy of the state in which the hosts and masters have their simulated identities."""
     pool = decode_pool(encode_pool(real))
+    pool.sr_access.update(simulated_access(cluster, real))
     for simulated, host in zip(cluster.hosts, real.hosts.values(), strict=True):
         assert simulated.description is not None
         changed = with_changes(

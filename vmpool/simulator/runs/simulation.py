@@ -25,11 +25,13 @@ from vmpool.simulator.checks.disks import DiskChecks
 from vmpool.simulator.checks.invariants import Checks, Violation
 from vmpool.simulator.checks.log_checks import REPORTED_TRACE_LINES
 from vmpool.simulator.checks.responses import check_responses
+from vmpool.simulator.checks.san import SanChecks
 from vmpool.simulator.checks.vm_replication import ReplicationChecks, ReservedVms
 from vmpool.simulator.clients.client import Client, Refused, Unreachable, Watcher
 from vmpool.simulator.clients.disk_client import DiskClient
 from vmpool.simulator.clients.operator import Operator
 from vmpool.simulator.clients.replication_client import MINIMAL_MEMORY, ReplicationClient
+from vmpool.simulator.clients.san_setup import LUN_ID, populate_san
 from vmpool.simulator.clients.transfer_client import TransferClient
 from vmpool.simulator.faults.draw import draw_faults
 from vmpool.simulator.faults.fault import Fault
@@ -165,6 +167,7 @@ class Simulation:
         self.replication_clients: list[ReplicationClient] = []
         self.disk_clients = [DiskClient(self.cluster, self.checks, "disks", vms_max=config.vms)]
         self.disk_checks = DiskChecks(self.cluster, self.checks)
+        self.san_checks = SanChecks(self.cluster, self.checks)
         self.replication_checks = ReplicationChecks(self.cluster, self.checks)
         # Otherwise the replicated VMs would rarely be running when their host fails.
         for client in self.clients[1:]:
@@ -191,6 +194,8 @@ class Simulation:
         cluster.heartbeats.is_available = (
             self.seed % 4 != 1 if is_installed else self.seed % 16 >= 12
         )
+        if self.config.has_san(self.seed):
+            cluster.add_lun(LUN_ID, has_reservations=self.config.has_reservations(self.seed))
         return cluster
 
     async def run(self, began: float) -> Outcome:
@@ -230,6 +235,8 @@ class Simulation:
         for host in self.cluster.hosts:
             await session.call("host.create", host.uuid, host.name)
         await wait_until_ready(self.checks)
+        if self.config.has_san(self.seed):
+            await populate_san(self.clients, self.seed)
         if self.config.starts_protected(self.seed):
             await session.call("pool.enable_ha", [], self.operator.ha_configuration)
 
@@ -341,6 +348,7 @@ class Simulation:
             merging = merges
             problems = self.checks.recovery_problems() + self.disk_checks.recovery_problems()
             problems += self.replication_checks.recovery_problems()
+            problems += self.san_checks.recovery_problems()
             clients = (*self.clients, *self.disk_clients, *self.replication_clients)
             problems += [f"client {x.name} has not finished" for x in clients if not x.is_done]
             now = self.loop.time()

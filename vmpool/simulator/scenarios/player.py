@@ -21,7 +21,9 @@ from vmpool.simulator.checks.disks import DiskChecks
 from vmpool.simulator.checks.invariants import Checks, Violation
 from vmpool.simulator.checks.log_checks import REPORTED_TRACE_LINES
 from vmpool.simulator.checks.responses import check_responses
+from vmpool.simulator.checks.san import SanChecks
 from vmpool.simulator.clients.client import NEW_VM, Refused, Session, Watcher
+from vmpool.simulator.clients.san_setup import LUN_ID, add_disk, create_san_sr
 from vmpool.simulator.faults.fault import Fault
 from vmpool.simulator.runs.incident_world import WARM_UP_S, create_cluster, start_pool
 from vmpool.simulator.runs.simulation import (
@@ -45,6 +47,7 @@ from vmpool.simulator.world.timeline import Timeline
 POLL_INTERVAL_S: Final = 0.1
 CALL_TIMEOUT_S: Final = 120.0
 SETUP_TIMEOUT_S: Final = 60.0
+SAN_SR: Final = "san"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,6 +126,7 @@ class _ScenarioRun:
         self.checks = Checks(self.cluster)
         self.failover = FailoverObserver(self.cluster, self.checks)
         self.disk_checks = DiskChecks(self.cluster, self.checks)
+        self.san_checks = SanChecks(self.cluster, self.checks)
         self.names = ReferenceNames()
         self.expectations = Expectations(self.cluster, self.checks, self.names)
         self.runner = ActionRunner(
@@ -219,6 +223,8 @@ class _ScenarioRun:
             self.names.bind(host.name, await call("host.create", host.uuid, host.name))
         self.names.bind("pool", (await call("pool.get_all"))[0])
         await wait_until_ready(self.checks)
+        if spec.san:
+            self.names.bind(SAN_SR, await create_san_sr(self.session))
         for vm in self.scenario.vms:
             await self._create_vm(vm)
         if spec.ha:
@@ -248,6 +254,9 @@ class _ScenarioRun:
         }
         ref = await self.session.call("VM.create", record)
         self.names.bind(vm.name, ref)
+        if self.scenario.pool.san:
+            disk = await add_disk(self.session, ref, self.names.refs[SAN_SR])
+            self.names.bind(f"{vm.name}-disk", disk)
         if vm.on:
             await self.session.call("VM.start_on", ref, self.names.refs[vm.on], False, False)
 
@@ -374,6 +383,7 @@ class _ScenarioRun:
         return [
             *self.checks.recovery_problems(),
             *self.disk_checks.recovery_problems(),
+            *self.san_checks.recovery_problems(),
             *(
                 f"call {n} has no response"
                 for n, x in enumerate(self.call_tasks, 1)
@@ -395,6 +405,8 @@ def _create_cluster(loop: SimulationLoop, scenario: Scenario) -> Cluster:
         migrate_s=spec.migrate_s,
     )
     cluster.heartbeats.is_available = spec.shares_storage
+    if spec.san:
+        cluster.add_lun(LUN_ID, has_reservations=spec.reservations)
     if spec.fence_devices:
         cluster.add_fence_devices()
     for master in cluster.masters:

@@ -17,6 +17,8 @@ class PoolSpec:
         tolerate: The number of host failures that HA must tolerate.
         overcommit: The value of the pool's `ha_allow_overcommit`.
         shares_storage: Whether the hosts can exchange storage heartbeats.
+        san: Whether the pool has an SR on a SAN, on which each VM gets a disk.
+        reservations: Whether the LUN of that SR has persistent reservations.
         installed_times: Whether to use the lease times of installed pools. Without this or
             `timeout`, hosts self-fence after 6 s regardless of the HA timeout.
         timeout: The HA timeout in seconds, or 0 for the default. Implies `installed_times`.
@@ -35,6 +37,8 @@ class PoolSpec:
     watchdogs: bool = True
     fence_devices: bool = False
     shares_storage: bool = False
+    san: bool = False
+    reservations: bool = True
     installed_times: bool = False
     timeout: int = 0
     call_s: float = 0.005

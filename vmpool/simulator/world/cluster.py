@@ -65,6 +65,7 @@ from vmpool.simulator.memory.libraries import MemoryLibraries
 from vmpool.simulator.memory.peers import PeerNetwork
 from vmpool.simulator.memory.received import MemoryReceivedFiles
 from vmpool.simulator.memory.replica import LogOrigin, MemoryLogReplica, MemoryReplicaDisk
+from vmpool.simulator.memory.san import Initiator, MemoryLun, MemorySan
 from vmpool.simulator.memory.servers import NatsServer
 from vmpool.simulator.memory.stall import StorageStall
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES, create_candidacy
@@ -85,6 +86,9 @@ from vmpool.simulator.world.ports import (
     WorldWatchdog,
 )
 from vmpool.simulator.world.processes import WORLD, Process, SimulationLoop
+from vmpool.simulator.world.san_guests import SanGuests
+from vmpool.simulator.world.san_hypervisor import SanHypervisor
+from vmpool.simulator.world.san_storage import StorageParts, assemble_storage
 
 POOL: Final = "simulated"
 MIB: Final = 1 << 20
@@ -119,10 +123,11 @@ class Host:
     disk: MemoryJournalDisk
     watchdog: WorldWatchdog
     fault_at: Callable[[str], Exception | None]
+    storage_stall: StorageStall
+    initiator: Initiator
     machine: SimulatedMachine = field(
         default_factory=lambda: SimulatedMachine(memory_total=HOST_MEMORY)
     )
-    storage_stall: StorageStall = field(default_factory=StorageStall)
     description: HostDescription | None = None
     process: Process | None = None
     agent: Agent | None = None
@@ -249,6 +254,8 @@ class Cluster:
         self.storage: dict[str, bytes] = {}
         self.fabric = SimulatedFabric(self.store, disks=self.storage)
         self.fabric.locks.reaches_storage = self._reaches_storage
+        self.san = MemorySan(self.storage)
+        self.san_guests = SanGuests(self.san, self.fabric, self.store)
         self.isolated_peers: list[str] = []
         # The (source, destination) pairs of hosts between which direct messages are lost.
         self.cut_paths: list[tuple[str, str]] = []
@@ -308,7 +315,7 @@ class Cluster:
         return (source, destination) not in self.cut_paths
 
     def _create_host(self, number: int, name: str, uuid: str) -> Host:
-        rng = random.Random(f"{name}/{self.random.random()}")
+        rng, stall = random.Random(f"{name}/{self.random.random()}"), StorageStall()
         return Host(
             number=number,
             name=name,
@@ -316,6 +323,8 @@ class Cluster:
             disk=MemoryJournalDisk(f"journal{number}", flush_s=self.random.choice((0.0, 0.004))),
             watchdog=WorldWatchdog(SimulatedHypervisor(self.fabric, name)),
             fault_at=lambda point: self._fault_at(point, name, rng),
+            storage_stall=stall,
+            initiator=self.san.add_host(name, stall),
         )
 
     def _fault_at(self, point: str, host: str, rng: random.Random) -> Exception | None:
@@ -357,6 +366,12 @@ class Cluster:
             self.fence_devices[host.uuid] = MemoryFenceDevice(
                 is_on=partial(self._has_power, host), switch=partial(self._switch_power, host)
             )
+
+    def add_lun(self, scsi_id: str, *, has_reservations: bool = True) -> MemoryLun:
+        """Add an empty LUN to the SAN. Call this before the checks are created."""
+        if not self.san.luns:
+            self.san_guests.start(self.loop)
+        return self.san.add_lun(scsi_id, has_reservations=has_reservations)
 
     def _has_power(self, host: Host) -> bool:
         return self.store.has_power(host.name)
@@ -444,6 +459,7 @@ class Cluster:
         """Start a new agent process on a host whose agent is down."""
         assert host.process is None or host.process.is_dead
         process = host.process = Process(self.loop, host.name)
+        process.on_death.append(host.initiator.end_agent_tools)
         self._supervise(process, self._run_agent(host, process, self.hypervisor_of(host)))
 
     async def _run_agent(self, host: Host, process: Process, hypervisor: Hypervisor) -> None:
@@ -460,18 +476,15 @@ class Cluster:
         if host.is_copy:
             request = LeaseRequest(host=host.uuid, machine=host.identity, is_copy=True)
             await report_clone(bus, self.topics.lease(host.uuid), request)
-        images = MemoryImages(self.storage, host.fault_at, stall=host.storage_stall)
+        images, parts = self._create_storage(host)
         agent = host.agent = Agent(
             config,
             bus=bus,
             journal=await open_memory_journal(host.disk),
             hypervisor=hypervisor,
-            storage=MemoryStorage(
-                self.storage,
-                host.name,
-                faults=lambda point: host.fault_at(f"storage.{point}"),
-                stall=host.storage_stall,
-            ),
+            storage=parts.storage,
+            luns=parts.luns,
+            coordinator=parts.coordinator,
             peers=ProcessPeers(self.network, host.name, process),
             watchdog=host.watchdog,
             wall_clock=self._hosts_time_us,
@@ -494,6 +507,15 @@ class Cluster:
         if agent.has_old_journal:
             host.disk.reset()
             self.loop.call_later(RESTART_DELAY_S, self._restart_agent, host, process, context=WORLD)
+
+    def _create_storage(self, host: Host) -> tuple[MemoryImages, StorageParts]:
+        def faults(point: str) -> Exception | None:
+            return host.fault_at(f"storage.{point}")
+
+        stall, initiator = host.storage_stall, host.initiator
+        files = MemoryStorage(self.storage, host.name, faults=faults, stall=stall)
+        images = MemoryImages(self.storage, host.fault_at, stall=stall, initiator=initiator)
+        return images, assemble_storage(initiator, files, faults)
 
     def _request_router(self, host: Host, agent: Agent) -> RequestRouter:
         async def probe_port(request: ProbePort) -> PortProbeResult:
@@ -522,7 +544,10 @@ class Cluster:
 
     def hypervisor_of(self, host: Host) -> Hypervisor:
         """Return a new connection to the host's simulated hypervisor."""
-        return WorldHypervisor(
+        create: Callable[..., Hypervisor] = WorldHypervisor
+        if self.san.luns:
+            create = partial(SanHypervisor, guests=self.san_guests, initiator=host.initiator)
+        return create(
             self.fabric,
             host.name,
             hanging=self.hanging,
@@ -648,6 +673,7 @@ class Cluster:
             host.process.kill()
         host.watchdog.unplug()
         self.fabric.kill_host(host.name)
+        host.initiator.power_off()
         self.network.handlers.pop(host.name, None)
 
     def copy_machine(self, host: Host, *, is_noticed: bool) -> Host:

@@ -71,6 +71,9 @@ TIMEOUT_CHANGES: Final = ("timeout-changes",)
 INSTALLED_POOL: Final = ("installed-pool",)
 # In some seeds, the hosts have fence devices.
 FENCE_DEVICES: Final = ("fence-devices",)
+# In some seeds, the disks are on a SAN, which has these faults.
+SAN: Final = ("san",)
+SAN_FAULTS: Final = ("late-write", "path-loss", "controller-failover", "lvm-stall", "volume-full")
 # Swarm testing enables a random half of the kinds for each seed. Some bugs need several faults of
 # one kind, which is rare if all kinds are enabled.
 SWARM: Final = "swarm"
@@ -95,8 +98,11 @@ KINDS: Final = (
     *INSTALLED_POOL,
     *FENCE_DEVICES,
     *LOCKS,
+    *SAN,
+    *SAN_FAULTS,
 )
 INSTALLED_MACHINES: Final = 3
+RESERVATIONS_SHARE: Final = 0.75
 # The run and the faults of an installed or real pool are lengthened by their own length for each
 # such period of the HA timeout, so that failovers still happen.
 TIME_SCALE_PERIOD_S: Final = 20.0
@@ -114,6 +120,7 @@ class SimulationConfig:
         log: An exported log, a savepoint file or a log replica to start from, or "".
         log_timeout_s: The HA timeout of the pool in `log`.
         is_protected: Whether HA is enabled and protects every VM.
+        uses_san: Whether every seed has an SR on a SAN. With `log`, whether that pool has one.
         operations: The total client operations per hour, or 0 for the default pace. If it is set
             and `log` is not, the pool starts with generated VMs.
         fault_rate: The faults per hour, or 0 for the default number.
@@ -128,6 +135,7 @@ class SimulationConfig:
     log: str = ""
     log_timeout_s: int = TIMEOUT_S_DEFAULT
     is_protected: bool = False
+    uses_san: bool = False
     operations: int = 0
     fault_rate: int = 0
     only: tuple[int, ...] = ()
@@ -180,12 +188,26 @@ class SimulationConfig:
         """
         return not self.log and seed % 3 == 0 and FENCE_DEVICES[0] in self.kinds_of(seed)
 
+    def has_san(self, seed: int) -> bool:
+        """Return whether a seed's pool has an SR on a SAN.
+
+        Without `uses_san`, one new pool in eleven has one, provided that the kind "san" is enabled.
+        """
+        is_new = not (self.log or self.is_populated)
+        return self.uses_san or (is_new and seed % 11 == 10 and SAN[0] in self.kinds_of(seed))
+
+    def has_reservations(self, seed: int) -> bool:
+        """Return whether a seed's LUN has persistent reservations, as three in four do."""
+        return random.Random(f"reservations/{seed}").random() < RESERVATIONS_SHARE
+
     def starts_protected(self, seed: int) -> bool:
         """Return whether HA protects every VM from the start.
 
-        That is the case with `is_protected`, and in six of seven installed pools.
+        That is the case with `is_protected`, and in six of seven installed pools and new pools with
+        a SAN.
         """
-        return self.is_protected or (self.is_installed(seed) and seed % 7 != 5)
+        is_usual = self.is_installed(seed) or (self.has_san(seed) and not self.log)
+        return self.is_protected or (is_usual and seed % 7 != 5)
 
     def ha_timeout_s(self, seed: int) -> int:
         """Return the HA timeout with which a seed enables HA.
@@ -236,4 +258,6 @@ class SimulationConfig:
             words.append(f"--only {','.join(map(str, self.only))}")
         if self.is_protected:
             words.append("--ha")
+        if self.uses_san and not self.log:
+            words.append("--san")
         return " ".join(words)
