@@ -55,7 +55,11 @@ from host_agent.shell.incoming_migration.foreign import NO_FOREIGN_CAS, ForeignA
 from host_agent.shell.incoming_migration.proxy import LIBVIRT_TLS_PORT, MigrationProxy
 from host_agent.shell.lease.cloned_host import report_clone
 from host_agent.shell.lease.peers import TcpPeers
-from host_agent.shell.lease.storage_heartbeat import DirectoryHeartbeatStore, HeartbeatStore
+from host_agent.shell.lease.storage_heartbeat import (
+    DirectoryHeartbeatStore,
+    HeartbeatStore,
+    VolumeHeartbeatStore,
+)
 from host_agent.shell.lease.watchdog_pipe import HardwareWatchdog, NoWatchdog, PipeWatchdog, Targets
 from host_agent.shell.machine import (
     CLONE_ADVICE,
@@ -168,10 +172,14 @@ def hardware_watchdog_of(
 
 
 def heartbeat_store_of(config: AgentConfig) -> HeartbeatStore | None:
-    """Return the store for the storage heartbeat, or None if the hosts share no storage."""
-    if not (config.storage_shared and config.storage_folder):
-        return None
-    return DirectoryHeartbeatStore(Path(config.storage_folder) / "hosts", config.host_uuid)
+    """Return the store for the storage heartbeat: the shared directory, or else a shared LUN.
+
+    The result is None for a simulated host without a shared directory.
+    """
+    if config.storage_shared and config.storage_folder:
+        return DirectoryHeartbeatStore(Path(config.storage_folder) / "hosts", config.host_uuid)
+    is_real = config.hypervisor_uri.startswith(QEMU)
+    return VolumeHeartbeatStore(Path("/dev"), config.host_uuid) if is_real else None
 
 
 def watchdog_of(

@@ -42,6 +42,7 @@ from host_agent.shell.simulated.metrics import SimulatedMeter
 from host_agent.shell.simulated.storage import SimulatedStorage
 from host_agent.shell.storage.lvm.commands import LvmCommands
 from host_agent.shell.storage.lvm.volume_groups import VolumeGroups
+from host_agent.shell.storage.lvm.vtpms import LvmVtpms
 from host_agent.shell.storage.pool_coordinator import PoolCoordinator
 from shared.process.extras import LIBVIRT_PYTHON
 from shared.process.settings import ConfigError
@@ -126,11 +127,13 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
     )
     hypervisor, luns, lvm = LibvirtHypervisor(settings), MachineLuns(), LvmCommands()
     coordinator = PoolCoordinator(luns, lvm)
+    groups = VolumeGroups(lvm, luns, coordinator)
+    hypervisor.vtpms.store.volumes = vtpm_volumes = LvmVtpms(groups)
     return Backends(
         hypervisor=hypervisor,
         # Xen guests are not processes that the watchdog could kill.
         watchdog_targets=None if uri.startswith(XEN) else partial(libvirt_targets, uri),
-        storage=machine_storage(hypervisor, VolumeGroups(lvm, luns, coordinator)),
+        storage=machine_storage(hypervisor, groups),
         coordinator=coordinator,
         luns=luns,
         consoles=LocalConsoles(),
@@ -138,7 +141,11 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         meter=LibvirtMeter(hypervisor),
         vtpms=hypervisor.vtpms.store,
         # Other drivers than the system one share the machine's network with unrelated software.
-        background_loops=(hypervisor.vtpms.run, *[maintain_forwarding_rules] * (uri == SYSTEM_URI)),
+        background_loops=(
+            vtpm_volumes.start,
+            hypervisor.vtpms.run,
+            *[maintain_forwarding_rules] * (uri == SYSTEM_URI),
+        ),
         frame_filter=_frame_filter(config, partial(hypervisor.on_libvirt, list_taps)),
         power=machine_power(config.power_command),
         migration_checks=MigrationChecker(

@@ -1,5 +1,6 @@
-"""Atomic file writes and fsync."""
+"""Atomic file writes, fsync, and direct I/O on shared block devices."""
 
+import mmap
 import os
 from pathlib import Path
 
@@ -43,3 +44,30 @@ def fsync_path(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def read_direct(path: Path, length: int, offset: int = 0) -> bytes:
+    """Read from a block device past the page cache. Both numbers must be multiples of 4 KiB."""
+    descriptor = os.open(path, os.O_RDONLY | _direct_flag(path))
+    try:
+        with mmap.mmap(-1, length) as buffer:  # Direct I/O needs aligned memory.
+            return buffer[: os.preadv(descriptor, [buffer], offset)]
+    finally:
+        os.close(descriptor)
+
+
+def write_direct(path: Path, data: bytes, offset: int = 0) -> None:
+    """Durably write whole blocks of 4 KiB to a block device, past the page cache."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_DSYNC | _direct_flag(path))
+    try:
+        with mmap.mmap(-1, len(data)) as buffer:
+            buffer.write(data)
+            if os.pwrite(descriptor, buffer, offset) != len(data):
+                raise OSError(f"{path} is too small")
+    finally:
+        os.close(descriptor)
+
+
+def _direct_flag(path: Path) -> int:
+    """Return O_DIRECT for a block device. Not all file systems support that flag for files."""
+    return os.O_DIRECT if path.is_block_device() else 0

@@ -125,6 +125,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
         usb_devices: The host's USB devices to pass through.
         addresses: The addresses that the devices should have (device_addresses.py).
         vm_ref: The VM's reference, which owns its console log.
+        vtpm_sr: The UUID of the SR that holds the TPM state (vtpm.py).
     """
 
     vm_uuid: str
@@ -161,6 +162,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     usb_devices: tuple[UsbDevice, ...] = ()
     addresses: dict[str, str] = field(default_factory=dict)
     vm_ref: str = ""
+    vtpm_sr: str = ""
 
 
 class StartDomain(Action, frozen=True, kw_only=True):

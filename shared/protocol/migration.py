@@ -61,12 +61,14 @@ class CommitMigration(Action, frozen=True, kw_only=True, tag="SettleMigration"):
     observation.
 
     `moves_disks` is set if disks moved with the guest. The two outcomes then also determine which
-    images have its latest writes.
+    images have its latest writes. `vtpm_sr` is the UUID of the SR that holds the guest's TPM state
+    (vtpm.py).
     """
 
     needs_lease: ClassVar[bool] = True
 
     moves_disks: bool = False
+    vtpm_sr: str = ""
 
 
 class MoveDisk(Action, frozen=True, kw_only=True):

@@ -1,4 +1,8 @@
-"""Messages that read, write, copy and delete the state of VTPMs."""
+"""Messages that read, write, copy and delete the state of VTPMs.
+
+In each message, an SR's UUID names the SR on a shared LUN that holds the state. It is "" if the
+state is in the hosts' VTPM directory.
+"""
 
 from typing import Final
 
@@ -16,6 +20,7 @@ class ReadVtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Request the state of a VM's TPM."""
 
     vm_uuid: str
+    sr_uuid: str = ""
 
 
 class WriteVtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -23,6 +28,7 @@ class WriteVtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True)
 
     vm_uuid: str
     contents: bytes
+    sr_uuid: str = ""
 
 
 class VtpmResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -40,10 +46,14 @@ class CopyVtpm(Struct, frozen=True, kw_only=True):
 
     source: str
     target: str
+    source_sr: str = ""
+    target_sr: str = ""
 
 
 class DiscardVtpm(Action, frozen=True, kw_only=True):
-    """Delete the state of a VM's former VTPM from the directory that hosts share."""
+    """Delete the state of a VM's former VTPM."""
+
+    sr_uuid: str = ""
 
 
 # The incarnation in commands that remove a VTPM's state; no domain has it.

@@ -1,4 +1,4 @@
-"""The contract of `HeartbeatStore`, for files in a shared directory and for memory."""
+"""The contract of `HeartbeatStore`, for files in a shared directory, a volume and memory."""
 
 from collections.abc import Callable
 from functools import partial
@@ -7,7 +7,13 @@ from random import Random
 
 import pytest
 
-from host_agent.shell.lease.storage_heartbeat import DirectoryHeartbeatStore, HeartbeatStore
+from host_agent.shell.lease.storage_heartbeat import (
+    RECORD_BYTES_MAX,
+    DirectoryHeartbeatStore,
+    HeartbeatStore,
+    VolumeHeartbeatStore,
+)
+from shared.protocol.sr_access import HEARTBEAT_VOLUME, HEARTBEAT_VOLUME_SIZE
 from vmpool.simulator.memory import heartbeats as memory
 from vmpool.simulator.memory.heartbeats import MemoryHeartbeatStore, SharedHeartbeats
 from vmpool.simulator.memory.stall import StorageStall
@@ -15,7 +21,15 @@ from vmpool.simulator.memory.stall import StorageStall
 StoreFactory = Callable[[str], HeartbeatStore]
 
 
-@pytest.fixture(params=["directory", "memory"])
+def create_volume(devices: Path, sr_uuid: str = "1") -> Path:
+    """Create a file that stands in for the active heartbeat volume of an SR."""
+    volume = devices / f"vmpool-{sr_uuid}" / HEARTBEAT_VOLUME
+    volume.parent.mkdir()
+    volume.write_bytes(bytes(HEARTBEAT_VOLUME_SIZE))
+    return volume
+
+
+@pytest.fixture(params=["directory", "volume", "memory"])
 def store_of(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> StoreFactory:
@@ -26,6 +40,9 @@ def store_of(
             SharedHeartbeats(Random(1), is_available=True),
             stall=StorageStall(),
         )
+    if request.param == "volume":
+        create_volume(tmp_path)
+        return partial(VolumeHeartbeatStore, tmp_path)
     return partial(DirectoryHeartbeatStore, tmp_path / "hosts")
 
 
@@ -58,3 +75,30 @@ async def test_nothing_is_written_if_the_storage_is_not_mounted(tmp_path: Path) 
     store = DirectoryHeartbeatStore(tmp_path / "storage/hosts", "a")
     assert await store.exchange(b"of a", ["b"]) == {}
     assert not exists(tmp_path / "storage")
+
+
+async def test_all_hosts_of_a_large_pool_find_a_slot(store_of: StoreFactory) -> None:
+    hosts = [f"host{number}" for number in range(70)]
+    for host in hosts:
+        await store_of(host).exchange(host.encode(), [])
+    assert await store_of("a").exchange(b"of a", hosts) == {x: x.encode() for x in hosts}
+
+
+def copy_first_slot(source: Path, target: Path) -> None:
+    with target.open("r+b") as file:
+        file.write(source.read_bytes()[:RECORD_BYTES_MAX])
+
+
+async def test_two_hosts_that_take_the_same_slot_separate(tmp_path: Path) -> None:
+    (tmp_path / "late").mkdir()
+    volume, late = create_volume(tmp_path), create_volume(tmp_path / "late")
+    a, b = VolumeHeartbeatStore(tmp_path, "a"), VolumeHeartbeatStore(tmp_path, "b")
+    await a.exchange(b"1 of a", [])
+    await VolumeHeartbeatStore(tmp_path / "late", "b").exchange(b"1 of b", [])
+    copy_first_slot(late, volume)
+    assert await a.exchange(b"2 of a", ["b"]) == {"b": b"1 of b"}
+    assert await b.exchange(b"2 of b", ["a"]) == {"a": b"2 of a"}
+
+
+async def test_a_host_without_a_heartbeat_volume_reads_nothing(tmp_path: Path) -> None:
+    assert await VolumeHeartbeatStore(tmp_path, "a").exchange(b"of a", ["b"]) == {}

@@ -22,6 +22,7 @@ from host_agent.shell.storage.lvm.commands import LvmCommands
 from host_agent.shell.storage.lvm.volume_groups import VolumeGroups
 from host_agent.shell.storage.volumes import LibvirtCalls
 from shared.protocol.luns import Lun, LunContent
+from shared.protocol.sr_access import HEARTBEAT_VOLUME
 from shared.protocol.sr_locations import SHARED_GROUP_PREFIX
 from shared.protocol.storage import DiskSpec, StorageConfig
 from shared.xenapi.errors import VdiInUse
@@ -166,6 +167,12 @@ class GroupHost:
         await self.storage.create_disks((spec,), CommandControl(lambda _: None, lambda: False))
         return spec.name
 
+    def claims(self) -> dict[str, bool]:
+        """Return the claims of all volumes but the heartbeat's, which is always active."""
+        return {
+            x: writes for x, writes in self.coordinator.claimed.items() if x != HEARTBEAT_VOLUME
+        }
+
     def path(self, name: str) -> Path:
         return Path(self.sr.location, name)
 
@@ -178,9 +185,13 @@ class GroupHost:
             assert "failed" not in run("qemu-io", *flags, *options, self.path(name))
 
     async def sizes(self) -> dict[str, int]:
-        """Return the size in MiB of each volume, including drafts but not the SR's marker."""
+        """Return the size in MiB of each volume, including drafts but not the SR's own volumes."""
         volumes = (await self.groups.read(self.sr)).volumes.values()
-        return {x.name: x.size // MIB for x in volumes if not x.name.startswith("vmpool-sr.")}
+        return {
+            x.name: x.size // MIB
+            for x in volumes
+            if not x.name.startswith(("vmpool-sr.", HEARTBEAT_VOLUME))
+        }
 
 
 @asynccontextmanager
@@ -208,7 +219,7 @@ async def group_host(kind: str, directory: Path) -> AsyncIterator[GroupHost]:
             yield host
             if sr.kind.needs_fencing:
                 assert not await host.storage.deactivate_idle()
-                assert host.coordinator.claimed == {}
+                assert host.claims() == {}
         finally:
             host.restart_agent()
             for name in await host.sizes():

@@ -88,8 +88,8 @@ async def _(host: Host, pending: PendingCommand, forget: ForgetDomain) -> Result
 
 
 @command_handler
-async def _(host: Host, pending: PendingCommand, _discard: DiscardVtpm) -> Result:
-    await host.hypervisor.discard_vtpm(pending.command.vm_uuid)
+async def _(host: Host, pending: PendingCommand, discard: DiscardVtpm) -> Result:
+    await host.hypervisor.discard_vtpm(pending.command.vm_uuid, discard.sr_uuid)
     return None
 
 

@@ -218,11 +218,13 @@ async def _(host: Host, pending: PendingCommand, commit: CommitMigration) -> Res
     host.incoming_disks.finish(pending.command.task)
     await host.volumes.end_arrival(pending.command.vm_uuid)
     if commit.moves_disks:
-        return await _commit_with_disks(host, pending)
-    return await host.hypervisor.settle_incoming(*pending.domain)
+        return await _commit_with_disks(host, pending, commit.vtpm_sr)
+    return await host.hypervisor.settle_incoming(*pending.domain, commit.vtpm_sr)
 
 
-async def _commit_with_disks(host: Host, pending: PendingCommand) -> DomainObservation | None:
+async def _commit_with_disks(
+    host: Host, pending: PendingCommand, vtpm_sr: str
+) -> DomainObservation | None:
     """Resume a guest that has arrived with its disks, and return its domain.
 
     The journal records that the guest may have run, because that decides which set of disks is
@@ -235,7 +237,7 @@ async def _commit_with_disks(host: Host, pending: PendingCommand) -> DomainObser
     if has_arrived and not pending.was_guest_released:
         await pending.record_guest_release()
     try:
-        seen = await hypervisor.settle_incoming(vm_uuid, incarnation)
+        seen = await hypervisor.settle_incoming(vm_uuid, incarnation, vtpm_sr)
     except VmBadPowerState:
         # The guest has just stopped.
         seen = await hypervisor.observe(vm_uuid)

@@ -144,7 +144,7 @@ async def _copy_vtpm(host: Host, copy: CopyVtpm | None) -> None:
     the disks.
     """
     if copy is not None:
-        await host.hypervisor.copy_vtpm(copy.source, copy.target)
+        await host.hypervisor.copy_vtpm(copy)
 
 
 @contextmanager

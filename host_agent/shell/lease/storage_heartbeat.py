@@ -1,14 +1,15 @@
-"""The I/O of the storage heartbeat: its port interface, and heartbeat files on a shared SR.
+"""The I/O of the storage heartbeat: its port interface, and its files or volume on a shared SR.
 
 core/control/storage_heartbeat.py describes the protocol and its safety. Storage may hang
 indefinitely, which blocks one thread. A heartbeat file is written in place, and is reopened for
 every read so that NFS clients revalidate their cache. An incomplete or damaged file counts as
-missing.
+missing. So does a damaged slot of a volume.
 """
 
 import contextlib
 import os
 import zlib
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from itertools import islice
 from pathlib import Path
@@ -20,7 +21,10 @@ from msgspec import structs
 
 from host_agent.core.control.lease import LeaseGuard, PeerRequest
 from host_agent.core.control.storage_heartbeat import HeartbeatExchange, HeartbeatRecord, Promise
+from shared.process.files import read_direct, write_direct
 from shared.protocol.codec import DecodeError, decode, encode
+from shared.protocol.sr_access import HEARTBEAT_VOLUME, HEARTBEAT_VOLUME_SIZE
+from shared.protocol.sr_locations import SHARED_GROUP_PREFIX
 
 RECORD_BYTES_MAX: Final = 4_096
 # Limits on the acknowledgements and dead hosts in a heartbeat, so that it fits into
@@ -28,6 +32,8 @@ RECORD_BYTES_MAX: Final = 4_096
 HOSTS_MAX: Final = 16
 DEAD_HOSTS_MAX: Final = 50
 EXCHANGE_TIMEOUT_S: Final = 2.0
+# A volume is read in parts of this many slots, up to the first part that ends with a free slot.
+_SLOTS_PER_READ: Final = 32
 
 
 class HeartbeatStore(Protocol):
@@ -134,68 +140,114 @@ class StorageHeartbeat:
         return found
 
 
-class DirectoryHeartbeatStore:
-    """Stores each host's heartbeat as a file in a shared directory. `host` is this host's UUID."""
+class BlockingHeartbeatStore(ABC):
+    """A `HeartbeatStore` whose I/O runs in a thread. `host` is this host's UUID."""
 
     def __init__(self, directory: Path, host: str) -> None:
         self._directory, self._host = directory, host
         self._is_busy = False
 
     async def exchange(self, mine: bytes, others: Iterable[str]) -> Mapping[str, bytes]:
-        """Write and read the files in a thread. Returns no records if the storage fails or hangs.
+        """Write and read the records. Returns no records if the storage fails or hangs.
 
-        While an earlier call still hangs, nothing is written. Missing and damaged files are left
+        While an earlier call still hangs, nothing is written. Missing and damaged records are left
         out.
         """
         if not self._is_busy:
             with anyio.move_on_after(EXCHANGE_TIMEOUT_S):
                 return await anyio.to_thread.run_sync(
-                    self._exchange, mine, tuple(others), abandon_on_cancel=True
+                    self._exchange_or_fail, mine, tuple(others), abandon_on_cancel=True
                 )
         return {}
 
-    def _exchange(self, mine: bytes, others: tuple[str, ...]) -> dict[str, bytes]:
-        self._is_busy, found = True, {}
+    def _exchange_or_fail(self, mine: bytes, others: tuple[str, ...]) -> dict[str, bytes]:
+        self._is_busy = True
         try:
-            # Parents are not created, because no peer could read the file if the storage is not
-            # mounted.
-            self._directory.mkdir(exist_ok=True)
-            _write(self._directory / self._host, mine)
-            for host in others:
-                with contextlib.suppress(FileNotFoundError, ValueError):
-                    found[host] = _read(self._directory / host)
+            return self._exchange(mine, others)
         except OSError:
             return {}
         finally:
             self._is_busy = False
+
+    @abstractmethod
+    def _exchange(self, mine: bytes, others: tuple[str, ...]) -> dict[str, bytes]: ...
+
+
+class DirectoryHeartbeatStore(BlockingHeartbeatStore):
+    """Stores each host's heartbeat as a file in a shared directory."""
+
+    def _exchange(self, mine: bytes, others: tuple[str, ...]) -> dict[str, bytes]:
+        # Parents are not created, because no peer could read the file if the storage is not mounted.
+        self._directory.mkdir(exist_ok=True)
+        block = _frame(mine)
+        descriptor = os.open(self._directory / self._host, os.O_WRONLY | os.O_CREAT, 0o600)
+        try:
+            os.pwrite(descriptor, block, 0)
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+        found = {}
+        for host in others:
+            with contextlib.suppress(FileNotFoundError):
+                if record := _unframe((self._directory / host).read_bytes()):
+                    found[host] = record
         return found
 
 
-def _write(path: Path, record: bytes) -> None:
-    """Write and sync a record with its length and CRC-32, padded to RECORD_BYTES_MAX.
+class VolumeHeartbeatStore(BlockingHeartbeatStore):
+    """Stores each host's heartbeat in a slot of the heartbeat volume of a shared LUN (ADR 94).
 
-    A record that does not fit raises OSError.
+    `directory` is /dev. Of several active volumes, all hosts use the one whose SR has the lowest
+    UUID.
+
+    Each record names its host, so the slots need no allocation. A host writes to the first slot
+    with its name, or else to the first free slot. If two hosts take the same slot, one of them
+    finds the other's name there in its next exchange, and takes another slot.
+    """
+
+    def _exchange(self, mine: bytes, others: tuple[str, ...]) -> dict[str, bytes]:
+        volumes = self._directory.glob(f"{SHARED_GROUP_PREFIX}*/{HEARTBEAT_VOLUME}")
+        if (volume := min(volumes, default=None)) is None:
+            return {}
+        slots = _read_slots(volume)
+        hosts = [host for host, _ in slots]
+        # Hosts that have left the pool keep their slots. A full volume therefore needs a fallback.
+        fallback = zlib.crc32(self._host.encode()) % len(hosts)
+        slot = next((hosts.index(name) for name in (self._host, "") if name in hosts), fallback)
+        # A fenced host cannot write, but must still learn from its peers that it was declared dead.
+        with contextlib.suppress(OSError):
+            write_direct(volume, _frame(f"{self._host} ".encode() + mine), slot * RECORD_BYTES_MAX)
+        return {host: record for host, record in reversed(slots) if host in others}
+
+
+def _read_slots(volume: Path) -> list[tuple[str, bytes]]:
+    """Return the host and the record of each used slot. A free or damaged slot has the host ""."""
+    slots: list[tuple[str, bytes]] = []
+    length = _SLOTS_PER_READ * RECORD_BYTES_MAX
+    for offset in range(0, HEARTBEAT_VOLUME_SIZE, length):
+        data = read_direct(volume, length, offset)
+        for start in range(0, length, RECORD_BYTES_MAX):
+            host, _, record = _unframe(data[start : start + RECORD_BYTES_MAX]).partition(b" ")
+            slots.append((host.decode(errors="replace"), record))
+        if not slots[-1][0]:
+            break
+    return slots
+
+
+def _frame(record: bytes) -> bytes:
+    """Return a record with its length and CRC-32, padded to RECORD_BYTES_MAX.
+
+    Raises:
+        OSError: The record does not fit.
     """
     framed = len(record).to_bytes(4, "big") + zlib.crc32(record).to_bytes(4, "big") + record
     if len(framed) > RECORD_BYTES_MAX:
         raise OSError(f"the storage heartbeat is too large: {len(record)} bytes")
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        os.pwrite(descriptor, framed.ljust(RECORD_BYTES_MAX, b"\0"), 0)
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    return framed.ljust(RECORD_BYTES_MAX, b"\0")
 
 
-def _read(path: Path) -> bytes:
-    """Return the record in a heartbeat file.
-
-    Raises:
-        ValueError: the record is empty, or fails its checksum.
-    """
-    framed = path.read_bytes()
+def _unframe(framed: bytes) -> bytes:
+    """Return the record in a result of `_frame`, or b"" if it fails its checksum."""
     length, checksum = (int.from_bytes(framed[at : at + 4], "big") for at in (0, 4))
     record = framed[8 : 8 + length]
-    if zlib.crc32(record) != checksum or not record:
-        raise ValueError(f"{path} is incomplete")
-    return record
+    return record if zlib.crc32(record) == checksum else b""

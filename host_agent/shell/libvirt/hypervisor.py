@@ -93,6 +93,7 @@ from shared.protocol.messages import (
     ResumeDomain,
 )
 from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
+from shared.protocol.vtpm import CopyVtpm
 from shared.xenapi.errors import (
     OperationNotAllowed,
     PifConfigurationError,
@@ -276,7 +277,7 @@ class LibvirtHypervisor:
                 return self._mark_reported(await adopt_domain(self._call, config))
             await self._finish_kill(vm_uuid)
             if config.has_vtpm:
-                await self._restore_vtpm(vm_uuid, incarnation)
+                await self._restore_vtpm(vm_uuid, incarnation, config.vtpm_sr)
             status = await self._call(
                 lambda libvirt: libvirt.start(vm_uuid, incarnation, xml, paused=paused),
                 timeout_s=self._settings.start_s_max,
@@ -288,7 +289,7 @@ class LibvirtHypervisor:
         has_log = await asyncio.to_thread(self.console_logs.prepare, vm_uuid, vm_ref)
         return self._emulation if has_log else replace(self._emulation, console_directory="")
 
-    async def _restore_vtpm(self, vm_uuid: str, incarnation: int) -> None:
+    async def _restore_vtpm(self, vm_uuid: str, incarnation: int, sr_uuid: str) -> None:
         """Load the VM's latest TPM state before a start, unless the domain is already active.
 
         Raises:
@@ -298,7 +299,7 @@ class LibvirtHypervisor:
         if status is not None and status.is_active:
             return  # The start is a repetition.
         try:
-            await self.vtpms.run_in_thread(self.vtpms.prepare_start, vm_uuid, incarnation)
+            await self.vtpms.run_in_thread(self.vtpms.prepare_start, vm_uuid, incarnation, sr_uuid)
         except OSError as error:
             raise OperationNotAllowed(f"the VM's TPM state cannot be copied: {error}") from error
 
@@ -460,24 +461,26 @@ class LibvirtHypervisor:
                 lambda libvirt: libvirt.restore(vm_uuid, incarnation, path, xml),
                 timeout_s=self._settings.save_s_max,
             )
-            await self.vtpms.run_in_thread(self.vtpms.on_guest_arrived, vm_uuid, incarnation)
+            await self.vtpms.run_in_thread(
+                self.vtpms.on_guest_arrived, vm_uuid, incarnation, wanted.vtpm_sr
+            )
             return self._mark_reported(status)
 
     async def discard_image(self, image: Image) -> None:
         """Delete a memory image, if it exists."""
         await asyncio.to_thread(image_path(image, self._settings).unlink, missing_ok=True)
 
-    async def copy_vtpm(self, source: str, target: str) -> None:
-        """Copy the current TPM state of the VM `source` to the VM `target` in the VTPM store.
+    async def copy_vtpm(self, copy: CopyVtpm) -> None:
+        """Copy the current TPM state of one VM to another in the VTPM store.
 
         Local changes to the state of `source` are written to the store first.
         """
-        await self.vtpms.run_in_thread(self.vtpms.copy, source)
-        await self.vtpms.run_in_thread(self.vtpms.store.copy, source, target)
+        await self.vtpms.run_in_thread(self.vtpms.copy, copy.source)
+        await self.vtpms.run_in_thread(self.vtpms.store.copy, copy)
 
-    async def discard_vtpm(self, vm_uuid: str) -> None:
+    async def discard_vtpm(self, vm_uuid: str, sr_uuid: str = "") -> None:
         """Delete the VM's TPM state, both on this host and in the VTPM store."""
-        await self.vtpms.run_in_thread(self.vtpms.discard, vm_uuid)
+        await self.vtpms.run_in_thread(self.vtpms.discard, vm_uuid, sr_uuid)
 
     async def efi_variables(self, vm_uuid: str) -> str:
         """Return the guest's UEFI variables, or "" if it has none or has not run on this host."""
@@ -629,7 +632,9 @@ class LibvirtHypervisor:
         """Return whether the incarnation is here, leaving, gone, or paused by a hand-over."""
         return await self._call(lambda libvirt: libvirt.migration_status(vm_uuid, incarnation))
 
-    async def settle_incoming(self, vm_uuid: str, incarnation: int) -> DomainObservation | None:
+    async def settle_incoming(
+        self, vm_uuid: str, incarnation: int, vtpm_sr: str = ""
+    ) -> DomainObservation | None:
         """Resume a migrated guest that has arrived completely, or destroy an incomplete copy.
 
         If the guest has arrived, this host starts copying its TPM state to the VTPM store.
@@ -643,7 +648,9 @@ class LibvirtHypervisor:
             if status is None:
                 await self.vtpms.on_guest_stopped(vm_uuid)
                 return None
-            await self.vtpms.run_in_thread(self.vtpms.on_guest_arrived, vm_uuid, incarnation)
+            await self.vtpms.run_in_thread(
+                self.vtpms.on_guest_arrived, vm_uuid, incarnation, vtpm_sr
+            )
             return self._mark_reported(status)
 
     async def destroy_all_fast(self, unbound: UnboundGuests = NONE_UNBOUND) -> tuple[str, ...]:

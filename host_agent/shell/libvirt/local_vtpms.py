@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 from uuid import UUID
 
 import structlog
@@ -40,7 +40,8 @@ FINAL_COPY_TIMEOUT_S: Final = 10.0
 _STATE_DIRECTORY: Final = "tpm2"
 _STATE_FILE: Final = "tpm2-00.permall"
 # A file in the VM's directory, which exists while the guest is on this host. It contains the
-# incarnation and the generation of the copies, or 0 if none is assigned yet.
+# incarnation, the generation of the copies (0 if none is assigned yet), and the UUID of the SR that
+# holds the copies, if any.
 _MARKER_FILE: Final = "vmpool-turn"
 # Commented lines match too, because they show the distribution's default.
 _OWNER: Final = re.compile(r'^\s*(#?)\s*swtpm_(user|group)\s*=\s*"([^"]+)"', re.MULTILINE)
@@ -52,6 +53,14 @@ log = structlog.get_logger(__name__)
 
 # A user and a group, by name or number.
 Owner = tuple[str | int, str | int]
+
+
+class _Marker(NamedTuple):
+    """The content of a marker file."""
+
+    incarnation: int
+    generation: int
+    sr_uuid: str = ""
 
 
 class LocalVtpms:
@@ -136,7 +145,7 @@ class LocalVtpms:
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._thread, partial(step, *arguments))
 
-    def prepare_start(self, vm_uuid: str, incarnation: int) -> None:
+    def prepare_start(self, vm_uuid: str, incarnation: int, sr_uuid: str = "") -> None:
         """Copy the VM's latest TPM state from the store to swtpm's directory, before a start.
 
         Leftover local state is first copied to the store and deleted. The state is also stored
@@ -148,7 +157,7 @@ class LocalVtpms:
         """
         self.copy_and_remove(vm_uuid)
         generation = incarnation * GENERATIONS_PER_INCARNATION
-        latest, contents = self.store.latest(vm_uuid)
+        latest, contents = self.store.latest(vm_uuid, sr_uuid)
         if latest > generation:
             raise FileExistsError(
                 errno.EEXIST, "the TPM state belongs to a later start of the VM", vm_uuid
@@ -156,13 +165,13 @@ class LocalVtpms:
         # libvirt creates a new TPM only if it finds no state.
         if contents:
             self._write(self._state_path(vm_uuid), contents)
-        self.store.write(vm_uuid, generation, contents)
-        self._begin_generation(vm_uuid, incarnation, generation)
+        self.store.write(vm_uuid, generation, contents, sr_uuid)
+        self._begin_generation(vm_uuid, _Marker(incarnation, generation, sr_uuid))
 
-    def on_guest_arrived(self, vm_uuid: str, incarnation: int) -> None:
+    def on_guest_arrived(self, vm_uuid: str, incarnation: int, sr_uuid: str = "") -> None:
         """Start copying the TPM state of a migrated or resumed guest, if it has a TPM."""
         if self._state_path(vm_uuid).parent.exists():
-            self._begin_generation(vm_uuid, incarnation, 0)
+            self._begin_generation(vm_uuid, _Marker(incarnation, 0, sr_uuid))
 
     def copy(self, vm_uuid: str) -> None:
         """Copy a guest's TPM state to the store, if it is tracked and has changed.
@@ -173,23 +182,23 @@ class LocalVtpms:
         Raises:
             OSError: the state cannot be copied.
         """
-        file, marker = self._state_path(vm_uuid), self._marker_path(vm_uuid)
-        if not (file.exists() and marker.exists()):
+        file, marker = self._state_path(vm_uuid), self._read_marker(vm_uuid)
+        if marker is None or not file.exists():
             return
         status = file.stat()
         version = status.st_ino, status.st_mtime_ns
         if self._copied_versions.get(vm_uuid) == version:
             return
-        incarnation, generation = map(int, marker.read_text().split())
-        latest, _ = self.store.latest(vm_uuid)
+        incarnation, generation, sr_uuid = marker
+        latest, _ = self.store.latest(vm_uuid, sr_uuid)
         if latest > (generation or (incarnation + 1) * GENERATIONS_PER_INCARNATION - 1):
             # The VM has since run on another host.
             self._remove(vm_uuid)
             return
         if not generation:
             generation = max(latest + 1, incarnation * GENERATIONS_PER_INCARNATION)
-            write_private_file(marker, f"{incarnation} {generation}".encode())
-        self.store.write(vm_uuid, generation, file.read_bytes())
+            self._write_marker(vm_uuid, marker._replace(generation=generation))
+        self.store.write(vm_uuid, generation, file.read_bytes(), sr_uuid)
         self._copied_versions[vm_uuid] = version
 
     def copy_and_remove(self, vm_uuid: str) -> None:
@@ -211,13 +220,24 @@ class LocalVtpms:
             shutil.rmtree(self._directory / str(UUID(vm_uuid)))
         self._copied_versions.pop(vm_uuid, None)
         self._stopped.discard(vm_uuid)
+        self.store.release(vm_uuid)
 
-    def _begin_generation(self, vm_uuid: str, incarnation: int, generation: int) -> None:
+    def _begin_generation(self, vm_uuid: str, marker: _Marker) -> None:
         self._copied_versions.pop(vm_uuid, None)
         self._stopped.discard(vm_uuid)
-        marker = self._marker_path(vm_uuid)
-        marker.parent.mkdir(mode=0o711, parents=True, exist_ok=True)
-        write_private_file(marker, f"{incarnation} {generation}".encode())
+        self._write_marker(vm_uuid, marker)
+
+    def _write_marker(self, vm_uuid: str, marker: _Marker) -> None:
+        path = self._marker_path(vm_uuid)
+        path.parent.mkdir(mode=0o711, parents=True, exist_ok=True)
+        write_private_file(path, " ".join(map(str, marker)).strip().encode())
+
+    def _read_marker(self, vm_uuid: str) -> _Marker | None:
+        try:
+            incarnation, generation, *sr_uuid = self._marker_path(vm_uuid).read_text().split()
+        except FileNotFoundError:
+            return None
+        return _Marker(int(incarnation), int(generation), *sr_uuid)
 
     def _state_path(self, vm_uuid: str) -> Path:
         # Parse the UUID, which comes from the master, so that the path cannot leave the directory.
@@ -244,19 +264,20 @@ class LocalVtpms:
         With a shared store, a final copy is made first. Otherwise, this host's copies in the store
         are deleted too. The destination copies the state from now on. Failures are only logged.
         """
-        if self._is_shared:
+        marker = self._read_marker(vm_uuid)
+        if self._is_shared or (marker is not None and marker.sr_uuid):
             await self.on_guest_stopped(vm_uuid)
         else:
             await self._run_logging_errors(vm_uuid, self.discard)
 
-    def discard(self, vm_uuid: str) -> None:
+    def discard(self, vm_uuid: str, sr_uuid: str = "") -> None:
         """Delete the VM's TPM state, both locally and in the store.
 
         Raises:
             OSError: a copy cannot be deleted.
         """
         self._remove(vm_uuid)
-        self.store.remove(vm_uuid)
+        self.store.remove(vm_uuid, sr_uuid)
 
 
 def create_local_vtpms(settings: LibvirtSettings) -> LocalVtpms:

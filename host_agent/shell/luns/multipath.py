@@ -39,7 +39,6 @@ multipaths {{
         wwid "{scsi_id}"
         no_path_retry {retries}
         skip_kpartx yes
-        recheck_wwid yes
     }}
 }}
 """
@@ -53,6 +52,7 @@ SUBSYSTEM!="block", GOTO="vmpool_end"
 # Examining a volume after each write would keep it open, and so delay its deactivation.
 ENV{{DM_VG_NAME}}=="{SHARED_GROUP_PREFIX}????????-*", OPTIONS:="nowatch"
 ENV{{ID_FS_TYPE}}!="?*", GOTO="vmpool_end"
+ENV{{DM_LV_NAME}}=="????????-????-????-????-????????????*.raw", GOTO="vmpool_hide"
 ENV{{DM_VG_NAME}}=="{SHARED_GROUP_PREFIX}????????-*", GOTO="vmpool_hide"
 KERNEL=="sd*|dm-*", PROGRAM="/bin/sh {_SESSION_TEST} %S%p", GOTO="vmpool_hide"
 GOTO="vmpool_end"

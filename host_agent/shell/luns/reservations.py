@@ -5,12 +5,14 @@ each path that appears later. SCSI has no command that registers a path only if 
 exists, so a host that is preempted between its check and its registration would undo its own
 fencing.
 
-`register_paths` closes that gap. It first disables the new path in the multipath device, then
-registers it, and then reads the keys again. A preemption removes all registrations of a key, and
-the LUN lists a key once for each registration. If the key is listed more often than this host has
-unconfirmed registrations, no preemption has occurred, and the path is enabled. Otherwise the
-registration is withdrawn. A file marks each unconfirmed path, so that the next agent withdraws the
-registration if this one is killed.
+`register_paths` closes that gap. It first disables all paths in the multipath device, which queues
+the I/O. Disabling only the new path is not enough, because LIO accepts writes on every session of
+an initiator that has one registration. It then registers the path, and reads the keys again.
+
+A preemption removes all registrations of a key, and the LUN lists a key once for each registration.
+If the key is listed more often than this host has unconfirmed registrations, no preemption has
+occurred. Otherwise the registration is withdrawn before the paths are enabled. A file marks each
+unconfirmed path, so that the next agent withdraws the registration if this one is killed.
 """
 
 import asyncio
@@ -48,6 +50,8 @@ class LunReservations:
         self._registration_lock = asyncio.Lock()
         self._is_supported: bool | None = None
         self._preferred_disk = ""
+        # An earlier agent may have left the paths disabled.
+        self._may_be_disabled = True
         # The key, the LUN's key list and the paths for which all registrations were last verified.
         self._verified: tuple[int, str, list[str]] | None = None
 
@@ -71,21 +75,18 @@ class LunReservations:
             results = await asyncio.gather(*(_register(disk, key) for disk in disks))
             if all(result.returncode for result in results):
                 raise self._error("register a key on", results)
-            unconfirmed = self._unconfirmed()
-            for disk in disks:
-                if self._marker_of(disk) in unconfirmed:
-                    await self._enable(disk)
+            if self._unconfirmed():
+                await self._enable_paths(disks)
             await self._reserve(key)
 
     async def register_paths(self, key: int) -> bool:
         """Register new paths if `key` is still on the LUN, and return whether it is."""
         async with self._registration_lock:
-            await self._withdraw_unconfirmed()
+            await self._withdraw_unconfirmed(key)
             listing = await self._on_any_path("--in", "--read-keys")
             if key not in _keys_in(listing):
                 return False
-            device = multipath_device(self._scsi_id)
-            disks = [x for x in self._running_disks() if device and x.name in device.disk_names]
+            disks = [disk for disk in self._mapped_disks() if disk.is_running]
             # The listing includes a counter that every registration and preemption increments.
             state = (key, listing.stdout, [disk.address for disk in disks])
             if state == self._verified:
@@ -131,29 +132,46 @@ class LunReservations:
         if not await self._is_confirmed(key):
             return
         self._marker_of(disk).touch()
-        await set_path_enabled(disk, is_enabled=False)
-        if not (await _register(disk, key)).returncode and await self._is_confirmed(key):
-            await self._enable(disk)
-        else:
-            await self._withdraw_unconfirmed()
+        self._may_be_disabled = True
+        try:
+            for each in self._mapped_disks():
+                await set_path_enabled(each, is_enabled=False)
+            if not (await _register(disk, key)).returncode and await self._is_confirmed(key):
+                await self._enable_paths([disk])
+        finally:
+            await self._withdraw_unconfirmed(key)
 
     async def _is_confirmed(self, key: int) -> bool:
         """Return whether `key` has a registration that no unconfirmed path can account for."""
         listing = await self._on_any_path("--in", "--read-keys")
         return _keys_in(listing).count(key) > len(self._unconfirmed())
 
-    async def _withdraw_unconfirmed(self) -> None:
-        if unconfirmed := self._unconfirmed():
-            for disk in self._running_disks():
-                if (
-                    self._marker_of(disk) in unconfirmed
-                    and not (await _register(disk, 0)).returncode
-                ):
-                    await self._enable(disk)
+    async def _withdraw_unconfirmed(self, key: int) -> None:
+        """Unregister the unconfirmed paths, and enable the paths if no write can pass by mistake."""
+        if not (unconfirmed := self._unconfirmed()):
+            return
+        marked = [disk for disk in self._running_disks() if self._marker_of(disk) in unconfirmed]
+        withdrawn = [disk for disk in marked if not (await _register(disk, 0)).returncode]
+        if withdrawn or self._may_be_disabled:
+            count = _keys_in(await self._on_any_path("--in", "--read-keys")).count(key)
+            if not 0 < count <= len(unconfirmed) - len(withdrawn):
+                await self._enable_paths(withdrawn)
 
-    async def _enable(self, disk: Disk) -> None:
-        await set_path_enabled(disk, is_enabled=True)
-        self._marker_of(disk).unlink()
+    async def _enable_paths(self, settled: list[Disk]) -> None:
+        """Enable all paths but those that stay unconfirmed, then delete the markers of `settled`."""
+        markers = {self._marker_of(disk) for disk in settled}
+        remaining = self._unconfirmed() - markers
+        for disk in self._mapped_disks():
+            if self._marker_of(disk) not in remaining:
+                await set_path_enabled(disk, is_enabled=True)
+        self._may_be_disabled = False
+        for marker in markers:
+            marker.unlink(missing_ok=True)
+
+    def _mapped_disks(self) -> list[Disk]:
+        device = multipath_device(self._scsi_id)
+        names = device.disk_names if device else set()
+        return [disk for disk in disks_of(self._scsi_id) if disk.name in names]
 
     def _marker_of(self, disk: Disk) -> Path:
         return run_directory() / f"{self._scsi_id},{disk.address}.unconfirmed"
@@ -232,9 +250,10 @@ async def _reserve(disk: Disk, key: int) -> Result:
 async def _check_registration(disk: Disk, key: int) -> Result:
     """Reserve the LUN through a path. The result is a conflict if the path does not have `key`."""
     result = await _reserve(disk, key)
-    if result.returncode != _CONFLICT:
+    if not result.returncode:
         return result
-    # A reservation of another type also causes a conflict. Replacing the key with itself does not.
+    # A reservation of another type also causes a conflict, and LIO reports a missing key as a
+    # communication failure. Replacing the key with itself has neither problem.
     keys = (f"--param-rk={key:x}", f"--param-sark={key:x}")
     return await _sg_persist(disk, "--out", "--register", "--param-aptpl", *keys)
 

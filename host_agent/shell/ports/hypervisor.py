@@ -37,6 +37,7 @@ from shared.protocol.messages import (
 from shared.protocol.storage import DiskConfig
 from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
 from shared.protocol.usb import UsbDevice
+from shared.protocol.vtpm import CopyVtpm
 
 Progress = Callable[[float], None]
 # A saved memory image: a name in the host's suspend image directory, or a path on an SR.
@@ -365,12 +366,12 @@ class Hypervisor(Protocol):
         """Delete a saved memory image, if it exists."""
         ...
 
-    async def copy_vtpm(self, source: str, target: str) -> None:
-        """Copy the current TPM state of the VM `source`, if it has any, to the VM `target`."""
+    async def copy_vtpm(self, copy: CopyVtpm) -> None:
+        """Copy the current TPM state of the source VM, if it has any, to the target VM."""
         ...
 
-    async def discard_vtpm(self, vm_uuid: str) -> None:
-        """Remove the state of the VM's TPM, if there is any."""
+    async def discard_vtpm(self, vm_uuid: str, sr_uuid: str = "") -> None:
+        """Remove the state of the VM's TPM, if any. `sr_uuid` names the SR that holds it, if any."""
         ...
 
     async def efi_variables(self, vm_uuid: str) -> str:
@@ -464,7 +465,9 @@ class Hypervisor(Protocol):
         """Return the state of the incarnation's migration on this host."""
         ...
 
-    async def settle_incoming(self, vm_uuid: str, incarnation: int) -> DomainObservation | None:
+    async def settle_incoming(
+        self, vm_uuid: str, incarnation: int, vtpm_sr: str = ""
+    ) -> DomainObservation | None:
         """Commit an incoming migration by resuming the guest, or discard an incomplete copy.
 
         Call this only after the source has reported that the guest is gone there. Otherwise the

@@ -9,6 +9,9 @@ begins to run the VM's TPM takes a higher generation than all existing ones.
 Safety: only the copy with the highest generation is read, so the writes of a stale host have no
 effect. The state unlocks the guest's encrypted disks. It is therefore sent only to a master that
 requests it, and never in a report.
+
+The state of a VM on a shared LUN is in a volume of that SR instead, with the same generations. The
+methods select it by their argument `sr_uuid`.
 """
 
 import asyncio
@@ -16,7 +19,7 @@ import errno
 import re
 import time
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 from uuid import UUID
 
 import structlog
@@ -24,7 +27,7 @@ import structlog
 from host_agent.shell.images.chains import SR_MARKER, open_image
 from host_agent.shell.qemu.pid_files import embedded_root
 from shared.process.files import write_atomically
-from shared.protocol.vtpm import ReadVtpm, VtpmRequest, VtpmResponse
+from shared.protocol.vtpm import CopyVtpm, ReadVtpm, VtpmRequest, VtpmResponse
 from shared.xenapi.errors import XenApiError
 
 # swtpm's state file has about 10 KiB.
@@ -36,6 +39,29 @@ _FILE_NAME: Final = re.compile(r"(?P<vm>[0-9a-f-]{36})\.(?P<generation>\d+)", re
 log = structlog.get_logger(__name__)
 
 
+class VtpmVolumes(Protocol):
+    """The copies of TPM state in SRs on shared LUNs. The methods block, and raise OSError."""
+
+    def latest(self, sr_uuid: str, vm_uuid: str) -> tuple[int, bytes]:
+        """Return the VM's highest generation and its TPM state, or (0, b"") if there is none."""
+        ...
+
+    def write(self, sr_uuid: str, vm_uuid: str, copy: tuple[int, bytes]) -> None:
+        """Atomically store a generation and its state.
+
+        This host keeps the volume until `release`, or until a call fails.
+        """
+        ...
+
+    def release(self, vm_uuid: str) -> None:
+        """Let other hosts write to the VM's volume."""
+        ...
+
+    def remove(self, sr_uuid: str, vm_uuid: str) -> None:
+        """Delete the VM's volume, if it exists."""
+        ...
+
+
 class VtpmStore:
     """The stored TPM state of all VMs, with one file per VM and generation.
 
@@ -44,7 +70,12 @@ class VtpmStore:
             SR's directory, because another parent may be an unmounted mount point.
         location_file: records the directory in use. If the directory has changed, the copies in the
             previous one are taken over.
+
+    Attributes:
+        volumes: the copies on shared LUNs, or None if this host cannot use such SRs.
     """
+
+    volumes: VtpmVolumes | None = None
 
     def __init__(self, directory: str, location_file: str = "") -> None:
         self._directory = Path(directory) if directory else None
@@ -53,12 +84,14 @@ class VtpmStore:
         self._previous: Path | None = None
         self._previous_until = 0.0
 
-    def latest(self, vm_uuid: str) -> tuple[int, bytes]:
+    def latest(self, vm_uuid: str, sr_uuid: str = "") -> tuple[int, bytes]:
         """Return the VM's highest generation and its TPM state, or (0, b"") if there is none.
 
         Raises:
             OSError: the state cannot be read.
         """
+        if sr_uuid:
+            return self._volumes().latest(sr_uuid, vm_uuid)
         copies = self._copies(vm_uuid)
         generation = max(copies, default=0)
         if not generation:
@@ -69,29 +102,43 @@ class VtpmStore:
         except XenApiError as error:
             raise OSError(str(error)) from error
 
-    def write(self, vm_uuid: str, generation: int, contents: bytes) -> None:
+    def write(self, vm_uuid: str, generation: int, contents: bytes, sr_uuid: str = "") -> None:
         """Atomically write the TPM state of a generation, and delete all older generations.
+
+        Call `release` when this host has finished writing the VM's state.
 
         Raises:
             OSError: the state cannot be written.
         """
+        if sr_uuid:
+            self._volumes().write(sr_uuid, vm_uuid, (generation, contents))
+            return
         existing = self._copies(vm_uuid)
         write_private_file(self._copy_path(vm_uuid, generation), contents)
         for other, copy in existing.items():
             if other < generation:
                 copy.unlink(missing_ok=True)
 
-    def copy(self, source: str, target: str) -> None:
-        """Copy the TPM state of the VM `source`, if it has any, to the VM `target`.
+    def release(self, vm_uuid: str) -> None:
+        """Deactivate the VM's volume, if `write` has activated one."""
+        if self.volumes is not None:
+            self.volumes.release(vm_uuid)
+
+    def copy(self, copy: CopyVtpm) -> None:
+        """Copy the TPM state of the source VM, if it has any, to the target VM.
 
         The copy replaces the target's state as a new generation, unless the two are already equal.
         """
-        generation, contents = self.latest(target)
-        if (source_state := self.latest(source)[1]) and source_state != contents:
-            self.write(target, generation + 1, source_state)
+        generation, contents = self.latest(copy.target, copy.target_sr)
+        if (state := self.latest(copy.source, copy.source_sr)[1]) and state != contents:
+            self.write(copy.target, generation + 1, state, copy.target_sr)
+            self.release(copy.target)
 
-    def remove(self, vm_uuid: str) -> None:
+    def remove(self, vm_uuid: str, sr_uuid: str = "") -> None:
         """Delete all copies of the VM's TPM state."""
+        if sr_uuid:
+            self._volumes().remove(sr_uuid, vm_uuid)
+            return
         for copy in self._copies(vm_uuid).values():
             copy.unlink(missing_ok=True)
 
@@ -104,12 +151,14 @@ class VtpmStore:
         return await asyncio.to_thread(self._handle_request, request)
 
     def _handle_request(self, request: VtpmRequest) -> VtpmResponse:
-        if self._directory is None:
+        vm_uuid, sr_uuid = request.vm_uuid, request.sr_uuid
+        if self._directory is None and not sr_uuid:
             return VtpmResponse(problem="this host has no directory for VTPM state")
         try:
             if not isinstance(request, ReadVtpm):
-                self.write(request.vm_uuid, self.latest(request.vm_uuid)[0] + 1, request.contents)
-            return VtpmResponse(contents=self.latest(request.vm_uuid)[1])
+                self.write(vm_uuid, self.latest(vm_uuid, sr_uuid)[0] + 1, request.contents, sr_uuid)
+                self.release(vm_uuid)
+            return VtpmResponse(contents=self.latest(vm_uuid, sr_uuid)[1])
         except OSError as error:
             log.warning("vtpm.unavailable", vm=request.vm_uuid, why=str(error))
             return VtpmResponse(problem=str(error))
@@ -152,6 +201,11 @@ class VtpmStore:
                         write_private_file(directory / copy.name, copy.read_bytes())
             write_private_file(self._location_file, str(directory).encode())
         self.is_ready = True
+
+    def _volumes(self) -> VtpmVolumes:
+        if self.volumes is None:
+            raise OSError("this host cannot use SRs on shared LUNs")
+        return self.volumes
 
     def _copies(self, vm_uuid: str) -> dict[int, Path]:
         """Return the VM's files by generation, including the previous directory's for a while.

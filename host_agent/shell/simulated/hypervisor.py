@@ -81,6 +81,7 @@ from shared.protocol.messages import (
     ResumeDomain,
 )
 from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
+from shared.protocol.vtpm import CopyVtpm
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import (
     DomainExists,
@@ -447,11 +448,11 @@ class SimulatedHypervisor:
         await self._simulate_call("discard_image")
         self._fabric.store.remove_image(str(image))
 
-    async def copy_vtpm(self, source: str, target: str) -> None:
+    async def copy_vtpm(self, copy: CopyVtpm) -> None:
         """Copy nothing, because simulated TPMs have no state."""
         await self._simulate_call("copy_vtpm")
 
-    async def discard_vtpm(self, vm_uuid: str) -> None:
+    async def discard_vtpm(self, vm_uuid: str, sr_uuid: str = "") -> None:
         """Discard nothing, because simulated TPMs have no state."""
         await self._simulate_call("discard_vtpm")
 
@@ -603,7 +604,9 @@ class SimulatedHypervisor:
             return MigrationStatus.UNDECIDED
         return MigrationStatus.UNDER_WAY if domain.moves_to else MigrationStatus.HERE
 
-    async def settle_incoming(self, vm_uuid: str, incarnation: int) -> DomainObservation | None:
+    async def settle_incoming(
+        self, vm_uuid: str, incarnation: int, vtpm_sr: str = ""
+    ) -> DomainObservation | None:
         """Resume a completely arrived incarnation and return it, or remove an incomplete copy.
 
         An incoming copy is removed whatever its incarnation. A running domain is returned

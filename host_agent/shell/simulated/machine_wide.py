@@ -24,6 +24,7 @@ from host_agent.shell.simulated.images import IMAGE_PREFIX
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
 from host_agent.shell.simulated.storage import DirectoryMapping, copy_content, disk_key
 from shared.protocol.messages import MigrateDomain, StopMachine
+from shared.protocol.vtpm import CopyVtpm
 from shared.xenapi.errors import OperationNotAllowed, VmMigrateFailed
 
 MIGRATION_STEPS: Final = 10
@@ -130,14 +131,14 @@ class MachineWideHypervisor(SimulatedHypervisor):
             self._outgoing.discard(vm_uuid)
         progress(1.0)
 
-    async def copy_vtpm(self, source: str, target: str) -> None:
-        """Copy the current VTPM state of the VM `source` to the VM `target`."""
-        await super().copy_vtpm(source, target)
-        VtpmStore(str(ensure_vtpm_directory(self._directory))).copy(source, target)
+    async def copy_vtpm(self, copy: CopyVtpm) -> None:
+        """Copy the current VTPM state of one VM to another."""
+        await super().copy_vtpm(copy)
+        VtpmStore(str(ensure_vtpm_directory(self._directory))).copy(copy)
 
-    async def discard_vtpm(self, vm_uuid: str) -> None:
+    async def discard_vtpm(self, vm_uuid: str, sr_uuid: str = "") -> None:
         """Remove the state of a VM's TPM."""
-        await super().discard_vtpm(vm_uuid)
+        await super().discard_vtpm(vm_uuid, sr_uuid)
         VtpmStore(str(ensure_vtpm_directory(self._directory))).remove(vm_uuid)
 
     async def cancel_migration(self, vm_uuid: str) -> None:

@@ -13,7 +13,13 @@ from shared.xenapi.refs import VtpmRef
 
 @applies
 def _(pool: Pool, event: vev.VtpmCreated, _recorded: RecordedEvent, vm: Vm) -> Touched:
-    made = Vtpm(ref=event.vtpm, uuid=event.uuid, VM=event.vm, is_unique=event.is_unique)
+    made = Vtpm(
+        ref=event.vtpm,
+        uuid=event.uuid,
+        VM=event.vm,
+        is_unique=event.is_unique,
+        sr_uuid=event.sr_uuid,
+    )
     return [*pool.put(made), *_set_vtpms(pool, vm, (made.ref,))]
 
 
@@ -23,7 +29,9 @@ def _(pool: Pool, event: vev.VtpmDestroyed, recorded: RecordedEvent, gone: Vtpm)
     if vm is None:
         return pool.drop("VTPM", gone.ref)
     # The host removes the TPM state in the same way as a stale domain.
-    left = StaleDomain(event.host, vm.uuid, VTPM_STATE, found=recorded.sequence)
+    left = StaleDomain(
+        event.host, vm.uuid, VTPM_STATE, found=recorded.sequence, vtpm_sr=gone.sr_uuid
+    )
     pool.stale_domains[left.key] = left
     return [*pool.drop("VTPM", gone.ref), *_set_vtpms(pool, vm, ())]
 

@@ -63,6 +63,7 @@ from pool_master.core.rules.placement import host_error, requirements_of
 from pool_master.core.rules.revocation import changed_subjects
 from pool_master.core.rules.sr_types import new_disk_format, new_disk_location
 from pool_master.core.rules.vifs import new_vif, nics_on
+from pool_master.core.rules.vtpms import choose_vtpm_sr, vtpm_sr_of
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
@@ -230,10 +231,8 @@ def _create_vm(
     vifs, vif_adjustments = _create_vifs(draft.pool, ref, sent, context)
     adjustments += vif_adjustments
     draft.add(*report_adjustments(sent.uuid, settings.name_label, adjustments, context.command_id))
-    if (vtpm := sent.vtpm) is not None:
-        assert_can_create_vtpm(pool, sent.uuid)
-        vtpm_ref = VtpmRef(derive_ref(context.command_id, "VTPM"))
-        draft.add(vev.VtpmCreated(vtpm=vtpm_ref, uuid=vtpm.uuid, vm=ref, is_unique=vtpm.is_unique))
+    if sent.vtpm is not None:
+        draft.add(_create_vtpm(pool, ref, sent, context))
     draft.add(*vifs)
     vdis = _create_vdis(pool, ref, sent, context)
     draft.add(*vdis.values())
@@ -314,6 +313,19 @@ def _create_vifs(
         created.append(new_vif(context.command_id, config))
         adjustments += label_with_device(f"VIF {vif.device}", changes)
     return created, adjustments
+
+
+def _create_vtpm(pool: Pool, vm: VmRef, sent: SentVm, context: Context) -> ev.Event:
+    """Return the event that creates the VTPM of an incoming VM."""
+    assert sent.vtpm is not None
+    assert_can_create_vtpm(pool, sent.uuid)
+    return vev.VtpmCreated(
+        vtpm=VtpmRef(derive_ref(context.command_id, "VTPM")),
+        uuid=sent.vtpm.uuid,
+        vm=vm,
+        is_unique=sent.vtpm.is_unique,
+        sr_uuid=choose_vtpm_sr(pool, [disk.vdi.SR for disk in sent.disks if disk.vdi is not None]),
+    )
 
 
 def _create_vdis(
@@ -445,8 +457,8 @@ def _no_action(*_: object) -> None:
     """Send no command, because the source pool's host is sending the guest."""
 
 
-def _commit_action(*_: object) -> HostAction:
-    return CommitMigration(moves_disks=True)
+def _commit_action(pool: Pool, _operation: Operation, vm: Vm) -> HostAction:
+    return CommitMigration(moves_disks=True, vtpm_sr=vtpm_sr_of(pool, vm))
 
 
 def _handle_result(

@@ -16,7 +16,7 @@ from pool_master.core.rules.disks import srs_of_vm
 from pool_master.core.rules.lookup import lookup_record
 from pool_master.core.rules.responsiveness import reachable_hosts
 from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
-from pool_master.core.rules.vtpms import hosts_with_vtpms
+from pool_master.core.rules.vtpms import choose_vtpm_sr, hosts_with_vtpms, vtpm_sr_of
 from pool_master.core.schema.datamodel import STRING, Audit, command, secret_call
 from pool_master.core.state import arguments as args
 from pool_master.core.state.host import Host
@@ -34,7 +34,7 @@ from shared.xenapi.errors import (
     OtherOperationInProgress,
     VmBadPowerState,
 )
-from shared.xenapi.refs import SrRef, VmRef, VtpmRef, derive, derive_ref
+from shared.xenapi.refs import HostRef, SrRef, VmRef, VtpmRef, derive, derive_ref
 
 
 def created_vtpm(context: Context) -> VtpmRef:
@@ -55,7 +55,7 @@ def create(pool: Pool, context: Context, vM: Vm, *, is_unique: bool = False) -> 
         return []
     assert_vm_operation_allowed(vM, VmOperation.CREATE_VTPM)
     assert_can_create_vtpm(pool, vM.uuid)
-    return [_creation_event(context, vM, is_unique=is_unique)]
+    return [_creation_event(pool, context, vM, is_unique=is_unique)]
 
 
 def create_template_vtpm(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
@@ -69,12 +69,18 @@ def create_template_vtpm(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]
     if vm.config.platform.get("vtpm") != "true" or vm.VTPMs:
         return []
     assert_can_create_vtpm(pool, vm.uuid)
-    return [_creation_event(context, vm, is_unique=False)]
+    return [_creation_event(pool, context, vm, is_unique=False)]
 
 
-def _creation_event(context: Context, vm: Vm, *, is_unique: bool) -> ev.Event:
+def _creation_event(pool: Pool, context: Context, vm: Vm, *, is_unique: bool) -> ev.Event:
     uuid = derive(context.command_id, "VTPM")
-    return vev.VtpmCreated(vtpm=created_vtpm(context), uuid=uuid, vm=vm.ref, is_unique=is_unique)
+    return vev.VtpmCreated(
+        vtpm=created_vtpm(context),
+        uuid=uuid,
+        vm=vm.ref,
+        is_unique=is_unique,
+        sr_uuid=choose_vtpm_sr(pool, srs_of_vm(pool, vm.ref, with_media=False)),
+    )
 
 
 def assert_can_create_vtpm(pool: Pool, vm_uuid: str) -> None:
@@ -117,13 +123,17 @@ def _assert_halted_and_idle(vm: Vm) -> None:
 def destroy_vtpms(pool: Pool, vm: Vm) -> list[ev.Event]:
     """Return the events that destroy the VM's VTPM, if it has one.
 
-    The event names one host, which deletes the state from the directory of VTPM states.
+    The event names one host, which deletes the stored state.
 
     A reachable host is preferred. There are no events if the pool has no hosts.
     """
-    hosts = hosts_with_vtpms(pool, srs_of_vm(pool, vm.ref)) or list(pool.hosts)
+    hosts = _hosts_with_state(pool, vm) or list(pool.hosts)
     candidates = reachable_hosts(pool, hosts) or hosts
     return [vev.VtpmDestroyed(vtpm=ref, host=candidates[0]) for ref in vm.VTPMs if candidates]
+
+
+def _hosts_with_state(pool: Pool, vm: Vm) -> list[HostRef]:
+    return hosts_with_vtpms(pool, srs_of_vm(pool, vm.ref), vtpm_sr_of(pool, vm))
 
 
 def vtpm_copy_action(pool: Pool, operation: StorageOperationRecord) -> CopyVtpm | None:
@@ -133,14 +143,25 @@ def vtpm_copy_action(pool: Pool, operation: StorageOperationRecord) -> CopyVtpm 
     It is also None for a revert to a snapshot with memory, whose memory image includes the state.
     """
     arguments, vm = operation.arguments, pool.vms.get(operation.vm)
-    if vm is None or operation.host not in hosts_with_vtpms(pool, srs_of_vm(pool, vm.ref)):
+    if vm is None or operation.host not in _hosts_with_state(pool, vm):
         return None
+    sr_uuid = vtpm_sr_of(pool, vm)
     if isinstance(arguments, args.Snapshot) and vm.VTPMs:
-        return CopyVtpm(source=vm.uuid, target=derive(operation.identity, "VM"))
+        return CopyVtpm(
+            source=vm.uuid,
+            target=derive(operation.identity, "VM"),
+            source_sr=sr_uuid,
+            target_sr=sr_uuid,
+        )
     if isinstance(arguments, args.Revert) and vm.VTPMs:
         snapshot = pool.vms[arguments.snapshot]
         if snapshot.VTPMs and snapshot.power_state is PowerState.HALTED:
-            return CopyVtpm(source=snapshot.uuid, target=vm.uuid)
+            return CopyVtpm(
+                source=snapshot.uuid,
+                target=vm.uuid,
+                source_sr=vtpm_sr_of(pool, snapshot),
+                target_sr=sr_uuid,
+            )
     return None
 
 
@@ -148,10 +169,14 @@ def create_snapshot_vtpm(
     pool: Pool, operation: StorageOperationRecord, snapshot: VmRef
 ) -> list[ev.Event]:
     """Return the event that creates a snapshot's VTPM, if the host has copied the state."""
-    if vtpm_copy_action(pool, operation) is None:
+    if (copy := vtpm_copy_action(pool, operation)) is None:
         return []
     vtpm = VtpmRef(derive_ref(operation.identity, "VTPM"))
-    return [vev.VtpmCreated(vtpm=vtpm, uuid=derive(operation.identity, "VTPM"), vm=snapshot)]
+    return [
+        vev.VtpmCreated(
+            vtpm=vtpm, uuid=derive(operation.identity, "VTPM"), vm=snapshot, sr_uuid=copy.target_sr
+        )
+    ]
 
 
 _CONTENTS_ERRORS: Final = (
@@ -215,17 +240,24 @@ def vtpm_host_and_vm(pool: Pool, request: VtpmGetContents | VtpmSetContents) -> 
     vm = pool.vms[lookup_record(pool.vtpms, "VTPM", request.self).VM]
     if isinstance(request, VtpmSetContents):
         _assert_halted_and_idle(vm)
-    return choose_vtpm_host(pool, srs_of_vm(pool, vm.ref)), vm
+    return choose_vtpm_host(pool, srs_of_vm(pool, vm.ref), vtpm_sr_of(pool, vm)), vm
 
 
-def choose_vtpm_host(pool: Pool, srs: Sequence[SrRef]) -> Host:
+def choose_vtpm_host(pool: Pool, srs: Sequence[SrRef], sr_uuid: str = "") -> Host:
     """Return a reachable host with access to the VTPM state of a VM with disks in `srs`.
+
+    `sr_uuid` names the SR that holds the state, if any.
 
     Raises:
         FeatureRestricted: no host of the pool supports VTPMs.
+        OperationNotAllowed: no host has plugged the SR that holds the state.
         CannotContactHost: no suitable host is reachable.
     """
-    hosts = hosts_with_vtpms(pool, srs)
+    hosts = hosts_with_vtpms(pool, srs, sr_uuid)
+    if not hosts and sr_uuid:
+        raise OperationNotAllowed(
+            f"no host has plugged the SR {sr_uuid}, which holds the TPM state"
+        )
     if not hosts:
         raise FeatureRestricted("restrict_vtpm")
     if reachable := reachable_hosts(pool, hosts):

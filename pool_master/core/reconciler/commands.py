@@ -19,6 +19,7 @@ from typing import Final
 from pool_master.core.reconciler.kinds import KINDS
 from pool_master.core.reconciler.reports import stale_command_id
 from pool_master.core.rules.internal_errors import describe_exception
+from pool_master.core.rules.vtpms import can_access_vtpm_sr
 from pool_master.core.state.pool import HostOperationRecord, Pool, StaleDomain
 from pool_master.core.state.subject import ActorKind
 from pool_master.core.state.task import NO_OWNER
@@ -143,6 +144,9 @@ def _removal_command(pool: Pool, stale: StaleDomain) -> HostCommand:
         vm.incarnation == stale.incarnation or vm.suspend_image == name
     )
     forget = ForgetDomain(keeps_image=is_image_needed)
+    # A host that has unplugged the SR could never delete the volume, which then stays in the SR.
+    is_reachable = can_access_vtpm_sr(pool, stale.host, stale.vtpm_sr)
+    discard = DiscardVtpm(sr_uuid=stale.vtpm_sr if is_reachable else "")
     return HostCommand(
         command_id=stale_command_id(stale),
         task="",
@@ -150,5 +154,5 @@ def _removal_command(pool: Pool, stale: StaleDomain) -> HostCommand:
         vm_uuid=stale.vm_uuid,
         incarnation=stale.incarnation,
         host_epoch=pool.hosts[stale.host].lost_count,
-        action=DiscardVtpm() if stale.incarnation == VTPM_STATE else forget,
+        action=discard if stale.incarnation == VTPM_STATE else forget,
     )

@@ -21,7 +21,7 @@ from pool_master.core.rules.disks import (
 from pool_master.core.rules.placement import eligible_hosts, host_error, requirements_of
 from pool_master.core.rules.replicator import source_of
 from pool_master.core.rules.sr_types import type_of
-from pool_master.core.rules.vtpms import shares_vtpms
+from pool_master.core.rules.vtpms import has_shared_vtpm_state
 from pool_master.core.schema.units import format_size
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.replication import AnyReplication, Replication, SiteReplication
@@ -125,7 +125,7 @@ def hosts_for_replica(pool: Pool, vm: Vm, replica: Vm) -> list[HostRef]:
 
 def vtpm_failover_error(pool: Pool, vm: Vm) -> XenApiError | None:
     """Return an error if the VM has a VTPM whose state other hosts cannot access, or else None."""
-    if not vm.VTPMs or shares_vtpms(pool):
+    if not vm.VTPMs or has_shared_vtpm_state(pool, vm):
         return None
     return OperationNotAllowed(
         "the VM's TPM state is stored only on its host; configure a shared vtpm_folder on the hosts"

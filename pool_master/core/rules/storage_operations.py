@@ -213,7 +213,8 @@ def sr_operation_error(pool: Pool, sr: Sr, operation: StorageOperation) -> XenAp
         if not any(pool.is_reachable(pbd.host) for pbd in pbds):
             return SrHasNoPbds(sr.ref)
         disks = [pool.vdis[VdiRef(ref)] for ref in pool.linked_refs("SR.VDIs", sr.ref)]
-        return SrNotEmpty() if disks else None
+        has_vtpms = any(vtpm.sr_uuid == sr.uuid for vtpm in pool.vtpms.values())
+        return SrNotEmpty() if disks or has_vtpms else None
     is_inaccessible = operation in _PLUGGED and not hosts_with_access(pool, [sr.ref])
     return SrHasNoPbds(sr.ref) if is_inaccessible else None
 

@@ -117,6 +117,8 @@ class StaleDomain(Struct, frozen=True, gc=False):
     vm_uuid: str
     incarnation: int
     found: int
+    # For the state of a destroyed VTPM, the UUID of the SR that holds it, if any.
+    vtpm_sr: str = ""
 
     @property
     def key(self) -> str:

@@ -27,6 +27,7 @@ from pool_master.core.rules.usb import usb_devices_of, usb_error
 from pool_master.core.rules.vifs import network_error, nics_on
 from pool_master.core.rules.virtual_hardware import uefi_config
 from pool_master.core.rules.vm_operations import assert_vm_operation_allowed, operation_error
+from pool_master.core.rules.vtpms import vtpm_sr_of
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.host import Host
@@ -276,6 +277,7 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         nics=nics_on(pool, vm, operation.host),
         disks=disk_configs(pool, vm.ref, operation.host),
         has_vtpm=bool(vm.VTPMs),
+        vtpm_sr=vtpm_sr_of(pool, vm),
         adopts=isinstance(operation.arguments, args.Adoption),
         uefi=uefi_config(vm, host),
         machine_version=machine_version(config, host, pool.hosts.values()),

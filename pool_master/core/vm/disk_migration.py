@@ -29,7 +29,7 @@ from pool_master.core.rules.lookup import host_of, sr_of, vdi_of, vm_of
 from pool_master.core.rules.replicas import MatchingBases, matching_bases
 from pool_master.core.rules.sr_types import new_disk_format, new_disk_location
 from pool_master.core.rules.vm_operations import operation_error
-from pool_master.core.rules.vtpms import shares_vtpms
+from pool_master.core.rules.vtpms import has_shared_vtpm_state
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
@@ -275,7 +275,7 @@ def _accept_offline_move(
     Raises:
         OperationNotAllowed: the VM has a VTPM, and the hosts do not share VTPM states.
     """
-    if vm in pool.vms and pool.vms[vm].VTPMs and not shares_vtpms(pool):
+    if vm in pool.vms and pool.vms[vm].VTPMs and not has_shared_vtpm_state(pool, pool.vms[vm]):
         raise OperationNotAllowed(
             "the VM's TPM state would stay on its current host; migrate the VM while it is running"
         )

@@ -58,6 +58,7 @@ from pool_master.core.rules.domains import (
 )
 from pool_master.core.rules.space import allocated_bytes
 from pool_master.core.rules.vm_traits import Trait, operations_with
+from pool_master.core.rules.vtpms import vtpm_sr_of
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
 from pool_master.core.state.host import Host
@@ -275,8 +276,10 @@ def migrate_action_to(destination: Host) -> MigrateDomain:
     )
 
 
-def _commit_action(_pool: Pool, operation: Operation, _vm: Vm) -> HostAction:
-    return CommitMigration(moves_disks=bool(destination_vdis(operation)))
+def _commit_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction:
+    return CommitMigration(
+        moves_disks=bool(destination_vdis(operation)), vtpm_sr=vtpm_sr_of(pool, vm)
+    )
 
 
 def incoming_permits(pool: Pool, host: HostRef, vm_uuid: str) -> tuple[IncomingVmPermit, ...]:

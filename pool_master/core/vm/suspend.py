@@ -34,6 +34,7 @@ from pool_master.core.rules.domains import (
 )
 from pool_master.core.rules.placement import boot_error, choose_host
 from pool_master.core.rules.vm_operations import operation_error
+from pool_master.core.rules.vtpms import vtpm_sr_of
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.host import Host
@@ -227,6 +228,7 @@ def _restore_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction:
         storage=None if vdi is None else storage_config(pool, vdi.config.SR, operation.host),
         disks=saved_disks(pool, vm.ref, operation.host),
         own=incoming_vm_permit(pool, vm, operation.host),
+        vtpm_sr=vtpm_sr_of(pool, vm),
     )
 
 

@@ -10,11 +10,12 @@ from typing import Any, Final
 
 from pool_master.core.api.session import Session
 from pool_master.core.devices.vtpm import VtpmGetContents, VtpmSetContents, vtpm_host_and_vm
+from pool_master.core.rules.vtpms import vtpm_sr_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.changed_blocks import VdiListChangedBlocks, plan_changed_blocks
 from pool_master.core.storage.nbd import VdiGetNbdInfo, plan_snapshot_export
-from pool_master.shell.hosts.queries import HostQueries
+from pool_master.shell.hosts.queries import REQUEST_TIMEOUT_S, HostQueries
 from pool_master.shell.sessions.sessions import Sessions
 from shared.process.periodic_jobs import periodic
 from shared.protocol.nbd import (
@@ -49,6 +50,8 @@ READ_TIMEOUT_S: Final = 60.0
 _BITMAP_ALIGNMENT_BYTES: Final = 4
 # swtpm's state file is about 10 KiB. This limit still fits into one NATS message.
 VTPM_BYTES_MAX: Final = 512 * 1024
+# A host may have to create a VTPM's volume, and wait for the SR's metadata lock.
+VTPM_VOLUME_TIMEOUT_S: Final = 180.0
 
 
 async def list_changed_blocks(hosts: HostQueries, pool: Pool, request: VdiListChangedBlocks) -> str:
@@ -90,12 +93,15 @@ async def handle_vtpm_call(
         XenApiError: no host has access to the state, or the VM may be running.
     """
     host, vm = vtpm_host_and_vm(pool, request)
+    sr_uuid = vtpm_sr_of(pool, vm)
     if isinstance(request, VtpmSetContents):
         contents = _decode_vtpm_state(request.contents)
-        await send_vtpm_request(hosts, host, WriteVtpm(vm_uuid=vm.uuid, contents=contents))
+        await send_vtpm_request(
+            hosts, host, WriteVtpm(vm_uuid=vm.uuid, contents=contents, sr_uuid=sr_uuid)
+        )
         return None
     return base64.b64encode(
-        await send_vtpm_request(hosts, host, ReadVtpm(vm_uuid=vm.uuid))
+        await send_vtpm_request(hosts, host, ReadVtpm(vm_uuid=vm.uuid, sr_uuid=sr_uuid))
     ).decode()
 
 
@@ -106,7 +112,8 @@ async def send_vtpm_request(hosts: HostQueries, host: Host, request: VtpmRequest
         CannotContactHost: the host does not respond.
         OperationNotAllowed: the host cannot read or write the state.
     """
-    response = await hosts.query(host, request, VtpmResponse)
+    timeout_s = VTPM_VOLUME_TIMEOUT_S if request.sr_uuid else REQUEST_TIMEOUT_S
+    response = await hosts.query(host, request, VtpmResponse, timeout_s)
     if response.problem:
         raise OperationNotAllowed(
             f"host {host.hostname} cannot access the VTPM's state: {response.problem}"

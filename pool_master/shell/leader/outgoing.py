@@ -37,6 +37,7 @@ from pool_master.core.log.events import Actor, ActorKind
 from pool_master.core.rules.disks import srs_of_vm
 from pool_master.core.rules.internal_errors import describe_exception
 from pool_master.core.rules.protected import role_of_task
+from pool_master.core.rules.vtpms import vtpm_sr_of
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
@@ -286,8 +287,10 @@ class OutgoingVms:
         sent = migration_request.sent
         if sent is None or sent.vtpm is None:
             return migration_request
-        request, srs = ReadVtpm(vm_uuid=sent.uuid), srs_of_vm(pool, migration_request.vm)
-        contents = await send_vtpm_request(self._hosts, choose_vtpm_host(pool, srs), request)
+        vm = pool.vms.get(migration_request.vm)
+        request = ReadVtpm(vm_uuid=sent.uuid, sr_uuid=vtpm_sr_of(pool, vm) if vm else "")
+        host = choose_vtpm_host(pool, srs_of_vm(pool, migration_request.vm), request.sr_uuid)
+        contents = await send_vtpm_request(self._hosts, host, request)
         return replace(
             migration_request, sent=replace(sent, vtpm=replace(sent.vtpm, contents=contents))
         )

@@ -41,6 +41,7 @@ from pool_master.core.cross_pool.migrate_send import (
 from pool_master.core.cross_pool.outgoing import refusal_response as refused
 from pool_master.core.devices.vtpm import choose_vtpm_host
 from pool_master.core.rules.disks import DISKS_MAX
+from pool_master.core.rules.vtpms import vtpm_sr_of
 from pool_master.core.state.arguments import TicketTerms
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.caller import LeaderServices
@@ -272,9 +273,11 @@ class IncomingVms:
         if vm is None or sent is None or sent.vtpm is None or not sent.vtpm.contents:
             return
         # The uuid in a repeated request is not checked, and could be that of any VM in this pool.
-        request = WriteVtpm(vm_uuid=vm.uuid, contents=sent.vtpm.contents)
+        request = WriteVtpm(
+            vm_uuid=vm.uuid, contents=sent.vtpm.contents, sr_uuid=vtpm_sr_of(pool, vm)
+        )
         await send_vtpm_request(
-            self._hosts, choose_vtpm_host(pool, _destination_srs(sent)), request
+            self._hosts, choose_vtpm_host(pool, _destination_srs(sent), request.sr_uuid), request
         )
 
     @periodic("cleanup of stalled incoming migrations", every_s=60.0)

@@ -13,7 +13,7 @@ from host_agent.shell.libvirt.settings import LibvirtSettings
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.qemu.vtpm_store import VtpmStore, swtpm_directory
 from shared.protocol.messages import DomainState
-from shared.protocol.vtpm import ReadVtpm, VtpmRequest, WriteVtpm
+from shared.protocol.vtpm import CopyVtpm, ReadVtpm, VtpmRequest, WriteVtpm
 from tests.contract.guests.booting import booted
 from tests.contract.hypervisors import (
     SIMULATED,
@@ -83,7 +83,7 @@ async def test_a_guests_tpm_state_persists_until_it_is_discarded(tmp_path: Path)
 
         # A snapshot stores the TPM's current state, and a revert restores it.
         snapshot = config().vm_uuid
-        await hypervisor.copy_vtpm(guest.vm_uuid, snapshot)
+        await hypervisor.copy_vtpm(CopyVtpm(source=guest.vm_uuid, target=snapshot))
         assert await held(folder, ReadVtpm(vm_uuid=snapshot)) == kept_now
         await hypervisor.discard_vtpm(snapshot)
 

@@ -12,8 +12,10 @@ from msgspec.structs import replace
 
 from host_agent.shell.commands.merges import assert_no_other_users
 from host_agent.shell.images.qemu_img import file_options
+from host_agent.shell.lease.storage_heartbeat import VolumeHeartbeatStore
 from host_agent.shell.ports.lvm import Volume
 from host_agent.shell.ports.storage import Cancelled, CommandControl, MergeWrite
+from host_agent.shell.storage.lvm.vtpms import LvmVtpms
 from host_agent.shell.transfers.disks import DiskTransfers
 from shared.protocol.storage import ExportDisk, ImportDisk, MergeImages, StorageConfig
 from shared.protocol.transfer import (
@@ -296,16 +298,16 @@ async def test_a_volume_is_active_only_while_it_is_claimed_and_used(host: GroupH
     base = await host.create()
     top = await host.create(base=base)
     assert await names_in(host.storage, host.sr) == sorted([base, top])
-    assert (await host.groups.active_volumes(host.sr), host.coordinator.claimed) == ([], {})
+    assert (await host.groups.active_volumes(host.sr), host.claims()) == ([], {})
     async with host.storage.activate(host.sr, {top: True, new_name(): False}):
         async with host.storage.activate(host.sr, {base: False}):
             pass
         assert await host.storage.deactivate_idle()
         assert sorted(await host.groups.active_volumes(host.sr)) == sorted([base, top])
-        assert host.coordinator.claimed == {top: True, base: False}
+        assert host.claims() == {top: True, base: False}
         with pytest.raises(SrBackendFailure, match="still in use"):
             await host.storage.detach(host.sr, is_final=False)
-    assert (await host.groups.active_volumes(host.sr), host.coordinator.claimed) == ([], {})
+    assert (await host.groups.active_volumes(host.sr), host.claims()) == ([], {})
 
 
 @on_shared_groups
@@ -436,3 +438,34 @@ async def test_the_volumes_of_earlier_releases_keep_working(host: GroupHost) -> 
     assert host.path(draft.name).read_bytes() == bytes(4 * MIB)
     assert not host.path("root").exists()
     assert sorted(await host.sizes()) == sorted([disk, draft.name, "root"])
+
+
+@on_shared_groups
+async def test_the_heartbeat_volume_stays_active_after_a_restart(host: GroupHost) -> None:
+    host.restart_agent()
+    assert not await host.storage.deactivate_idle()
+    a, b = (VolumeHeartbeatStore(Path("/dev"), name) for name in "ab")
+    await a.exchange(b"of a", ["b"])
+    assert await b.exchange(b"of b", ["a"]) == {"a": b"of a"}
+
+
+@on_shared_groups
+async def test_tpm_state_is_stored_in_a_volume_that_is_claimed(host: GroupHost) -> None:
+    sr_uuid, vm_uuid = host.sr.sr_uuid, str(uuid.uuid4())
+    vtpms, name = LvmVtpms(host.groups), f"tpm-{vm_uuid}"
+    await vtpms.start()
+    await leave_old_data(host, 4 * MIB)
+    assert await asyncio.to_thread(vtpms.latest, sr_uuid, vm_uuid) == (0, b"")
+    for contents in (b"first", b"second"):
+        await asyncio.to_thread(vtpms.write, sr_uuid, vm_uuid, (2, contents))
+    assert host.claims() == {name: True}
+    await asyncio.to_thread(vtpms.release, vm_uuid)
+    assert await asyncio.to_thread(vtpms.latest, sr_uuid, vm_uuid) == (2, b"second")
+    assert (host.claims(), (await host.storage.scan(host.sr)).disks) == ({}, ())
+
+    async with host.groups.hold(host.sr, {name: True}):
+        run("blkdiscard", "-zf", host.path(name))
+    with pytest.raises(OSError, match="is damaged"):
+        await asyncio.to_thread(vtpms.latest, sr_uuid, vm_uuid)
+    await asyncio.to_thread(vtpms.remove, sr_uuid, vm_uuid)
+    assert await host.sizes() == {}

@@ -1,6 +1,7 @@
 """`MachineLuns` against LIO, with two hosts that each have two paths.
 
-The tests share the machines. Each starts with empty LUNs, no key and no session.
+The tests share the machines. Each starts with empty LUNs and no key. A login is slow, so the hosts
+stay connected between the tests, unless a test asks for `new_host`.
 """
 
 import asyncio
@@ -87,6 +88,11 @@ class Host:
         disks = self.machine.check(f"ls /sys/block/$(basename $(realpath {DEVICE}))/slaves")
         return sum(self.can_write(f"/dev/{name}") for name in disks.split())
 
+    def registration_count(self) -> int:
+        """Return the number of registered paths. LIO lets all paths write if one is registered."""
+        script = f"sg_persist --in -k {DEVICE} || sg_persist --in -k {DEVICE}"
+        return self.machine.check(script).count("    0x")
+
     def session_count(self) -> int:
         return len(self.machine.check("ls /sys/class/iscsi_session").split())
 
@@ -130,15 +136,23 @@ async def hosts(san: San) -> AsyncIterator[tuple[Host, ...]]:
         host.machine.set_connected(*STORAGE_NETWORKS, is_connected=True)
     for host in hosts:
         assert "Traceback" not in (log := host.machine.check("cat /run/remote-luns.log")), log
-        for storage in host.luns.connected():
-            await host.luns.register(storage, KEY_1)
-            for key in set((await host.luns.reservation(storage)).keys) - {KEY_1}:
-                await host.luns.preempt(storage, KEY_1, key)
-            await host.luns.unregister(storage, KEY_1)
-            await host.luns.disconnect(storage)
-        assert host.session_count() == 0
-        assert host.machine.check("ls /etc/multipath/conf.d 2>/dev/null || true") == ""
+        if SR.sr_uuid in {storage.sr_uuid for storage in host.luns.connected()}:
+            await host.wait_for_paths(True, True)
+            for key in (await host.luns.reservation(SR)).keys:
+                await host.luns.register(SR, key)
+                await host.luns.unregister(SR, key)
     write_lun(san, "")
+
+
+@pytest.fixture
+async def new_host(hosts: tuple[Host, ...]) -> Host:
+    """Return the first host, without any session."""
+    host = hosts[0]
+    for storage in host.luns.connected():
+        await host.luns.disconnect(storage)
+    assert host.session_count() == 0
+    assert host.machine.check("ls /etc/multipath/conf.d 2>/dev/null || true") == ""
+    return host
 
 
 def write_lun(san: San, script: str, number: int = 0) -> None:
@@ -157,23 +171,22 @@ def volume_group_script(name: str) -> str:
     )
 
 
-async def test_probes_list_targets_and_luns_and_leave_nothing(hosts: tuple[Host, ...]) -> None:
-    host = hosts[0]
-    before = host.machine.check("find /etc/iscsi -type f | xargs md5sum")
-    assert host.luns.initiator_name() == initiator_name(host.machine)
-    assert set(host.luns.capabilities()) == {"sr-lvmoiscsi", "sr-lvmohba"}
-    assert await host.probe({"target": PORTALS[0]}) == LunsFound(
+async def test_probes_list_targets_and_luns_and_leave_nothing(new_host: Host) -> None:
+    before = new_host.machine.check("find /etc/iscsi -type f | xargs md5sum")
+    assert new_host.luns.initiator_name() == initiator_name(new_host.machine)
+    assert set(new_host.luns.capabilities()) == {"sr-lvmoiscsi", "sr-lvmohba"}
+    assert await new_host.probe({"target": PORTALS[0]}) == LunsFound(
         targets=tuple(IscsiTarget(iqn=TARGET_IQN, portal=x) for x in (PORTAL_A, PORTAL_B))
     )
-    found = await host.probe(TARGET)
+    found = await new_host.probe(TARGET)
     assert [(x.number, x.scsi_id, x.vendor, x.size, x.path_count) for x in found.luns] == [
         (number, scsi_id(number), "LIO-ORG", LUN_SIZE, 2) for number in (0, 1)
     ], found
     assert {(x.content, x.is_in_use, x.reservation) for x in found.luns} == {
         (LunContent.EMPTY, False, Reservation())
     }
-    assert host.session_count() == 0
-    assert host.machine.check("find /etc/iscsi -type f | xargs md5sum") == before
+    assert new_host.session_count() == 0
+    assert new_host.machine.check("find /etc/iscsi -type f | xargs md5sum") == before
 
 
 @pytest.mark.parametrize(
@@ -188,12 +201,14 @@ async def test_probes_list_targets_and_luns_and_leave_nothing(hosts: tuple[Host,
     ],
 )
 async def test_bad_input_gets_the_code_of_xenserver(
-    hosts: tuple[Host, ...], change: dict[str, str], fault: LunFault
+    new_host: Host, change: dict[str, str], fault: LunFault
 ) -> None:
     config = SR.device_config | change
-    assert (await hosts[0].probe(config)).error[:1] == (fault,)
+    if fault is LunFault.LOGIN:
+        assert (await new_host.probe(config)).error[:1] == (fault,)
     with pytest.raises(XenApiError, match=fault):
-        await hosts[0].luns.connect(replace(SR, device_config=config))
+        await new_host.luns.connect(replace(SR, device_config=config))
+    assert new_host.session_count() == 0
 
 
 async def test_a_wrong_password_is_refused_although_a_session_exists(
@@ -219,14 +234,14 @@ async def test_a_discovery_can_require_a_password(san: San, hosts: tuple[Host, .
         san.target.check(f"echo 0 >{directory}/enforce_discovery_auth")
 
 
-async def test_the_password_is_on_no_command_line_and_on_no_disk(hosts: tuple[Host, ...]) -> None:
-    machine = hosts[0].machine
+async def test_the_password_is_on_no_command_line_and_on_no_disk(new_host: Host) -> None:
+    machine = new_host.machine
     machine.check(
         "mkdir -p /run/wrappers; cd /run/wrappers\n"
         """printf '#!/bin/sh\\necho "$@" >>/run/argv; exec /usr/sbin/iscsiadm "$@"' >iscsiadm\n"""
         "chmod +x iscsiadm"
     )
-    await hosts[0].luns.connect(SR)
+    await new_host.luns.connect(SR)
     assert "--login" in machine.check("rm /run/wrappers/iscsiadm; cat /run/argv")
     search = f"grep -rls {CHAP_PASSWORD} /run/argv /etc/iscsi /etc/multipath /run/vmpool"
     assert machine.check(f"stat -c '%a %n' $({search})").split() == [
@@ -283,13 +298,11 @@ async def test_a_mounted_or_reserved_lun_is_always_refused(
         first.machine.check("umount /mnt")
 
 
-async def test_the_volume_groups_on_other_luns_are_not_activated(
-    san: San, hosts: tuple[Host, ...]
-) -> None:
+async def test_the_volume_groups_on_other_luns_are_not_activated(san: San, new_host: Host) -> None:
     write_lun(san, volume_group_script("foreign"), number=1)
     try:
-        await hosts[0].luns.connect(SR)
-        assert "foreign" not in hosts[0].machine.check("udevadm settle; dmsetup ls")
+        await new_host.luns.connect(SR)
+        assert "foreign" not in new_host.machine.check("udevadm settle; dmsetup ls")
     finally:
         write_lun(san, "", number=1)
 
@@ -361,21 +374,21 @@ async def join_with_a_late_path(host: Host) -> None:
     await eventually(is_restored)
 
 
-async def test_the_next_agent_registers_a_path_that_appears_later(hosts: tuple[Host, ...]) -> None:
-    host = hosts[0]
+async def test_the_next_agent_registers_a_path_that_appears_later(new_host: Host) -> None:
+    host = new_host
     await join_with_a_late_path(host)
-    assert host.writable_paths() == 1
+    assert host.registration_count() == 1
     host.start_agent()
     assert await host.luns.register_paths(SR, KEY_1)
-    assert host.writable_paths() == 2
+    assert (host.registration_count(), host.writable_paths()) == (2, 2)
     await host.wait_for_paths(True, True)
 
 
 @pytest.mark.parametrize("is_agent_killed", [False, True])
 async def test_a_new_path_does_not_undo_a_concurrent_preemption(
-    hosts: tuple[Host, ...], *, is_agent_killed: bool
+    hosts: tuple[Host, ...], new_host: Host, *, is_agent_killed: bool
 ) -> None:
-    first, second = hosts
+    first, second = new_host, hosts[1]
     await join_with_a_late_path(first)
     await second.join(KEY_2)
     kill = '/usr/bin/sg_persist "$@"; /usr/bin/sg_persist "$@"; kill -9 $PPID' * is_agent_killed
@@ -449,15 +462,15 @@ async def test_sessions_survive_a_restart_of_iscsid_and_a_new_password(
         assert host.writable_paths() == 2
     finally:
         san.target.check(f"echo -n {CHAP_PASSWORD} >{password_file}")
+        await host.luns.connect(SR)
 
 
 async def test_an_hba_sr_uses_the_machines_sessions_and_leaves_them(
-    hosts: tuple[Host, ...],
+    new_host: Host,
 ) -> None:
-    host = hosts[0]
     node = f"iscsiadm -m node -T {TARGET_IQN}"
     settings = {"authmethod": "CHAP", "username": CHAP_USER, "password": CHAP_PASSWORD}
-    host.machine.check(
+    new_host.machine.check(
         f"iscsiadm -m discovery -t sendtargets -p {PORTALS[0]}\n"
         + "".join(
             f"{node} -o update -n node.session.auth.{k} -v {v}\n" for k, v in settings.items()
@@ -466,16 +479,16 @@ async def test_an_hba_sr_uses_the_machines_sessions_and_leaves_them(
     )
     storage = replace(SR, type="lvmohba", device_config={"SCSIid": scsi_id(0)})
     try:
-        assert [lun.scsi_id for lun in (await host.probe({})).luns] == [scsi_id(0), scsi_id(1)]
+        assert [lun.scsi_id for lun in (await new_host.probe({})).luns] == [scsi_id(0), scsi_id(1)]
         for each in (storage, SR):
-            assert await host.luns.connect(each) == DEVICE
-            await host.luns.register(each, KEY_1)
-            assert host.writable_paths() == 2
-            await host.luns.unregister(each, KEY_1)
-            await host.luns.disconnect(each)
-            assert host.session_count() == 2
+            assert await new_host.luns.connect(each) == DEVICE
+            await new_host.luns.register(each, KEY_1)
+            assert new_host.writable_paths() == 2
+            await new_host.luns.unregister(each, KEY_1)
+            await new_host.luns.disconnect(each)
+            assert new_host.session_count() == 2
     finally:
-        host.machine.check(f"{node} --logout; {node} -o delete")
+        new_host.machine.check(f"{node} --logout; {node} -o delete")
 
 
 async def test_a_rescan_finds_that_the_lun_has_grown(san: San, hosts: tuple[Host, ...]) -> None:

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from pool_master.core.ha.planner import ALIVE
 from pool_master.core.rules.needs_graph import is_guest
+from pool_master.core.rules.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import NATS_SERVERS_KEY
 from pool_master.core.state.storage import Pbd
@@ -120,8 +121,11 @@ def lock_times_of(pool: Pool) -> dict[str, float]:
 
 
 def has_storage_heartbeats(pool: Pool) -> bool:
-    """Return whether the hosts have a shared directory for their storage heartbeats."""
-    return any(location.endswith(HEARTBEAT_SR_SUFFIX) for location in _shared_directories(pool))
+    """Return whether the hosts have a shared directory or LUN for their storage heartbeats."""
+    has_lun = any(type_of(pool.srs[pbd.SR]).needs_fencing for pbd in pool.pbds.values())
+    return has_lun or any(
+        location.endswith(HEARTBEAT_SR_SUFFIX) for location in _shared_directories(pool)
+    )
 
 
 def is_replication_stalled(vm: Vm) -> bool:

@@ -47,10 +47,12 @@ async def attach_group(groups: VolumeGroups, storage: StorageConfig, *, is_new: 
             async with coordinator.metadata_change(storage):
                 await groups.luns.erase(storage)
                 await groups.lvm.create_group(group, [group.lun])
+        await groups.activate_heartbeat(storage)
     except (OSError, XenApiError):
         if not was_connected:
             with suppress(OSError, XenApiError):
                 if has_joined:
+                    await groups.deactivate_heartbeat(storage)
                     await coordinator.leave(storage)
                 await groups.luns.disconnect(storage)
         raise
@@ -97,6 +99,7 @@ async def detach_group(groups: VolumeGroups, storage: StorageConfig) -> None:
             f"the volume {min(active)} is still in use on this host; stop its VM or transfer first"
         )
         raise SrBackendFailure("", "", why)
+    await groups.deactivate_heartbeat(storage)
     await groups.coordinator(storage).leave(storage)
     await groups.luns.disconnect(storage)
 
@@ -137,6 +140,8 @@ async def _destroy(groups: VolumeGroups, storage: StorageConfig) -> None:
     for name in draft_images(metadata):
         await groups.remove(storage, name, only_draft=True)
     await groups.deactivate_unused(storage)
+    if group.lun:
+        await groups.deactivate_heartbeat(storage)
     async with coordinator.metadata_change(storage, frees=complete_volumes(metadata)):
         _assert_no_disks(await groups.read(storage))
         if group.lun:

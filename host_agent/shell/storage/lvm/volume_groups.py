@@ -29,6 +29,7 @@ from host_agent.shell.ports.sr_coordinator import SrCoordinator
 from host_agent.shell.ports.storage import CommandControl, sr_full_error, vdi_missing_error
 from host_agent.shell.storage.local_coordinator import LocalCoordinator
 from shared.protocol.names import is_image_name, is_store_name, validate
+from shared.protocol.sr_access import HEARTBEAT_VOLUME, HEARTBEAT_VOLUME_SIZE
 from shared.protocol.sr_locations import volume_group
 from shared.protocol.storage import StorageConfig
 from shared.xenapi.errors import DiskLocked, SrBackendFailure, VdiInUse, XenApiError
@@ -187,7 +188,8 @@ class VolumeGroups:
             if names is None:
                 names = dict.fromkeys((*active, *self._shared.claims().get(storage.sr_uuid, ())))
             for name in names:
-                if self.is_held(storage, name) or (name in active and active[name].is_open):
+                is_used = name in active and (active[name].is_open or name == HEARTBEAT_VOLUME)
+                if is_used or self.is_held(storage, name):
                     continue
                 if name not in active or await self.lvm.deactivate(_group_name(storage), name):
                     await self._shared.release(storage.sr_uuid, (name,))
@@ -197,8 +199,39 @@ class VolumeGroups:
         return {each.name: each for each in await self.lvm.list_active() if each.group == group}
 
     async def active_volumes(self, storage: StorageConfig) -> list[str]:
-        """Return the names of the SR's volumes that this host has mapped."""
-        return list(await self._active(storage))
+        """Return the names of the volumes that this host has mapped, except the heartbeat's."""
+        return [name for name in await self._active(storage) if name != HEARTBEAT_VOLUME]
+
+    async def activate_heartbeat(self, storage: StorageConfig) -> None:
+        """Activate the storage heartbeat's volume in a shared SR, and create it if necessary.
+
+        The volume stays active until `deactivate_heartbeat`, also across restarts of the agent.
+        """
+        if HEARTBEAT_VOLUME in await self._active(storage):
+            return
+        group, is_new = await self.group(storage), False
+        if HEARTBEAT_VOLUME not in (await self.read(storage)).volumes:
+            async with self._shared.metadata_change(storage):
+                if is_new := HEARTBEAT_VOLUME not in (await self.read(storage)).volumes:
+                    volume = Volume(name=HEARTBEAT_VOLUME, size=HEARTBEAT_VOLUME_SIZE)
+                    await self.lvm.create(group, volume)
+        async with self.hold(storage, {HEARTBEAT_VOLUME: True}):
+            if is_new:  # Other hosts need not wait for this, because their records have checksums.
+                path = group.path(HEARTBEAT_VOLUME)
+                await self.lvm.zero(path, 0, HEARTBEAT_VOLUME_SIZE, UNCANCELLABLE)
+
+    async def deactivate_heartbeat(self, storage: StorageConfig) -> None:
+        """Deactivate the storage heartbeat's volume, if it is active.
+
+        Raises:
+            VdiInUse: The I/O of a heartbeat is still queued.
+        """
+        for _ in range(_CLOSE_POLLS_MAX):
+            if await self.lvm.deactivate(_group_name(storage), HEARTBEAT_VOLUME):
+                await self._shared.release(storage.sr_uuid, (HEARTBEAT_VOLUME,))
+                return
+            await asyncio.sleep(_CLOSE_POLL_INTERVAL_S)
+        raise VdiInUse(HEARTBEAT_VOLUME, "detach")
 
     async def deactivate_unused(self, storage: StorageConfig) -> None:
         """Deactivate and release the volumes of a shared SR that are neither held nor open."""

@@ -7,8 +7,15 @@ import pytest
 from host_agent.core.domains.xml import DomainEmulation, domain_xml
 from pool_master.core.devices.vtpm import VtpmGetContents, VtpmSetContents, vtpm_host_and_vm
 from pool_master.core.log import events as ev
+from pool_master.core.log import storage_events as sev
 from pool_master.core.reconciler.commands import plan_all_commands
-from shared.protocol.messages import VTPM_STATE, DiscardVtpm, DomainConfig, StartDomain
+from shared.protocol.messages import (
+    VTPM_STATE,
+    CommitMigration,
+    DiscardVtpm,
+    DomainConfig,
+    StartDomain,
+)
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import OtherOperationInProgress, VmBadPowerState
 from shared.xenapi.refs import VtpmRef, derive_ref
@@ -24,8 +31,9 @@ from tests.support.facts import (
     task,
     vm_created,
 )
-from tests.support.spec import Example, given
-from tests.support.storage import an_sr, record, vbd_created, vdi_created
+from tests.support.luns import ISCSI
+from tests.support.spec import Example, given, request_for
+from tests.support.storage import SR, SR_UUID, an_sr, pbd_ref, record, vbd_created, vdi_created
 
 CAPABLE: Final[dict[str, Any]] = {"capabilities": ("vtpm",)}
 VTPM: Final = VtpmRef(derive_ref("c1", "VTPM"))
@@ -116,7 +124,7 @@ def test_without_shared_vtpm_state_a_vm_with_a_vtpm_needs_a_local_disk() -> None
     shared.when_called("VTPM.create", VM, False).then_apply()
     why = (
         "the VM's TPM state would be stored only on this host, but its disks are not;"
-        " configure a shared vtpm_folder on the hosts"
+        " configure a shared vtpm_folder on the hosts, or recreate the VTPM on a SAN"
     )
     shared.when_called("VM.start", VM, False, False).then_refused(
         "VM_INCOMPATIBLE_WITH_THIS_HOST", VM, HOST, why
@@ -192,3 +200,43 @@ def test_a_domain_has_a_tpm_that_outlives_its_definition() -> None:
     assert '<tpm model="tpm-crb">' in xml
     assert 'type="emulator" version="2.0" persistent_state="yes"' in xml
     assert "<tpm" not in domain_xml(config, DomainEmulation(driver="test"))
+
+
+def with_vtpm_on_a_san(*disks: ev.Event, capability: str = "local-vtpm") -> Example:
+    """Return a pool of three hosts, of which two have plugged a SAN, and a VM with a VTPM."""
+    san = an_sr(1, 2, type="lvmoiscsi", device_config=ISCSI)
+    example = given(*a_pool(3, capabilities=(capability,)), *san, vm_created(), *disks)
+    return example.when_called("VTPM.create", VM, False).then_apply()
+
+
+def test_a_vtpm_on_a_san_is_available_on_the_hosts_that_have_plugged_it() -> None:
+    example = with_vtpm_on_a_san()
+    assert example.answer("VM.get_possible_hosts", VM) == [HOST, HOST_2]
+    example.and_given(sev.PbdDetached(pbd=pbd_ref(1)))
+    assert vtpm_host_and_vm(example.pool, VtpmGetContents(self=VTPM))[0].ref == HOST_2
+    example.when_called("VM.start", VM, False, False).then_apply()
+    ((host, action),) = orders(example)
+    assert isinstance(action, StartDomain)
+    assert (host, action.config.vtpm_sr) == (HOST_2, SR_UUID)
+
+
+def test_a_shared_directory_is_preferred_to_a_san() -> None:
+    assert with_vtpm_on_a_san(capability="vtpm").pool.vtpms[VTPM].sr_uuid == ""
+
+
+def test_the_destination_of_a_migration_learns_the_sr_of_the_vtpm() -> None:
+    example = with_vtpm_on_a_san().and_given(*running()[1:])
+    example.when(request_for("VM.pool_migrate", vm=VM, host=HOST_2)).then_apply()
+    example.when_done(2).then_apply()
+    assert orders(example) == [(HOST_2, CommitMigration(vtpm_sr=SR_UUID))]
+
+
+def test_the_volume_of_a_destroyed_vtpm_is_deleted() -> None:
+    example = with_vtpm_on_a_san().when_called("VTPM.destroy", VTPM).then_apply()
+    assert orders(example) == [(HOST, DiscardVtpm(sr_uuid=SR_UUID))]
+
+
+def test_an_sr_with_a_vtpm_is_not_empty() -> None:
+    example = with_vtpm_on_a_san()
+    example.and_given(*(sev.PbdDetached(pbd=pbd_ref(number)) for number in (1, 2)))
+    example.when_called("SR.destroy", SR).then_refused("SR_NOT_EMPTY")
