@@ -114,4 +114,4 @@ def test_the_simulator_numbers_its_checks_as_the_invariants() -> None:
     printed = [int(text.split(" ", 1)[0]) for text in INVARIANTS]
     # As in ARCHITECTURE.md: the first seventeen, those about replicas, and the one about the HA
     # timeout.
-    assert printed == [*range(1, 18), 25, 26, 27, 33]
+    assert printed == [*range(1, 18), 25, 26, 27, 33, *range(38, 44)]

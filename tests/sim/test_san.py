@@ -49,7 +49,6 @@ def test_a_forecast_restarts_a_protected_vm_on_a_san(case: str) -> None:
     assert outcome.vms[0].restarted_on
 
 
-@pytest.mark.nightly
 def test_a_forecast_explains_that_a_lun_without_reservations_prevents_a_restart() -> None:
     pool = san_pool(has_reservations=False)
 

@@ -105,7 +105,7 @@ def test_every_drawn_storage_fault_point_exists() -> None:
     source = inspect.getsource(storage) + inspect.getsource(images)
     for point in (*STORAGE_POINTS, *TRANSFER_POINTS):
         if (name := point.removeprefix("storage.")) != point:
-            assert f'_simulate_call("{name}")' in source or f'_access("{point}")' in source, point
+            assert f'_simulate_call("{name}")' in source or f'_access("{point}"' in source, point
 
 
 def test_pool_of_five_hosts_has_enough_time_to_become_live() -> None:

@@ -21,6 +21,10 @@ FROZEN: Final = "self-fencing"
 POWER_OFF: Final = "power outage"
 NO_QUORUM: Final = "The remaining masters have no quorum, so the pool cannot restart it."
 YIELDS: Final = "The pool keeps the free memory for protected VMs that could not restart."
+UNFENCED: Final = (
+    "Its LUN has no persistent reservations, so the restart needs a fence agent or "
+    "`vmpool host declare-dead`."
+)
 STILL_FROZEN: Final = "Its host has frozen it (self-fencing), because no leader renews the lease."
 
 
@@ -93,6 +97,7 @@ def _restart_forecast(incident: Incident, outage: VmOutage, outages: Outages) ->
     restart_s = _seconds(outage.down_us, outage.restarted_us)
     if restart_s is None:
         reason = YIELDS if outage.vm in outages.yielding else outage.obstacle
+        reason = UNFENCED if outage.vm in outages.unfenced else reason
         return replace(stopped, reason=reason if outages.has_leader else NO_QUORUM)
     boot = incident.boot_time(incident.pool.vms[outage.vm])
     waits = [Wait(x.cause, x.seconds) for x in outage.waits if x.cause != BOOT]

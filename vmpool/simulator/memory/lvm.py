@@ -233,6 +233,7 @@ class MemoryLvm:
 
         control.check()
         await self._host.run("blkdiscard", self._host.access({key: True}, zero), timeout_s=None)
+        control.on_progress(1.0)
 
     async def discard(self, path: Path, size: int) -> None:
         """Discard the content of a volume."""
@@ -431,7 +432,9 @@ class MemoryVolumeImages:
     ) -> T:
         """Run a tool on the volumes. With `copy_control`, it takes COPY_DELAY_S to reach its write."""
         if copy_control is not None:
+            copy_control.on_progress(0.0)
             await asyncio.sleep(COPY_DELAY_S)
+            copy_control.on_progress(1.0)
             copy_control.check()
         return await self._host.run("qemu-img", self._host.access(volumes, effect), timeout_s=None)
 

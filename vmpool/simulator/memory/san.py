@@ -18,7 +18,7 @@ from contextlib import ExitStack, contextmanager
 from contextvars import Context
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
 
 from shared.protocol.sr_locations import SHARED_GROUP_PREFIX
 from shared.protocol.storage import StorageConfig
@@ -131,7 +131,7 @@ def image_key(group: str, name: str) -> str:
     return f"/dev/{group}|{name}"
 
 
-class SanObserver(Protocol):
+class SanObserver:
     """Receives the steps that can damage data. The default methods ignore them."""
 
     def on_open_for_writing(self, host: "Initiator", mapping: DeviceMapping, writer: str) -> None:
@@ -153,10 +153,6 @@ class SanObserver(Protocol):
         """Observe that `host` is about to remove the key of the host `victim`."""
 
 
-class _NoObserver(SanObserver):
-    pass
-
-
 class MemorySan:
     """One array with its hosts. `disks` is the mapping that holds the images.
 
@@ -170,7 +166,7 @@ class MemorySan:
         self.luns: dict[str, MemoryLun] = {}
         self.hosts: dict[str, Initiator] = {}
         self.serials = count(1)
-        self.observer: SanObserver = _NoObserver()
+        self.observer = SanObserver()
         self.guest_volumes: Callable[[str], dict[str, bool]] = lambda _host: {}
 
     def volumes_among(self, keys: Iterable[str]) -> dict[str, bool]:

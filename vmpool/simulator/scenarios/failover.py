@@ -15,7 +15,9 @@ from pool_master.core.ha.planner import ALIVE, BEST_EFFORT, is_protected
 from pool_master.core.log.events import FieldSet, RecordedEvent
 from pool_master.core.recovery.downtime_causes import CauseKey, RestartQueue, cause_of
 from pool_master.core.recovery.timeline import FailoverTimeline, failover_timeline
+from pool_master.core.rules.disks import vbds_of_vm
 from pool_master.core.rules.placement import hosts_if_memory_freed, possible_hosts
+from pool_master.core.rules.sr_access import accesses_without_key
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from shared.protocol.codec import datetime_from_us, datetime_to_us
@@ -50,6 +52,7 @@ class Outages:
             the guest is still frozen.
         data_losses_s: The data loss of each VM that has failed over to a replica.
         yielding: The best-effort VMs that could start, but leave the memory to protected VMs.
+        unfenced: The VMs whose restarts wait until an operator has fenced a host from their LUN.
         has_leader: Whether the pool has a leader at the end.
     """
 
@@ -57,6 +60,7 @@ class Outages:
     frozen_s: dict[str, float]
     data_losses_s: dict[VmRef, float]
     yielding: frozenset[VmRef]
+    unfenced: frozenset[VmRef]
     has_leader: bool
 
 
@@ -95,6 +99,8 @@ class FailoverObserver:
         if cluster.leader is None:
             return is_overdue
         is_quiet = not checks.origins or now >= checks.origins[-1][1] + QUIET_TIME_S
+        # The retries of a restart that only an operator can unblock keep the log busy forever.
+        is_quiet |= is_overdue and bool(self._unfenced_vms())
         return (
             is_quiet
             and unchanged_s >= REACTION_TIME_S
@@ -135,7 +141,25 @@ class FailoverObserver:
             datetime_from_us(self._log_time_us(self._cluster.loop.time())),
             RestartQueue(pool),
         )
-        return any(cause_of(pool, vm, now, queue).key in PASSING_CAUSES for vm in down)
+        unfenced = self._unfenced_vms()
+        return any(
+            cause_of(pool, vm, now, queue).key in PASSING_CAUSES
+            for vm in down
+            if vm.ref not in unfenced
+        )
+
+    def _unfenced_vms(self) -> frozenset[VmRef]:
+        """Return the VMs whose restarts wait for a dead host on a LUN without reservations."""
+        pool = self._checks.pool
+        dead = (x.ref for x in pool.hosts.values() if pool.is_lost(x.ref))
+        held = {name for ref in dead for x in accesses_without_key(pool, ref) for name in x.volumes}
+        disks = {vdi.ref for vdi in pool.vdis.values() if vdi.location in held} if held else set()
+        return frozenset(
+            restart.vm
+            for restart in pool.restarts.values()
+            if restart.is_locked
+            and any(x.config.VDI in disks for x in vbds_of_vm(pool, restart.vm))
+        )
 
     def _log_time_us(self, loop_time: float) -> int:
         return datetime_to_us(self._cluster.beginning + timedelta(seconds=loop_time))
@@ -156,6 +180,7 @@ class FailoverObserver:
             frozen_s=self._frozen_s | dict.fromkeys(self._frozen_since, math.inf),
             data_losses_s=_data_losses(before, self._checks.pool, self._checks.recorded),
             yielding=_yielding_vms(self._checks.pool),
+            unfenced=self._unfenced_vms(),
             has_leader=cluster.leader is not None,
         )
 

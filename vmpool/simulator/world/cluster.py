@@ -243,8 +243,7 @@ class Cluster:
         named: tuple[tuple[str, str], ...] = (),
         lease_times: LeaseTimes = COMPRESSED_TIMES,
     ) -> None:
-        self.loop = loop
-        self.lease_times = lease_times
+        self.loop, self.lease_times = loop, lease_times
         self.random = random.Random(f"cluster/{seed}")
         self.topics = Topics(POOL)
         self.broker = WorldBroker(random.Random(f"links/{seed}"))
@@ -268,8 +267,7 @@ class Cluster:
         is_used = random.Random(f"direct links/{seed}").random() < DIRECT_SHARE
         self.direct_links = DirectLinks(self._peers_reach, is_used=is_used)
         self.heartbeats = SharedHeartbeats(random.Random(f"notes/{seed}"))
-        self.beginning = START_TIME
-        self.hosts_skew = timedelta()
+        self.beginning, self.hosts_skew = START_TIME, timedelta()
         self.internal_errors: list[str] = []
         self.disruptions: list[Disruption] = []
         self.password = ""
