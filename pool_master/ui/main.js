@@ -1,1 +1,1 @@
-import"./chunk-32QMCKSV.js";
+import"./chunk-5FHD35LW.js";

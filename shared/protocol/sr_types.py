@@ -205,3 +205,8 @@ def type_named(name: str) -> SrType:
     if name not in _BY_NAME:
         raise SrUnknownDriver(name)
     return _BY_NAME[name]
+
+
+def type_or_default(name: str) -> SrType:
+    """Return the SR type with this name, or the type "file" if only another version knows it."""
+    return _BY_NAME.get(name, _BY_NAME[FILE])

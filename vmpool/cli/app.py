@@ -105,6 +105,7 @@ SUBCOMMANDS: Final = {
         "daily-forecast": "commands.ha_report:daily_forecast",
         "report": "commands.ha_report:report",
     },
+    "sr": {"create": "commands.sr_create:create"},
     "network": {"bridge": "pool.bridge:bridge", "set": "commands.settings:set_network"},
     "host": {
         "adopt": "commands.adoption:adopt",

@@ -36,6 +36,9 @@ def owned_disks(client: PoolClient, vm: dict[str, Any]) -> dict[str, dict[str, A
     Args:
         vm: The VM's record.
     """
+    # Imported here, because msgspec is slow to import.
+    from shared.protocol.sr_types import type_or_default
+
     found = {}
     for ref in vm["VBDs"]:
         vbd = client.call("VBD.get_record", ref)
@@ -43,7 +46,10 @@ def owned_disks(client: PoolClient, vm: dict[str, Any]) -> dict[str, dict[str, A
         if vbd["type"] == "Disk" and vbd["VDI"] != NULL and is_owned:
             disk = client.call("VDI.get_record", vbd["VDI"])
             # Any user can attach an ISO as a disk and mark it.
-            if disk["VBDs"] == [ref] and client.call("SR.get_type", disk["SR"]) != "iso":
+            if (
+                disk["VBDs"] == [ref]
+                and not type_or_default(client.call("SR.get_type", disk["SR"])).has_isos
+            ):
                 found[vbd["VDI"]] = disk
     return found
 

@@ -57,7 +57,15 @@ from shared.protocol.sr_types import HBA_CAPABILITY, ISCSI_CAPABILITY
 from shared.protocol.storage import StorageConfig
 from shared.xenapi.errors import SrBackendFailure, XenApiError
 
-_PROGRAMS: Final = ("lvm", "dmsetup", "multipathd", "sg_persist", "udevadm")
+# The Debian package of each program that all shared LUNs need, and that iSCSI needs.
+PACKAGES: Final = {
+    "lvm": "lvm2",
+    "dmsetup": "dmsetup",
+    "multipathd": "multipath-tools",
+    "sg_persist": "sg3-utils",
+    "udevadm": "udev",
+}
+ISCSI_PACKAGES: Final = {"iscsiadm": "open-iscsi"}
 # The rest of the master's timeout is for closing the probe's sessions.
 _PROBE_WORK_TIMEOUT_S: Final = PROBE_TIMEOUT_S - 10.0
 _CONCURRENT_INSPECTIONS_MAX: Final = 4
@@ -94,9 +102,12 @@ class MachineLuns:
 
     def capabilities(self) -> tuple[str, ...]:
         """Return the host capabilities of the SR types whose programs are installed."""
-        if not all(shutil.which(program) for program in _PROGRAMS):
+        if not all(shutil.which(program) for program in PACKAGES):
             return ()
-        return (HBA_CAPABILITY, *([ISCSI_CAPABILITY] if shutil.which("iscsiadm") else []))
+        return (
+            HBA_CAPABILITY,
+            *([ISCSI_CAPABILITY] if all(map(shutil.which, ISCSI_PACKAGES)) else []),
+        )
 
     def initiator_name(self) -> str:
         """Return the machine's iSCSI initiator name, or "" if it has none."""

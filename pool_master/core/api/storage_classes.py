@@ -8,6 +8,7 @@ from pool_master.core.devices import vbd as vbd_methods
 from pool_master.core.devices import vbd_hotplug as vbd_plugging
 from pool_master.core.rules.calls import calls_in
 from pool_master.core.rules.disks import virtual_allocation
+from pool_master.core.rules.sr_types import type_of
 from pool_master.core.rules.storage_operations import allowed_sr_operations, allowed_vdi_operations
 from pool_master.core.rules.vbd_operations import allowed_vbd_operations, current_vbd_operations
 from pool_master.core.schema.datamodel import (
@@ -63,6 +64,12 @@ SR_FIELDS: Final[tuple[Field, ...]] = (
         int,
         "the total virtual size of the SR's disks (bytes)",
         virtual_allocation,
+    ),
+    derived(
+        "has_files",
+        bool,
+        "vmpool extension: the SR is a directory, and can also store memory images and backups",
+        lambda _pool, sr: type_of(sr).has_files,
     ),
     inert("blobs", StringMap, EMPTY_MAP),
     inert("local_cache_enabled", bool, False),

@@ -19,7 +19,6 @@ from shared.protocol.sr_locations import (
     CHAP_PASSWORD,
     CHAP_SECRET,
     CHAP_USER,
-    FILE,
     ISO_SUFFIX,
     LOCATION,
     SCSI_ID,
@@ -33,11 +32,11 @@ from shared.protocol.sr_locations import (
 from shared.protocol.sr_types import (
     LVM_OVERLAYS_CAPABILITY,
     RAW,
-    SR_TYPES,
     LunTransport,
     SrDriver,
     SrType,
     type_named,
+    type_or_default,
 )
 from shared.xenapi.errors import InvalidValue, SrOperationNotSupported
 from shared.xenapi.refs import PbdRef, SrRef
@@ -52,7 +51,7 @@ _MUTUAL_CHAP: Final = "incoming_chap"
 
 def type_of(sr: Sr | None) -> SrType:
     """Return the type of an SR, or the "file" type if `sr` is None or its type is unknown."""
-    return type_named(sr.type if sr is not None and sr.type in SR_TYPES else FILE)
+    return type_or_default("" if sr is None else sr.type)
 
 
 def formats_of(pool: Pool, sr: Sr | None) -> tuple[str, ...]:

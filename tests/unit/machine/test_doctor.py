@@ -5,6 +5,7 @@ import threading
 from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -33,6 +34,7 @@ from vmpool.machine.doctor.examination import (
     examine,
 )
 from vmpool.machine.doctor.local_master import check_api_port
+from vmpool.machine.doctor.luns import check_lun_packages, check_luns
 from vmpool.machine.doctor.qemu import assess_confinement, assess_directory_access
 
 
@@ -158,6 +160,31 @@ def test_missing_tools_are_named_with_their_packages(
         "apt-get install swtpm-tools",
     ]
     assert [*check_required_tools("simulated:/tmp?host=a")] == []
+    (san,) = check_lun_packages("qemu:///system")
+    assert {"lvm2", "multipath-tools", "sg3-utils", "open-iscsi"} <= {
+        *san.text.split("`")[1].split()
+    }
+
+
+@pytest.mark.parametrize(
+    ("capabilities", "is_attached", "text"),
+    [
+        ([], False, "h1 lacks the packages or the version of vmpool for san"),
+        (["sr-lvmohba"], False, "h1 is not connected to san"),
+        (["sr-lvmohba"], True, "h1 has failed paths to san: b"),
+    ],
+)
+def test_a_host_with_a_faulty_connection_to_a_lun_is_named(
+    capabilities: list[str], is_attached: bool, text: str
+) -> None:
+    pbd = {"host": "h", "SR": "s", "currently_attached": is_attached, "paths": {"a": 1, "b": 0}}
+    records: dict[str, Any] = {
+        "host": {"h": {"name_label": "h1", "capabilities": capabilities}},
+        "SR": {"s": {"name_label": "san", "type": "lvmohba"}},
+        "PBD": {"p": pbd},
+    }
+    assert [finding.text for finding in check_luns(records, lost=())] == [text]
+    assert [*check_luns(records, lost=("h",))] == []
 
 
 def test_a_failed_disk_is_reported_and_all_others_are_listed(tmp_path: Path) -> None:

@@ -70,7 +70,8 @@ export function errorMessage(error: unknown): string {
  */
 export function errorMessageForCode(code: string, parameters: string[]): string {
   const readable = parameters.map((parameter) => nameOf(parameter) || parameter);
-  const text = ERROR_MESSAGES[code];
+  // The errors with XenServer's numbers have a complete message.
+  const text = code.startsWith("SR_BACKEND_FAILURE_") ? "{1}." : ERROR_MESSAGES[code];
   if (!text) return [code.toLowerCase().replaceAll("_", " "), ...readable].join(": ");
   return text.replace(/\{(\d)(:size)?\}/g, (_, index, isSize) => {
     const value = readable[Number(index)] ?? "?";

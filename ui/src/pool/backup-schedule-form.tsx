@@ -26,7 +26,7 @@ export function ScheduleForm({ name, saved, close, cancel }: { name: string; sav
   const tags = [...new Set(guests.value.flatMap((vm) => vm.tags))].sort();
   const target = useSignal(saved.target ?? "");
   const interval = useSignal(saved.every_hours ?? "24");
-  const targetSrs = [...records.sr.value.values()].filter((sr) => sr.shared && ["nfs", "file"].includes(sr.type));
+  const targetSrs = [...records.sr.value.values()].filter((sr) => sr.shared && sr.has_files);
   const hasSecrets = (pool.value?.other_config["backup-secrets"] ?? "").split(" ").includes(name || "-");
   // The settings when the form was opened: only fields that differ from them are saved.
   const { value: original } = useSignal(saved);

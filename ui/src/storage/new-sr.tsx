@@ -9,6 +9,8 @@ import { showDialog } from "../dialog";
 import { Field, Form, optionsOf, Select, type Option, type FormValues } from "../form";
 import { hosts, pool, type HostView } from "../pool/view";
 import type { FormControls } from "../form-dialog";
+import { Notice } from "../severity";
+import { LunFields, type ProbeResult } from "./lun-fields";
 
 /** The location of an SR: its XenAPI type and device configuration. */
 interface Location {
@@ -16,53 +18,92 @@ interface Location {
   config: Record<string, string>;
 }
 
-const NFS = /^([^/:]+|\[[^\]]+\]):(\/.*)$/;
-const CEPH_FIELDS = ["hosts", "pool", "user", "secret"];
-const CONTENT_TYPES = { user: "Disks", iso: "ISO files", lvm: "Disks on LVM", rbd: "Disks on Ceph" };
-
-/**
- * Convert the form values to an SR type and device configuration. `content` is a key of
- * CONTENT_TYPES. For "lvm", the location is a device if it begins with /dev/, and otherwise a
- * volume group. For "user", server:/path selects the type "nfs", and any other location the type
- * "file".
- */
-function locationOf(content: string, values: FormValues): Location {
-  const location = values.text("location");
-  if (content === "iso") return { type: "iso", config: { location } };
-  if (content === "lvm") return { type: "lvm", config: isDevice(location) ? { device: location.replaceAll(" ", "") } : { vg: location } };
-  if (content === "rbd") {
-    const fields = CEPH_FIELDS.map((field) => [field, values.text(field).replaceAll(" ", "")]);
-    return { type: "rbd", config: Object.fromEntries(fields.filter(([, value]) => value)) };
-  }
-  const [, server, serverpath] = NFS.exec(location) ?? [];
-  return server ? { type: "nfs", config: { server, serverpath: serverpath! } } : { type: "file", config: { location } };
+/** A choice of the form's field "Content". */
+interface Kind {
+  label: string;
+  /** Which hosts can use such an SR. With "either", the user chooses. */
+  scope: "shared" | "local" | "either";
+  /** The SR type, if the user chooses a LUN instead of entering a location. */
+  lunType?: string;
+  isLibrary?: boolean;
+  /** Converts the form's values to a location. */
+  locate?: (values: FormValues) => Location;
 }
 
-const isDevice = (location: string) => location.startsWith("/dev/");
+const NFS = /^([^/:]+|\[[^\]]+\]):(\/.*)$/;
+const CEPH_FIELDS = ["hosts", "pool", "user", "secret"];
+
+const KINDS: Record<string, Kind> = {
+  user: {
+    label: "Disks",
+    scope: "either",
+    locate(values): Location {
+      const [, server, serverpath] = NFS.exec(values.text("location")) ?? [];
+      return server ? { type: "nfs", config: { server, serverpath: serverpath! } } : { type: "file", config: { location: values.text("location") } };
+    },
+  },
+  iso: { label: "ISO files", scope: "either", isLibrary: true, locate: (values) => ({ type: "iso", config: { location: values.text("location") } }) },
+  iscsi: { label: "Disks on an iSCSI SAN", scope: "shared", lunType: "lvmoiscsi" },
+  hba: { label: "Disks on a Fibre Channel or SAS SAN", scope: "shared", lunType: "lvmohba" },
+  lvm: {
+    label: "Disks on LVM",
+    scope: "local",
+    locate(values) {
+      const location = values.text("location");
+      const config: Location["config"] = location.startsWith("/") ? { device: location.replaceAll(" ", "") } : { vg: location };
+      return { type: "lvm", config };
+    },
+  },
+  rbd: {
+    label: "Disks on Ceph",
+    scope: "shared",
+    locate(values) {
+      const fields = CEPH_FIELDS.map((field) => [field, values.text(field).replaceAll(" ", "")]);
+      return { type: "rbd", config: Object.fromEntries(fields.filter(([, value]) => value)) };
+    },
+  },
+};
+
+/** Return the host that inspects and creates a shared SR: one that responds and supports LUNs, if possible. */
+function chooseHost(live: HostView[]): Ref {
+  const responsive = live.filter((host) => !host.is_unresponsive);
+  return (responsive.find((host) => host.multipathing) ?? responsive[0] ?? live[0])?.ref ?? NULL_REF;
+}
 
 /**
  * Create or reattach a shared SR, or a local SR on `localHost`. A shared SR for disks may become
  * the default SR. The user must confirm before a device is erased or an existing SR is reattached.
- * Returns false if the user cancels.
+ * `lun` is the chosen LUN, if any. Returns false if the user cancels.
  */
-async function create(name: string, location: Location, localHost?: HostView): Promise<boolean> {
-  const { type, config } = location;
-  if (config.device) {
-    const detail = `All data on ${config.device} of ${localHost!.name_label} will be erased.`;
-    if (!(await showDialog({ title: `Use ${config.device} for ${name}`, detail, confirmLabel: "Erase and use", isDestructive: true }))) return false;
-  }
-  const targetHosts = localHost ? [localHost] : hosts.value.filter((host) => host.live);
-  const host = (targetHosts.find((each) => !each.is_unresponsive) ?? targetHosts[0])?.ref ?? NULL_REF;
-  const uuid = await probeUuid(location, host);
-  if (uuid) {
-    const detail = "This location contains storage that was disconnected from a pool. Its disks can be reused. Make sure that no other pool uses it, or VMs would corrupt each other's disks.";
-    if (!(await showDialog({ title: "Reattach existing storage", detail, confirmLabel: "Reattach" }))) return false;
-  }
-  const sr = uuid
-    ? await reattach(uuid, name, location, targetHosts, !localHost)
-    : await runTask("SR.create", host, config, 0, name, "", type, type === "iso" ? "iso" : "user", !localHost, {});
-  if (type !== "iso" && !localHost) await preferAsDefault(sr);
+async function create(name: string, kind: Kind, { type, config }: Location, localHost?: HostView, lun?: ProbeResult): Promise<boolean> {
+  const live = localHost ? [localHost] : hosts.value.filter((host) => host.live);
+  const host = chooseHost(live);
+  const found = lun ?? (await probe({ type, config }, host));
+  const confirmed = await (found?.sr ? confirmReattach(config, found) : confirmErase(name, config, localHost, lun));
+  if (!confirmed) return false;
+  const targetHosts = new Set([host, ...live.map((each) => each.ref)]);
+  const sr = found?.sr
+    ? await reattach(found.sr.uuid, name, { type, config: confirmed }, [...targetHosts], !localHost)
+    : await runTask("SR.create", host, confirmed, 0, name, "", type, kind.isLibrary ? "iso" : "user", !localHost, {});
+  if (!kind.isLibrary && !localHost) await preferAsDefault(sr);
   return true;
+}
+
+/** Ask before a device or a LUN with data is erased. Returns the device configuration to use, or null if the user cancels. */
+async function confirmErase(name: string, config: Location["config"], localHost?: HostView, lun?: ProbeResult) {
+  const ask = (device: string, detail: string) => showDialog({ title: `Use ${device} for ${name}`, detail, confirmLabel: "Erase and use", isDestructive: true });
+  if (config.device) return (await ask(config.device, `All data on ${config.device} of ${localHost!.name_label} will be erased.`)) && config;
+  if (lun?.extra_info.use !== "erase") return config;
+  const { LUNid, SCSIid, content } = lun.extra_info;
+  return (await ask(`LUN ${LUNid}`, `The LUN ${SCSIid} holds ${content}. All its data will be erased.`)) && { ...config, erase: SCSIid! };
+}
+
+/** Ask before an existing SR is reattached. Returns the device configuration to use, or null if the user cancels. */
+async function confirmReattach(config: Location["config"], found: ProbeResult) {
+  const detail = "This location contains storage that was disconnected from a pool. Its disks can be reused. Make sure that no other pool uses it, or VMs would corrupt each other's disks.";
+  const choice = Number(found.extra_info.keys) > 0 ? { label: "Clear the other pool's reservation keys. Its hosts can then no longer write to the LUN.", value: false } : undefined;
+  const answer = await showDialog({ title: "Reattach existing storage", detail, choice, confirmLabel: "Reattach" });
+  return answer && (answer.choice ? { ...config, clear_keys: "true" } : config);
 }
 
 /**
@@ -74,20 +115,24 @@ async function preferAsDefault(sr: Ref): Promise<void> {
   if (!records.sr.value.get(default_SR)?.shared) await call("pool.set_default_SR", ref, sr);
 }
 
-/**
- * Return the UUID of an existing SR at a location. Only the types "nfs" and "file" are probed. Returns "" for other
- * types, if there is no SR, or if probing fails; SR.create then reports any error.
- */
-async function probeUuid({ type, config }: Location, host: Ref): Promise<string> {
-  if (!["nfs", "file"].includes(type)) return "";
-  const results = await call<{ sr?: { uuid: string } }[]>("SR.probe_ext", host, config, type, {}).catch(() => []);
-  return results[0]?.sr?.uuid ?? "";
+/** Return the probe result for a location. If the probe fails or the type has none, SR.create reports any error. */
+async function probe({ type, config }: Location, host: Ref): Promise<ProbeResult | undefined> {
+  return (await call<ProbeResult[]>("SR.probe_ext", host, config, type, {}).catch(() => []))[0];
 }
 
-async function reattach(uuid: string, name: string, { type, config }: Location, targetHosts: HostView[], isShared: boolean): Promise<Ref> {
+/** Introduce an SR, connect the hosts, and scan it. If the first host cannot connect, the SR is forgotten again. */
+async function reattach(uuid: string, name: string, { type, config }: Location, targetHosts: Ref[], isShared: boolean): Promise<Ref> {
   const sr = await runTask("SR.introduce", uuid, name, "", type, "user", isShared, {});
-  for (const host of targetHosts) await runTask("PBD.plug", await runTask("PBD.create", { host: host.ref, SR: sr, device_config: config }));
+  const pbds: Ref[] = [];
+  try {
+    for (const host of targetHosts) pbds.push(await runTask("PBD.create", { host, SR: sr, device_config: config }));
+    await runTask("PBD.plug", pbds[0]);
+  } catch (error) {
+    await runTask("SR.forget", sr);
+    throw error;
+  }
   await runTask("SR.scan", sr);
+  await Promise.all(pbds.slice(1).map((pbd) => runTask("PBD.plug", pbd)));
   return sr;
 }
 
@@ -95,27 +140,40 @@ export function NewSr({ close, cancel }: FormControls) {
   const isBusy = useSignal(false);
   const content = useSignal("user");
   const selectedHost = useSignal("");
+  const lun = useSignal<ProbeResult | undefined>(undefined);
+  const kind = KINDS[content.value]!;
   const live = hosts.value.filter((host) => host.live);
-  const isLocalOnly = content.value === "lvm";
-  const localHost = content.value === "rbd" ? undefined : (live.find((host) => host.ref === selectedHost.value) ?? (isLocalOnly ? live[0] : undefined));
+  const isLocalOnly = kind.scope === "local";
+  const localHost = kind.scope === "shared" ? undefined : (live.find((host) => host.ref === selectedHost.value) ?? (isLocalOnly ? live[0] : undefined));
   const hostOptions: Option[] = isLocalOnly ? optionsOf(live) : [["", "all hosts"], ...optionsOf(live)];
 
   function submit(values: FormValues) {
     const name = values.text("name");
+    const location = kind.locate?.(values) ?? { type: kind.lunType!, config: lun.value!.configuration };
     isBusy.value = true;
-    const created = create(name, locationOf(content.value, values), localHost).then((isDone) => isDone && close());
+    const created = create(name, kind, location, localHost, lun.value).then((isDone) => isDone && close());
     reportFailure(`Add ${name}`, created.finally(() => (isBusy.value = false)));
+  }
+
+  function pickContent(value: string) {
+    content.value = value;
+    lun.value = undefined;
   }
 
   return (
     <Form aria-label="Add storage" onValues={submit}>
       <Field label="Name" name="name" required />
-      <Select label="Content" value={content} options={Object.entries(CONTENT_TYPES)} onPick={(value) => (content.value = value)} />
-      {content.value === "rbd" ? <CephFields /> : <LocationField isLvm={isLocalOnly} localHost={localHost} />}
-      {content.value !== "rbd" && <Select label="Available on" value={localHost?.ref ?? ""} options={hostOptions} onPick={(host) => (selectedHost.value = host)} />}
+      <Select label="Content" value={content} options={Object.entries(KINDS).map(([value, { label }]) => [value, label])} onPick={pickContent} />
+      {kind.lunType && <LunFields key={kind.lunType} type={kind.lunType} isIscsi={kind === KINDS.iscsi} host={chooseHost(live)} onPick={(chosen) => (lun.value = chosen)} />}
+      {kind === KINDS.rbd && <CephFields />}
+      {kind.scope !== "shared" && <LocationField isLvm={isLocalOnly} localHost={localHost} />}
+      {kind.scope !== "shared" && <Select label="Available on" value={localHost?.ref ?? ""} options={hostOptions} onPick={(host) => (selectedHost.value = host)} />}
+      {lun.value?.extra_info.persistent_reservations === "false" && (
+        <div class="wide"><Notice role="status" tone="warning">This LUN has no persistent reservations. Only a fence agent or an operator can fence a failed host from it.</Notice></div>
+      )}
       <div class="buttons">
         {cancel}
-        <button class="primary" disabled={isBusy.value}>{isBusy.value ? "Connecting…" : "Add"}</button>
+        <button class="primary" disabled={isBusy.value || (!!kind.lunType && !lun.value)}>{isBusy.value ? "Connecting…" : "Add"}</button>
       </div>
     </Form>
   );

@@ -16,7 +16,7 @@ import { rename } from "../rename";
 import { attachedVms } from "./disk";
 import { isIsoLibrary, pbdsOf } from "./sr-options";
 import { DiskTable } from "./disk-table";
-import { Bar } from "../severity";
+import { Badge, Bar } from "../severity";
 
 /** The maximum number of rows. */
 const SHOWN_MAX = 200;
@@ -28,9 +28,12 @@ const TABS: Record<string, Tab<{ sr: Sr }>> = {
   history: { label: "History", Content: ({ sr }) => <AuditLog filter={{ ref: sr.ref }} /> },
 };
 
+const LUN_TABS: typeof TABS = { ...TABS, paths: { label: "Paths", Content: Paths } };
+
 export function SrPanel({ sr }: { sr: Sr }) {
   const kind = `${sr.shared ? "Shared" : "Local"}, type ${sr.type}`;
-  return <Panel name={sr.name_label} icon="storage" status={kind} actions={<Actions sr={sr} />} tabs={TABS} of={{ sr }} at={{ sr: sr.uuid }} />;
+  const isOnLun = pbdsOf(sr.ref).some((pbd) => pbd.device_config.SCSIid);
+  return <Panel name={sr.name_label} icon="storage" status={kind} actions={<Actions sr={sr} />} tabs={isOnLun ? LUN_TABS : TABS} of={{ sr }} at={{ sr: sr.uuid }} />;
 }
 
 function Actions({ sr }: { sr: Sr }) {
@@ -90,7 +93,7 @@ async function forget(sr: Sr): Promise<void> {
     return void (await showDialog({ title: `Cannot disconnect ${sr.name_label}`, detail, confirmLabel: "Close", isNotice: true }));
   }
   if (!(await showDialog({ title: `Disconnect ${sr.name_label}`, detail: <DisconnectWarning vms={vms} />, confirmLabel: "Disconnect", isDestructive: true }))) return;
-  for (const pbd of pbdsOf(sr.ref)) if (pbd.currently_attached) await runTask("PBD.unplug", pbd.ref);
+  for (const pbd of pbdsOf(sr.ref)) await runTask("PBD.unplug", pbd.ref);
   await runTask("SR.forget", sr.ref);
   // Close the panel, unless the user has opened another one meanwhile.
   if (route.peek().sr === sr.uuid) navigate({});
@@ -118,6 +121,30 @@ function UsageBar({ sr }: { sr: Sr }) {
 
 function Disks({ sr }: { sr: Sr }) {
   return <div class="stack"><UsageBar sr={sr} /><DiskTable sr={sr} /></div>;
+}
+
+/** Each host's paths to the SR's LUN. */
+function Paths({ sr }: { sr: Sr }) {
+  const pbds = pbdsOf(sr.ref);
+  return (
+    <>
+      <p class="detail">LUN {pbds[0]?.device_config.SCSIid}</p>
+      <ul class="devices" aria-label="Paths">
+        {hosts.value.map((host) => {
+          const pbd = pbds.find((each) => each.host === host.ref && each.currently_attached && host.live);
+          return (
+            <li key={host.ref}>
+              <span>{host.name_label} <span class="detail">{pbd?.device_config.target && host.iscsi_iqn}</span></span>
+              <span>
+                {!pbd && <Badge tone="warning">Not connected</Badge>}
+                {Object.entries(pbd?.paths ?? {}).map(([name, isUp]) => <Badge key={name} tone={isUp ? "good" : "critical"}>{name} {isUp ? "up" : "failed"}</Badge>)}
+              </span>
+            </li>
+          );
+        })}
+      </ul>
+    </>
+  );
 }
 
 type UsageEntry = { VM: Ref; name_label: string; disks: string; snapshots: string; is_shared?: string };

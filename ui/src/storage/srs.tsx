@@ -14,7 +14,7 @@ import { forEachRow, Table, type Column } from "../table";
 import { currentSection, SectionTabs } from "../tabs";
 import { DiskTable } from "./disk-table";
 import { NewSr } from "./new-sr";
-import { hostsOf, isIsoLibrary, srs } from "./sr-options";
+import { hostsOf, isIsoLibrary, pbdsOf, srs } from "./sr-options";
 import { ImportForm, ImportStatus } from "./uploads";
 
 const SECTIONS = { "": "Repositories", disks: "Disks" };
@@ -30,12 +30,17 @@ const COLUMNS: Column<Sr>[] = [
     cell: (sr) => <><a href={linkTo({ sr: sr.uuid })}>{sr.name_label}</a>{sr.ref === pool.value?.default_SR && <Badge tone="info" title="Default storage for new disks">default</Badge>}</>,
   },
   { label: "Type", needs: "medium", value: typeOf },
-  { label: "Hosts", needs: "medium", cell: (sr) => <Connectivity connectedHosts={new Set(hostsOf(sr.ref))} isPoolWide={sr.shared} of={sr} /> },
+  { label: "Hosts", needs: "medium", cell: (sr) => <><Connectivity connectedHosts={new Set(hostsOf(sr.ref))} isPoolWide={sr.shared} of={sr} /><FailedPaths sr={sr} /></> },
   { label: "Usage", value: (sr) => usageOf(sr) ?? -1, cell: (sr) => <Meter fraction={usageOf(sr)} /> },
   sizeColumn("Used", "wide", (sr) => sr.physical_utilisation),
   sizeColumn("Free", "medium", (sr) => sr.physical_size - sr.physical_utilisation),
   sizeColumn("Size", "wide", (sr) => sr.physical_size),
 ];
+
+function FailedPaths({ sr }: { sr: Sr }) {
+  const count = pbdsOf(sr.ref).flatMap((pbd) => Object.values(pbd.paths)).filter((isUp) => !isUp).length;
+  return count > 0 && <a href={linkTo({ sr: sr.uuid, tab: "paths" })}><Badge tone="warning">{count} failed {count === 1 ? "path" : "paths"}</Badge></a>;
+}
 
 export function StorageView() {
   useEffect(watchDetails, []);
@@ -65,7 +70,7 @@ function SrTable() {
       searchText={(sr) => `${sr.name_label} ${typeOf(sr)}`}
       current={route.value.sr}
       bulkActions={[{ label: "Rescan", method: "SR.scan", run: forEachRow((sr) => runTask("SR.scan", sr.ref)) }]}
-      empty={<EmptyState icon="storage" title="No storage yet">VMs need storage for their disks. Add an NFS share, a directory, a volume group or a Ceph pool.</EmptyState>}
+      empty={<EmptyState icon="storage" title="No storage yet">VMs need storage for their disks. Add an NFS share, a LUN on a SAN, a directory, a volume group or a Ceph pool.</EmptyState>}
     />
   );
 }

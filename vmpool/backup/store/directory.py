@@ -58,7 +58,7 @@ from shared.protocol.disk_images import QCOW2
 from shared.protocol.names import is_uuid
 from shared.protocol.restore_points import SEQUENCE_MAX, restore_points_of
 from shared.protocol.settings import BACKUP_RATE
-from shared.protocol.sr_locations import LVM
+from shared.protocol.sr_types import type_or_default
 from shared.protocol.time_zones import UTC_NAME, utc_offset_s
 from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
@@ -743,5 +743,5 @@ def _encode_description(backup: Backup) -> bytes:
 
 
 def _is_thick(client: PoolClient, disk: SnapshotDisk) -> bool:
-    """Return whether a disk is on an LVM SR, whose volumes are thick-provisioned."""
-    return bool(client.call("SR.get_type", disk.vdi["SR"]) == LVM)
+    """Return whether a disk is in an SR whose volumes are thick-provisioned."""
+    return type_or_default(client.call("SR.get_type", disk.vdi["SR"])).is_thick

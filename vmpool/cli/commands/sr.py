@@ -23,7 +23,7 @@ GROWTH_PERIOD_DEFAULT: Final = "1w"
 
 app = typer.Typer(
     no_args_is_help=True,
-    help="Manage storage repositories (SRs): list, scan, plug, set the default.",
+    help="Manage storage repositories (SRs): create, list, scan, plug, set the default.",
 )
 
 # The wait for disks that are being deleted, such as the source disk after `vdi migrate`.
@@ -63,6 +63,38 @@ def _usage_cells(sr: dict[str, Any]) -> tuple[Text, str]:
     if size <= 0:
         return Text(""), "not measured"
     return usage_bar(used / size), f"{format_size(used)} of {format_size(size)}"
+
+
+@app.command()
+def paths(context: typer.Context, sr: SrName, *, as_json: JsonFlag = False) -> None:
+    """Show each host's paths to the LUN of an SR, and its iSCSI initiator name."""
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        ref = find(client, "SR", sr)
+        pbds = client.call("PBD.get_all_records_where", f'field "SR" = "{ref}"').values()
+        hosts = client.call("host.get_all_records")
+        lost = lost_hosts(hosts, client.call("host_metrics.get_all_records"))
+    rows = [
+        {
+            "host": hosts[pbd["host"]]["name_label"],
+            "iscsi_iqn": hosts[pbd["host"]]["iscsi_iqn"],
+            "is_connected": pbd["currently_attached"] and pbd["host"] not in lost,
+            "paths": {} if pbd["host"] in lost else pbd["paths"],
+        }
+        for pbd in sorted(pbds, key=lambda pbd: str(hosts[pbd["host"]]["name_label"]))
+    ]
+    if terminal.is_json:
+        terminal.print_json(rows)
+        return
+    listing = table("HOST", "PATH", "STATE", "INITIATOR")
+    for row in rows:
+        states = {name: "up" if is_up else "failed" for name, is_up in row["paths"].items()}
+        for name, state in (
+            states or {"": "up" if row["is_connected"] else "not connected"}
+        ).items():
+            status = Text(state, style="green" if state == "up" else "red")
+            listing.add_row(Text(row["host"]), Text(name), status, Text(row["iscsi_iqn"], "dim"))
+    terminal.out.print(listing)
 
 
 @app.command()

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from shared.protocol.sr_locations import ISO_SUFFIX
+from shared.protocol.sr_types import type_or_default
 from shared.xenapi.enums import VdiType
 from vmpool.cli.disks.contents import add_tpm, attach, create_vm, destroy_vm_on_error
 from vmpool.cli.disks.vdi import SrOption
@@ -149,7 +150,11 @@ def _iso_libraries(client: PoolClient, sr: str) -> dict[str, str]:
     hosts = {pbd["host"] for pbd in pbds if pbd["SR"] == sr}
     reached = {pbd["SR"]: pbd["device_config"] for pbd in pbds if pbd["host"] in hosts}
     srs: dict[str, Any] = client.call("SR.get_all_records")
-    return {ref: reached[ref]["location"] for ref in reached if srs[ref]["type"] == "iso"}
+    return {
+        ref: reached[ref]["location"]
+        for ref in reached
+        if type_or_default(srs[ref]["type"]).has_isos
+    }
 
 
 def _describe_library(client: PoolClient, sr: str, directory: str) -> str:

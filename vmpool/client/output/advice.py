@@ -379,6 +379,9 @@ def explain(refusal: ApiError) -> str:
     template = short_form or ADVICE.get(refusal.code)
     if words[:2] == ["SR_BACKEND_FAILURE", "DISK_LOCKED"]:
         template = DISK_LOCKED_ADVICE
+    elif refusal.code.startswith("SR_BACKEND_FAILURE_"):
+        template = "{2}. {3}"  # XenServer's numbered codes have a reason, and perhaps a list.
+        words[3:] = [_ErrorParameter(text) for text in refusal.description[3:]]
     login = decode_login_refusal(refusal.description[1:])
     if refusal.code == "SESSION_AUTHENTICATION_FAILED" and login is not LoginRefusal.WRONG_PASSWORD:
         template = "{1} cannot log in: {2}."  # The advice about the password does not apply.

@@ -10,6 +10,8 @@ BLOCK_DEVICES: Final = Path("/sys/block")
 SECTOR_BYTES: Final = 512
 # The states of a working SCSI or NVMe disk. Other disks report no state.
 _HEALTHY_STATES: Final = {"", "running", "live"}
+# The states of a SCSI disk whose iSCSI or Fibre Channel connection has failed.
+_PATH_FAILURES: Final = {"blocked", "transport-offline"}
 
 
 def check_disks(directory: Path = BLOCK_DEVICES) -> Iterator[Finding]:
@@ -26,6 +28,10 @@ def check_disks(directory: Path = BLOCK_DEVICES) -> Iterator[Finding]:
         if not (device / "device").is_dir() or not size or device.name.startswith("sr"):
             continue
         state = _read(device / "device/state")
+        if state in _PATH_FAILURES:
+            advice = "check the path's cable, switch and SAN controller"
+            yield Finding("wrong", f"the path {device.name} to a SAN is {state}", advice)
+            continue
         if state not in _HEALTHY_STATES:
             advice = (
                 "check `journalctl -k` for the cause, and replace the disk if it does not recover"

@@ -52,6 +52,7 @@ from vmpool.machine.doctor.local_master import (
     check_periodic_jobs,
     nats_connection,
 )
+from vmpool.machine.doctor.luns import check_lun_packages
 from vmpool.machine.doctor.passwords import check_passwords
 from vmpool.machine.doctor.pool_state import check_pool
 from vmpool.machine.doctor.qemu import (
@@ -133,6 +134,7 @@ def _host_checks(host: AgentConfig, directory: Path) -> list[Callable[[], Iterab
         lambda: check_consoles(host.hypervisor_uri),
         lambda: check_frame_filter(host),
         lambda: check_required_tools(host.hypervisor_uri),
+        lambda: check_lun_packages(host.hypervisor_uri),
         lambda: check_secure_boot_certificates(host.hypervisor_uri),
         lambda: check_guest_confinement(host.hypervisor_uri),
         lambda: _check_storage(host, directory / "plan.json"),

@@ -9,17 +9,18 @@ from vmpool.client.output import views as view
 from vmpool.client.pool_client import open_client
 from vmpool.client.settings import CONFIG_FILE, options_from_directory, resolve_target
 from vmpool.machine.doctor.findings import Finding
+from vmpool.machine.doctor.luns import check_luns
 
 
 def check_pool(directory: Path) -> Iterator[Finding]:
-    """Report hosts that lack a network, and subjects that are only assumed to be groups.
+    """Report hosts that lack a network or a LUN, and subjects that are only assumed to be groups.
 
     The pool is the one in the client configuration in `directory`. Nothing is reported if that
     configuration is missing, or if an API call fails.
     """
     if not (directory / CONFIG_FILE).exists():
         return
-    kinds = ("network", "PIF", "host", "host_metrics", "subject")
+    kinds = ("network", "PIF", "host", "host_metrics", "subject", "SR", "PBD")
     try:
         with open_client(resolve_target(options_from_directory(directory))) as client:
             records = {kind: client.call(f"{kind}.get_all_records") for kind in kinds}
@@ -35,6 +36,7 @@ def check_pool(directory: Path) -> Iterator[Finding]:
             f"run `vmpool network bridge` on {host}"
         )
         yield Finding("wrong", f"{host} is not connected to {', '.join(names)}", advice)
+    yield from check_luns(records, lost)
     yield from check_assumed_groups(subjects)
 
 

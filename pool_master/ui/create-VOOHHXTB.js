@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-ORF3MIZP.js";import"./chunk-AZWRBOKA.js";import"./chunk-5ZDIDNRM.js";import"./chunk-WEOQXKFF.js";import"./chunk-VTSXF7G6.js";import"./chunk-32QMCKSV.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-3DTOCTDK.js";import"./chunk-GF5G7O4B.js";import"./chunk-7EG3KXMG.js";import"./chunk-NM4EDXO3.js";import"./chunk-EETOWKQP.js";import"./chunk-4PCEJ7RE.js";import"./chunk-JPXILHKW.js";import"./chunk-32QMCKSV.js";export{a as UsersView,b as issueToken};

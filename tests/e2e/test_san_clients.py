@@ -1,0 +1,154 @@
+"""The command line, the web UI and Xen Orchestra's calls create SRs on a scripted SAN."""
+
+import json
+import sys
+import tarfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from defusedxml.ElementTree import fromstring
+
+from shared.protocol.luns import Lun, LunContent
+from tests.support.browser import logged_in, needs_browser, open_form, open_view, table_row
+from tests.support.cli import json_output, vmpool
+from tests.support.pool import refusal, until
+from tests.support.scripted_san import PASSWORD, PORTALS, PoolWithSan, changing
+
+pytestmark = pytest.mark.nats
+GIB: Final = 2**30
+EMPTY: Final = Lun(scsi_id="3600empty", size=100 * GIB, vendor="LIO-ORG")
+VMFS: Final = Lun(
+    scsi_id="3600vmfs", size=GIB, number=1, content=LunContent.VMFS, description="a VMFS datastore"
+)
+ISCSI: Final = ("--iscsi", "192.0.2.50", "--chap-user", "vmpool")
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PoolWithSan]:
+    pool = PoolWithSan(tmp_path_factory.mktemp("san"))
+    try:
+        pool.start()
+        yield pool
+        pool.stop()
+    finally:
+        sys.stderr.write(pool.logs())
+        pool.kill_all()
+
+
+@pytest.fixture
+def pool(running: PoolWithSan) -> Iterator[PoolWithSan]:
+    with changing(running.san_file) as san:
+        san.luns, san.failed_paths = {lun.scsi_id: lun for lun in (EMPTY, VMFS)}, {}
+    yield running
+    with running.session() as api:
+        for sr in api.SR.get_by_name_label("san"):
+            for pbd in api.SR.get_PBDs(sr):
+                api.PBD.unplug(pbd)
+            api.SR.forget(sr)
+
+
+def create(pool: PoolWithSan, *options: str, code: int = 0, password: str = PASSWORD) -> str:
+    done = vmpool(pool, "sr", "create", "san", *options, code=code, stdin=f"{password}\n")
+    return " ".join((done.stdout + done.stderr).split())
+
+
+def test_xen_orchestras_form_creates_an_sr_and_its_password_is_stored_nowhere_else(
+    pool: PoolWithSan, tmp_path: Path
+) -> None:
+    with pool.session() as api:
+        host = api.host.get_all()[0]
+        config = {"target": "192.0.2.50", "chapuser": "vmpool", "chappassword": PASSWORD}
+        for code, key, path in (
+            ("96", "targetIQN", "TGT/TargetIQN"),
+            ("107", "SCSIid", "LUN/SCSIid"),
+        ):
+            error = refusal(api.SR.probe, host, config, "lvmoiscsi", {})
+            assert error[0] == f"SR_BACKEND_FAILURE_{code}"
+            config[key] = fromstring(error[3]).findtext(path) or ""
+        assert api.SR.probe(host, config, "lvmoiscsi", {}) == "<SRlist />"
+        sr = api.SR.create(host, config, "0", "san", "", "lvmoiscsi", "user", True, {})
+        pbds = api.SR.get_PBDs(sr)
+        until(lambda: all(map(api.PBD.get_currently_attached, pbds)), what="all hosts connect")
+        # The tasks of these calls record their parameters, even if the calls fail.
+        api.Async.SR.probe_ext(host, config, "lvmoiscsi", {})
+        api.Async.SR.create(host, config, "0", "again", "", "lvmoiscsi", "user", True, {})
+        api.Async.PBD.create({"host": host, "SR": sr, "device_config": config})
+        api.Async.PBD.set_device_config(pbds[0], config)
+        records = [api.PBD.get_all_records(), api.task.get_all_records()]
+    vmpool(pool, "support-bundle", str(tmp_path / "bundle.tar.gz"))
+    with tarfile.open(tmp_path / "bundle.tar.gz") as bundle:
+        members = filter(None, map(bundle.extractfile, bundle.getmembers()))
+        texts = [str(member.read()) for member in members]
+    texts += [str(records), vmpool(pool, "log", "export").stdout]
+    assert "chappassword_secret" in texts[-1]
+    assert not [text for text in texts if PASSWORD in text]
+    files = (file for file in pool.data.rglob("*") if file.is_file())
+    holders = [file for file in files if PASSWORD.encode() in file.read_bytes()]
+    assert all("/KV_" in str(file) for file in holders), holders
+
+
+@pytest.mark.nightly
+def test_the_command_lists_the_luns_and_erases_only_on_request(pool: PoolWithSan) -> None:
+    assert "refused the CHAP password" in create(pool, *ISCSI, code=1, password="wrong")
+    listing = create(pool, *ISCSI, code=2)
+    assert "3600empty 0 100 GiB LIO-ORG empty 3600vmfs 1 1 GiB a VMFS datastore" in listing
+    assert "add --erase 3600vmfs" in create(pool, "--hba", "--lun", "3600vmfs", code=1)
+    assert "must be the SCSI id" in create(
+        pool, "--hba", "--lun", "3600vmfs", "--erase", "3600empty", code=1
+    )
+    assert create(pool, "--hba", "--erase", "3600vmfs").endswith("Created the SR san.")
+    assert "this pool's SR san" in create(pool, "--hba", "--erase", "3600vmfs", code=1)
+
+
+@pytest.mark.nightly
+def test_the_command_names_a_host_that_cannot_connect_and_reattaches(pool: PoolWithSan) -> None:
+    with changing(pool.san_file) as san:
+        san.failed_paths = {"host2": [*PORTALS]}
+    lun = (*ISCSI, "--lun", "3600empty", "--host", "host1")
+    assert "host2 cannot use san: SR_BACKEND_FAILURE_141: No portal responds" in create(pool, *lun)
+    with changing(pool.san_file) as san:
+        san.failed_paths = {"host2": [PORTALS[1]]}
+    expected = [dict.fromkeys(PORTALS, True), {PORTALS[0]: True, PORTALS[1]: False}]
+    until(
+        lambda: [row["paths"] for row in json_output(pool, "sr", "paths", "san")] == expected,
+        what="the second host connects automatically",
+    )
+    assert "192.0.2.51:3260 failed" in " ".join(vmpool(pool, "sr", "paths", "san").stdout.split())
+    with pool.session() as api:
+        assert "MULTIPATH_PERIODIC_ALERT" in str(api.message.get_all_records())
+        uuid = api.SR.get_uuid(*api.SR.get_by_name_label("san"))
+    vmpool(pool, "sr", "forget", "san")
+    assert "add --attach" in create(pool, *lun, code=1)
+    attached = json.loads(create(pool, *lun, "--attach", "--json"))
+    assert (attached["uuid"], attached["failed_hosts"]) == (uuid, {})
+
+
+@needs_browser
+@pytest.mark.nightly
+def test_the_web_ui_creates_an_sr_and_shows_its_paths(pool: PoolWithSan, browser: Any) -> None:
+    with logged_in(browser, pool.server, pool.user, pool.password) as page:
+        open_view(page, "Storage")
+        form = open_form(page, "Add storage")
+        form.get_by_label("Name", exact=True).fill("san")
+        form.get_by_label("Content").select_option("Disks on an iSCSI SAN")
+        form.get_by_label("iSCSI portals").fill("192.0.2.50")
+        form.get_by_label("CHAP user").fill("vmpool")
+        form.get_by_label("CHAP password").fill("wrong")
+        form.get_by_role("button", name="Find LUNs").click()
+        form.get_by_role("alert").get_by_text("refused the CHAP password").wait_for()
+        form.get_by_label("CHAP password").fill(PASSWORD)
+        form.get_by_role("button", name="Find LUNs").click()
+        form.get_by_role("combobox", name="LUN").select_option("3600vmfs")
+        form.get_by_role("button", name="Add").click()
+        question = page.get_by_role("dialog", name="Use LUN 1")
+        question.get_by_text("holds a VMFS datastore").wait_for()
+        question.get_by_role("button", name="Erase and use").click()
+        table_row(page, "Storage san").get_by_text("On all hosts").wait_for()
+
+        with changing(pool.san_file) as san:
+            san.failed_paths = {"host2": [PORTALS[1]]}
+        table_row(page, "Storage san").get_by_role("link", name="1 failed path").click()
+        page.get_by_role("list", name="Paths").get_by_text(f"{PORTALS[1]} failed").wait_for()
+        page.screenshot(path="/var/tmp/types_paths.png")

@@ -1,0 +1,242 @@
+"""`vmpool sr create`: adds shared storage on a SAN or an NFS server to the pool."""
+
+import getpass
+import sys
+import time
+from dataclasses import dataclass, replace
+from typing import Annotated, Any, Final
+
+import typer
+from rich.table import Table
+from rich.text import Text
+
+from shared.protocol.luns import ERASE
+from shared.protocol.sr_access import CLEAR_KEYS
+from shared.protocol.sr_locations import (
+    CHAP_PASSWORD,
+    CHAP_USER,
+    LOCATION,
+    LVM_HBA,
+    LVM_ISCSI,
+    NFS,
+    SCSI_ID,
+    TARGET,
+    TARGET_IQN,
+)
+from shared.xenapi.lun_uses import LunUse
+from vmpool.client.errors import ApiError, OperationError, UsageError
+from vmpool.client.lookup import find
+from vmpool.client.options import JsonFlag, pool_session
+from vmpool.client.output.advice import explain
+from vmpool.client.output.render import Terminal, is_interactive, table
+from vmpool.client.output.sizes import format_size
+from vmpool.client.output.tasks import run_command_task
+from vmpool.client.output.views import lost_hosts
+from vmpool.client.pool_client import PoolClient
+from vmpool.client.tasks import follow_task, start_task
+
+# The wait for the other hosts, which connect in the background after SR.create.
+CONNECT_TIMEOUT_S: Final = 120.0
+CONNECT_POLL_INTERVAL_S: Final = 0.2
+
+Record = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Request:
+    """The SR to add, and the host through which it is added."""
+
+    name: str
+    type: str
+    config: dict[str, str]
+    host: str = ""
+
+
+def _option(metavar: str, text: str) -> Any:
+    return typer.Option(metavar=metavar, help=text, show_default=False)
+
+
+def create(
+    context: typer.Context,
+    name: Annotated[str, typer.Argument(help="Name of the SR.")],
+    *,
+    iscsi: Annotated[str, _option("PORTALS", "iSCSI portals, as HOST[:PORT],...")] = "",
+    hba: Annotated[bool, typer.Option("--hba", help="Use a Fibre Channel or SAS LUN.")] = False,
+    nfs: Annotated[str, _option("SERVER:/PATH", "Use an NFS share.")] = "",
+    target: Annotated[str, _option("IQN", "iSCSI target, or * for all targets.")] = "",
+    lun: Annotated[str, _option("SCSI_ID", "The LUN. Without it, the LUNs are listed.")] = "",
+    chap_user: Annotated[str, _option("USER", "CHAP user. Reads the password from stdin.")] = "",
+    erase: Annotated[str, _option("SCSI_ID", "Use this LUN, and destroy the data on it.")] = "",
+    attach: Annotated[bool, typer.Option("--attach", help="Attach an existing SR.")] = False,
+    clear_keys: Annotated[
+        bool, typer.Option("--clear-keys", help="With --attach: fence the SR's previous pool.")
+    ] = False,
+    host: Annotated[str, _option("HOST", "The host that inspects the storage.")] = "",
+    as_json: JsonFlag = False,
+) -> None:
+    """Create a shared SR on an iSCSI or Fibre Channel LUN or an NFS share, and connect all hosts.
+
+    Before you attach an existing SR, make sure that no other pool uses it.
+    """
+    terminal = Terminal(is_json=as_json)
+    if [bool(iscsi), hba, bool(nfs)].count(True) != 1:
+        raise UsageError("give one of --iscsi, --hba and --nfs")
+    if ((target or chap_user) and not iscsi) or (nfs and (lun or erase or clear_keys)):
+        raise UsageError(
+            "--target and --chap-user need --iscsi; the options for LUNs exclude --nfs"
+        )
+    if (attach and erase) or (clear_keys and not attach):
+        raise UsageError("--erase excludes --attach, and --clear-keys needs it")
+    config = {LOCATION: nfs, TARGET: iscsi, TARGET_IQN: target, SCSI_ID: lun or erase}
+    config |= {CHAP_USER: chap_user, ERASE: erase, CLEAR_KEYS: "true" if clear_keys else ""}
+    request = _Request(name=name, type=NFS if nfs else LVM_HBA if hba else LVM_ISCSI, config={})
+    with pool_session(context) as client:
+        config[CHAP_PASSWORD] = _read_password(chap_user) if chap_user else ""
+        request = replace(
+            request,
+            config={key: value for key, value in config.items() if value},
+            host=find(client, "host", host) if host else _any_host(client),
+        )
+        found = _probe(client, terminal, request, needs_lun=not nfs)
+        request = replace(request, config=found["configuration"])
+        sr = (_attach if attach else _create)(client, terminal, request, found)
+        failures = _connect_hosts(client, terminal, sr)
+        uuid = client.call("SR.get_uuid", sr)
+    terminal.print_json({"ref": sr, "uuid": uuid, "failed_hosts": failures})
+    terminal.print_text(f"{'Attached' if attach else 'Created'} the SR {name}.", "green")
+    for host_name, reason in failures.items():
+        terminal.print_note(f"{host_name} cannot use {name}: {reason}", "yellow")
+
+
+def _read_password(user: str) -> str:
+    if is_interactive():
+        return getpass.getpass(f"CHAP password of {user}: ", stream=sys.stderr)
+    return sys.stdin.readline().rstrip("\n")
+
+
+def _live_hosts(client: PoolClient) -> dict[str, Record]:
+    hosts = client.call("host.get_all_records")
+    lost = lost_hosts(hosts, client.call("host_metrics.get_all_records"))
+    return {ref: host for ref, host in hosts.items() if ref not in lost}
+
+
+def _any_host(client: PoolClient) -> str:
+    """Return a live host, preferably one that responds and supports shared LUNs."""
+    hosts = _live_hosts(client)
+    if not hosts:
+        raise OperationError("the pool has no live host: check `vmpool status`")
+    return min(hosts, key=lambda x: (hosts[x]["is_unresponsive"], not hosts[x]["multipathing"]))
+
+
+def _probe(client: PoolClient, terminal: Terminal, request: _Request, *, needs_lun: bool) -> Record:
+    """Return the probe result for the requested storage. A portal's only target is chosen.
+
+    Raises:
+        UsageError: The user must choose a target or a LUN, which have been listed.
+    """
+
+    def probe(config: dict[str, str]) -> list[Record]:
+        return list(client.call("SR.probe_ext", request.host, config, request.type, {}))
+
+    results = probe(request.config)
+    if len(results) == 1 and not results[0]["complete"]:
+        results = probe(results[0]["configuration"])
+    if not results:
+        raise OperationError(
+            "the SAN offers no LUN to this host: allow the hosts' initiators on the SAN "
+            "(`vmpool host-list params=name-label,iscsi-iqn` shows their iSCSI names)"
+        )
+    if results[0]["complete"] and (SCSI_ID in request.config or not needs_lun):
+        return results[0]
+    terminal.print_json(results)
+    if not terminal.is_json:
+        terminal.out.print((_lun_table if results[0]["complete"] else _target_table)(results))
+    choice = "a LUN with --lun SCSI_ID" if results[0]["complete"] else "a target with --target IQN"
+    raise UsageError(f"choose {choice}")
+
+
+def _target_table(results: list[Record]) -> Table:
+    listing = table("TARGET", "PORTALS")
+    for result in results:
+        iqn, portals = result["configuration"][TARGET_IQN], result["extra_info"]["portals"]
+        listing.add_row(Text(iqn), Text(portals))
+    return listing
+
+
+def _lun_table(results: list[Record]) -> Table:
+    listing = table("SCSI ID", "LUN", "SIZE", "VENDOR", "CONTENT", right=("LUN", "SIZE"))
+    for lun in (result["extra_info"] for result in results):
+        cells = (lun[SCSI_ID], lun["LUNid"], format_size(int(lun["size"])), lun["vendor"])
+        style = "dim" if lun["use"] == LunUse.NONE else ""
+        listing.add_row(*map(Text, (*cells, lun["content"])), style=style)
+    return listing
+
+
+def _create(client: PoolClient, terminal: Terminal, request: _Request, found: Record) -> str:
+    """Create the SR, and return its reference. The pool refuses a LUN that must not be used."""
+    lun, use = found["extra_info"], found["extra_info"].get("use", LunUse.ATTACH)
+    if ERASE not in request.config and use == LunUse.ATTACH and found.get("sr"):
+        raise OperationError("this storage already holds an SR: to use its disks, add --attach")
+    if ERASE not in request.config and use == LunUse.ERASE:
+        raise OperationError(
+            f"the LUN holds {lun['content']}: to destroy this data, add --erase {lun[SCSI_ID]}"
+        )
+    arguments = (request.host, request.config, "0", request.name, "", request.type, "user", True)
+    label = f"Creating {request.name}"
+    result = run_command_task(client, terminal, "SR.create", *arguments, {}, label=label)
+    assert result is not None
+    if lun.get("persistent_reservations") == "false":
+        terminal.print_note(
+            "The LUN has no persistent reservations, so only a fence agent or an operator can "
+            "fence a failed host from it. See docs/how-to/san.md.",
+            "yellow",
+        )
+    return result.value
+
+
+def _attach(client: PoolClient, terminal: Terminal, request: _Request, found: Record) -> str:
+    """Introduce and scan the existing SR, and return its reference.
+
+    If the first host cannot connect, the SR is forgotten again.
+    """
+    if not found.get("sr"):
+        raise OperationError("this storage holds no SR that the pool can attach")
+    uuid, name = found["sr"]["uuid"], request.name
+    sr: str = client.call("SR.introduce", uuid, name, "", request.type, "user", True, {})
+    try:
+        pbds = {
+            host: client.call(
+                "PBD.create", {"host": host, "SR": sr, "device_config": request.config}
+            )
+            for host in client.call("host.get_all")
+        }
+        run_command_task(
+            client, terminal, "PBD.plug", pbds[request.host], label=f"Attaching {name}"
+        )
+    except ApiError:
+        client.call("SR.forget", sr)
+        raise
+    run_command_task(client, terminal, "SR.scan", sr, label=f"Scanning {name}")
+    return sr
+
+
+def _connect_hosts(client: PoolClient, terminal: Terminal, sr: str) -> dict[str, str]:
+    """Connect the live hosts to an SR, and return the errors by the names of the hosts."""
+    deadline = time.monotonic() + CONNECT_TIMEOUT_S
+    while "plug" in client.call("SR.get_current_operations", sr).values():
+        if time.monotonic() > deadline:
+            break
+        time.sleep(CONNECT_POLL_INTERVAL_S)
+    hosts, failures = _live_hosts(client), {}
+    pbds = client.call("PBD.get_all_records_where", f'field "SR" = "{sr}"')
+    tasks = {
+        hosts[pbd["host"]]["name_label"]: start_task(client, "PBD.plug", ref)
+        for ref, pbd in pbds.items()
+        if pbd["host"] in hosts and not pbd["currently_attached"]
+    }
+    for name, task in tasks.items():
+        try:
+            follow_task(client, terminal, "PBD.plug", task, label=f"Connecting {name}")
+        except ApiError as error:
+            failures[name] = explain(error)
+    return failures
