@@ -33,6 +33,12 @@ LONG_STRING: Final = re.compile(r'""".*?"""', re.DOTALL)
 FUNCTION: Final = re.compile(r"^( *)(?:async )?def (\w+).*\n(?:(?:\1[ )\]}].*)?\n)*", re.MULTILINE)
 # A line that holds only a comment, or the continuation of a string literal from the line before.
 PROSE_LINE: Final = re.compile(r"""\n *#|(?<=["'])\n *f?["'](?! *\n)""")
+_SR_TYPE: Final = r"""(?:FILE|NFS|LVM\w*|RBD|ISO|"(?:file|nfs|lvm\w*|rbd|iso)")(?!\w)"""
+# Matches a comparison of an SR's type with a name, and a test for a block device by its path.
+SR_TYPE_TEST: Final = re.compile(
+    r"""(?:(?:sr|storage|srs\[[\w.]+\])(?:\.type|\["type"\])|sr_type|kind\.name|get_type".*\))"""
+    rf""" (?:[=!]=|in|not in) [(\[{{]?{_SR_TYPE}|startswith\("/dev/"\)"""
+)
 UNORDERED_CALLS: Final = ("set", "frozenset")
 KEEPING_ORDER: Final = ("list", "tuple", "enumerate", "iter", "next", "zip", "map", "filter")
 
@@ -88,6 +94,33 @@ def test_no_function_grows_too_long() -> None:
             f"long files, which may have more than one responsibility: {files}",
             stacklevel=1,
         )
+
+
+def test_no_code_decides_on_the_name_of_an_sr_type() -> None:
+    """A new type would silently take the wrong branch. Ask its `SrType` instead."""
+    # The first defines the types' locations, and the second examines the devices of a guest.
+    exempt = ("shared/protocol/sr_locations.py", "vmpool/backup/file_restore/file_reader.py")
+    found = [
+        f"{name_of(path)}: {test[0]}"
+        for path in python_files("pool_master", "host_agent", "vmpool", "shared")
+        if name_of(path) not in exempt
+        for test in SR_TYPE_TEST.finditer(path.read_text(encoding="utf-8"))
+    ]
+    assert found == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "attach.storage.type == ISO",
+        "sr.type not in (FILE, NFS)",
+        'srs[ref]["type"] == "iso"',
+        'client.call("SR.get_type", sr) != "lvmohba"',
+        'disk.source.startswith("/dev/")',
+    ],
+)
+def test_a_decision_on_the_name_of_an_sr_type_is_recognized(source: str) -> None:
+    assert SR_TYPE_TEST.search(source)
 
 
 def is_unordered(node: ast.expr) -> bool:

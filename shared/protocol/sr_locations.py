@@ -13,9 +13,6 @@ from shared.protocol.names import Share, is_share
 FILE, NFS, LVM, RBD, ISO = "file", "nfs", "lvm", "rbd", "iso"
 LVM_ISCSI, LVM_HBA = "lvmoiscsi", "lvmohba"
 LOCATION: Final = "location"
-# The SR types whose disks are files in a directory. LVM and RBD disks are volumes of a libvirt
-# storage pool.
-DIRECTORY_SR_TYPES: Final = (FILE, NFS)
 RBD_PREFIX: Final = "rbd:"
 # The volume group on a shared LUN is named with this prefix and the SR's UUID.
 SHARED_GROUP_PREFIX: Final = "vmpool-"

@@ -18,7 +18,6 @@ from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.storage import iso_uploads
 from shared.protocol.foreign_addresses import pin_disk_url
 from shared.protocol.messages import HostCommand
-from shared.protocol.sr_locations import ISO
 from shared.protocol.storage import (
     AttachStorage,
     CopyLiveDisks,
@@ -48,14 +47,14 @@ from shared.xenapi.refs import TaskRef
 @command_handler
 async def _(host: Host, _pending: PendingCommand, attach: AttachStorage) -> Result:
     await host.shares.plug(attach.storage)
-    if attach.storage.type == ISO:
+    if attach.storage.kind.has_isos:
         return await host.libraries.attach(attach.storage, is_new=attach.is_new)
     return await host.storage.attach(attach.storage, is_new=attach.is_new)
 
 
 @command_handler
 async def _(host: Host, _pending: PendingCommand, detach: DetachStorage) -> Result:
-    if detach.storage.type == ISO:
+    if detach.storage.kind.has_isos:
         await host.libraries.detach(detach.storage)
     else:
         await host.storage.detach(detach.storage, is_final=detach.is_final)
@@ -65,7 +64,7 @@ async def _(host: Host, _pending: PendingCommand, detach: DetachStorage) -> Resu
 
 @command_handler
 async def _(host: Host, pending: PendingCommand, scan: ScanStorage) -> Result:
-    if scan.storage.type == ISO:
+    if scan.storage.kind.has_isos:
         await host.shares.plug(scan.storage)
         return await host.libraries.attach(scan.storage, is_new=False)
     _assert_no_abandoned_creation(host, pending.command, scan.storage.sr_uuid)
@@ -88,7 +87,7 @@ def _assert_no_abandoned_creation(host: Host, scan: HostCommand, sr_uuid: str) -
 
 @command_handler
 async def _(host: Host, pending: PendingCommand, make: MakeDisks) -> Result:
-    if make.orders and make.orders[0].storage.type == ISO:
+    if make.orders and make.orders[0].storage.kind.has_isos:
         return await iso_uploads.create(make.orders[0])  # VDI.create requests one disk.
     vm_uuid = pending.command.vm_uuid
     make = replace(make, orders=tuple([await _pin_source_address(x, make) for x in make.orders]))
@@ -188,7 +187,7 @@ async def _create_and_post_install(
 
 @command_handler
 async def _(host: Host, _pending: PendingCommand, delete: DeleteDisk) -> Result:
-    if delete.storage.type == ISO:
+    if delete.storage.kind.has_isos:
         return await iso_uploads.delete(
             delete.storage, delete.location, is_incomplete=delete.is_incomplete
         )

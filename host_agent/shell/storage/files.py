@@ -66,7 +66,7 @@ from shared.protocol.names import (
     is_image_name,
     validate,
 )
-from shared.protocol.sr_locations import DIRECTORY_SR_TYPES, FILE, nfs_share_of, sr_location
+from shared.protocol.sr_locations import nfs_share_of, sr_location
 from shared.protocol.storage import (
     SKIPPED_MAX,
     DiskObservation,
@@ -105,7 +105,8 @@ class FileStorage(AlwaysActive):
 
         def initialize_and_verify() -> None:
             is_mounted_here = nfs_share_of(storage.type, storage.device_config) is not None
-            if is_new and (storage.type == FILE or is_mounted_here):
+            # An always-shared directory must exist, or the administrator has not mounted it.
+            if is_new and (not storage.kind.is_shared or is_mounted_here):
                 directory.mkdir(parents=True, exist_ok=True)
             marker = directory / SR_MARKER
             if is_new and directory.is_dir() and not marker.exists():
@@ -500,7 +501,7 @@ async def _observe_sr(storage: StorageConfig, *disks: DiskObservation) -> Storag
 
 
 def _sr_directory(storage: StorageConfig) -> Path:
-    if storage.type not in DIRECTORY_SR_TYPES:
+    if not storage.kind.has_files:
         raise SrUnknownDriver(storage.type)
     location = sr_location(storage.type, storage.device_config)
     return Path(validate(location, is_directory_path, "device_config:location"))

@@ -13,7 +13,7 @@ from pool_master.core.state.pool_record import NATS_SERVERS_KEY
 from pool_master.core.state.storage import Pbd
 from pool_master.core.state.vm import Vm
 from shared.protocol.settings import LOCK_RELEASE, READY_PORT
-from shared.protocol.sr_locations import DIRECTORY_SR_TYPES, sr_location
+from shared.protocol.sr_locations import sr_location
 from shared.xenapi.refs import HostRef, is_null
 from vmpool.simulator.memory.servers import SERVERS
 
@@ -108,7 +108,7 @@ def _shared_directories(pool: Pool) -> dict[str, Pbd]:
     return {
         sr_location(sr.type, pbd.device_config): pbd
         for pbd in pool.pbds.values()
-        if (sr := pool.srs[pbd.SR]).shared and sr.type in DIRECTORY_SR_TYPES
+        if (sr := pool.srs[pbd.SR]).shared and type_of(sr).has_files
     }
 
 
