@@ -151,4 +151,3 @@ def test_the_web_ui_creates_an_sr_and_shows_its_paths(pool: PoolWithSan, browser
             san.failed_paths = {"host2": [PORTALS[1]]}
         table_row(page, "Storage san").get_by_role("link", name="1 failed path").click()
         page.get_by_role("list", name="Paths").get_by_text(f"{PORTALS[1]} failed").wait_for()
-        page.screenshot(path="/var/tmp/types_paths.png")
