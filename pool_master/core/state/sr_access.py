@@ -4,6 +4,7 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from shared.protocol.sr_access import HEARTBEAT_VOLUME
 from shared.xenapi.refs import HostRef
 
 
@@ -40,5 +41,9 @@ class SrAccess(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def can_do_harm(self) -> bool:
-        """Whether a write of this host can still change a volume or the metadata."""
-        return self.state is not KeyState.FENCED and (self.holds_lock or bool(self.volumes))
+        """Whether a write of this host can still change a disk or the metadata.
+
+        The heartbeat volume does not count, because each host writes only to its own slot.
+        """
+        has_disks = any(name != HEARTBEAT_VOLUME for name in self.volumes)
+        return self.state is not KeyState.FENCED and (self.holds_lock or has_disks)

@@ -469,6 +469,13 @@ def test_an_sr_that_is_created_on_a_lun_without_reservations_raises_an_alert() -
     assert "SR_WITHOUT_RESERVATIONS" in [alert.name for alert in pool.alerts.values()]
 
 
+def test_without_reservations_the_heartbeat_volume_does_not_prevent_a_hosts_removal() -> None:
+    san = San(has_keys=False)
+    san.claim(1, HEARTBEAT_VOLUME)
+    san.given(lost(1))
+    san.example.when_called("host.destroy", host_ref(1)).then_apply()
+
+
 def test_without_reservations_a_new_boot_frees_the_volumes() -> None:
     san = San(has_keys=False)
     san.claim(1)
