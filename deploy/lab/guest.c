@@ -19,6 +19,11 @@
                         the tick number to the disk on each tick
      vmpool.spread=1    also write the mark to a second location, which advances by seven blocks of
                         64 KiB on each tick
+     vmpool.check=N     write one numbered record per tick to the first disk, in a ring of N blocks of
+                        64 KiB, and print "record 57" when the write has completed. Each tick first
+                        reads the whole ring, and prints "wrong block 3: 41" for a block with an
+                        unexpected record. After a boot, continue after the highest record
+     vmpool.owner=N     a number that distinguishes these records from those of other guests
      vmpool.fill=N      write to each page of N MiB of memory, which a migration must then transfer
      vmpool.writes=N    instead of ticking, write pages continuously to the first N MiB of the first
                         disk, alternating between sequential and random offsets. Every second, print
@@ -307,6 +312,44 @@ static void use_disk(int slot, char letter, const char *mark, uint32_t tick) {
         transfer(disk, true, tick * 7 % SPREAD * (SPREAD_BLOCK / SECTOR), sector, SECTOR);
 }
 
+/* Return the record in a block of the ring: 0 if it has none, or ~0 if its content is damaged. */
+static uint32_t read_record(struct device *disk, uint32_t block) {
+    static uint32_t words[SECTOR / 4];
+    transfer(disk, false, block * (SPREAD_BLOCK / SECTOR), (char *)words, SECTOR);
+    uint32_t owner = words[0] ? number("vmpool.owner", 0) : 0;
+    for (int i = 1; i < SECTOR / 4; i++)
+        if (words[i] != (words[0] ^ owner))
+            return ~0u;
+    return words[0];
+}
+
+/* Verify the ring, and write the next record, as described for the argument vmpool.check. */
+static void check_disk(struct device *disk, uint32_t blocks) {
+    static uint32_t last, words[SECTOR / 4];
+    bool has_booted = !last;
+    for (uint32_t block = 0; has_booted && block < blocks; block++) {
+        uint32_t record = read_record(disk, block);
+        last = record != ~0u && record > last ? record : last;
+    }
+    for (uint32_t age = 0; age < blocks; age++) {
+        uint32_t block = (last + blocks - age) % blocks, record = read_record(disk, block);
+        if (record != (age < last ? last - age : 0)) {
+            print("wrong block ");
+            print_number(block);
+            print(": ");
+            print_number(record);
+            print("\n");
+        }
+    }
+    words[0] = ++last;
+    for (int i = 1; i < SECTOR / 4; i++)
+        words[i] = last ^ number("vmpool.owner", 0);
+    transfer(disk, true, last % blocks * (SPREAD_BLOCK / SECTOR), (char *)words, SECTOR);
+    print("record ");
+    print_number(last);
+    print("\n");
+}
+
 static uint64_t cycles(void) {
     uint32_t low, high;
     asm volatile("rdtsc" : "=a"(low), "=d"(high));
@@ -435,7 +478,9 @@ static void do_tick(uint32_t tick, uint32_t memory_kib) {
     release_devices();
     for (int slot = 0; slot < SLOTS; slot++) {
         uint32_t kind = read_pci(slot, 0, 0);
-        if (kind == DISK && mark)
+        if (kind == DISK && letter == 'a' && argument("vmpool.check"))
+            check_disk(device_at(slot), number("vmpool.check", 1)), letter++;
+        else if (kind == DISK && mark)
             use_disk(slot, letter++, mark, tick);
         if (kind == BALLOON)
             ballooned = fill_balloon(slot, memory_kib / 4);

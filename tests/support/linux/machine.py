@@ -52,6 +52,7 @@ export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/r
 mount -t tmpfs tmpfs /run
 mkdir -p /dev/shm /dev/pts /run/lock && mount -t tmpfs tmpfs /dev/shm && mount -t devpts devpts /dev/pts
 ip link set lo up
+echo /usr/local/sbin/modprobe >/proc/sys/kernel/modprobe
 /lib/systemd/systemd-udevd --daemon
 (
 {command}
@@ -131,6 +132,11 @@ class LinuxMachine:
             cable = self._cable(network)
             ip(f"tuntap add {cable} mode tap", f"link set {cable} master {network.bridge} up")
 
+    @property
+    def is_on(self) -> bool:
+        """Whether the machine's kernel runs."""
+        return self._kernel is not None and self._kernel.poll() is None
+
     def address(self, network: Network = Network.MANAGEMENT) -> str:
         """Return the machine's address on a network."""
         return network.address(self.number)
@@ -162,7 +168,7 @@ class LinuxMachine:
 
         def is_up() -> bool:
             console = (self.directory / "console").read_text(errors="replace")
-            assert self._kernel and self._kernel.poll() is None, f"{self.name} is off: {console}"
+            assert self.is_on, f"{self.name} is off: {console}"
             with suppress(OSError):
                 return self.run("true").code == 0
             return False

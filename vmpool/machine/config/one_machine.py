@@ -40,7 +40,7 @@ class PoolOnOneMachine:
         *,
         pool: str,
         masters: int,
-        shared: Path,
+        shared: Path | None,
     ) -> Self:
         """Write the files of all machines, and return the pool. Members keep their keys.
 
@@ -50,14 +50,16 @@ class PoolOnOneMachine:
             layout_of: returns the layout of a machine.
             pool: the pool's name.
             masters: the number of masters of a new pool.
-            shared: the directory for disks, ISO images and kernels.
+            shared: the directory for disks, ISO images and kernels, or None for local ones.
 
         Raises:
             DeployError: the pool's name or a machine is rejected, or the stored plan is invalid or
                 belongs to another pool.
             OSError: the directory cannot be written.
         """
-        plan = replace(load_or_create_plan(directory, pool, masters), shared_folder=str(shared))
+        plan = replace(
+            load_or_create_plan(directory, pool, masters), shared_folder=str(shared or "")
+        )
         plan = write_machines(directory, with_machines(plan, machines), layout_of)
         return cls(directory=directory, plan=plan)
 

@@ -1,0 +1,270 @@
+"""A pool whose hosts are the machines of a `San`, with real libvirt, QEMU and agents.
+
+The hosts have the files and default settings of an installed pool, and no shared directory. The
+only master and its nats-server run on the test machine, where they are ten times faster.
+"""
+
+import re
+import subprocess
+import xmlrpc.client
+import zlib
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from itertools import pairwise
+from pathlib import Path
+from shlex import join
+from typing import Any, Final
+
+import XenAPI
+
+from deploy.lab.guest import build_guest
+from deploy.lab.host_files import write_host_files
+from shared.process.programs import die_with_parent
+from tests.support.linux.machine import LinuxMachine
+from tests.support.linux.network import Network
+from tests.support.linux.san import (
+    CHAP_PASSWORD,
+    CHAP_USER,
+    PORTALS,
+    TARGET_IQN,
+    San,
+    running_san,
+    scsi_id,
+)
+from tests.support.pool import MASTER_UNAVAILABLE_ERRORS, until
+from tests.support.vms import vm_record
+from vmpool.machine.config.machine_files import MachineLayout
+from vmpool.machine.config.one_machine import (
+    AGENT_SERVICE,
+    MASTER_SERVICE,
+    NATS_SERVER,
+    PoolOnOneMachine,
+)
+from vmpool.machine.config.plan import Machine
+
+SERVER: Final = "http://127.0.0.1:8080"
+PASSWORD: Final = "password-of-the-pool"
+WAIT_TIMEOUT_S: Final = 900.0
+DISK_SIZE: Final = 64 << 20
+_MASTER: Final = "master"
+_RING_BLOCKS: Final = 16
+
+# The loop stands in for systemd, which restarts the agent.
+_HOST_SERVICES: Final = """\
+mkdir -p /var/lib/vmpool/storage /var/lib/vmpool/iso
+libvirtd --daemon
+setsid sh -c 'while :; do {agent}; sleep 1; done' >>{log} 2>&1 &
+"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CheckingGuest:
+    """A VM that writes numbered records to its disk, and verifies them (see guest.c)."""
+
+    vm: str
+    uuid: str
+    vdi: str
+    consoles: Path
+
+    def records(self) -> list[int]:
+        """Return the numbers of all completed writes on all hosts, in ascending order."""
+        return sorted(map(int, re.findall(r"^record (\d+)\n", self._output(), re.M)))
+
+    def problems(self) -> list[str]:
+        """Describe each wrong block and I/O error that the guest saw, and each repeated record.
+
+        A record is repeated if the guest runs twice, or if a completed write was lost.
+        """
+        records = self.records()
+        repeated = [f"record {x} is repeated" for x, y in pairwise(records) if x == y]
+        return [*re.findall(r"^(?:wrong block|disk: ).*", self._output(), re.M), *repeated]
+
+    def wait_until_writing(self) -> None:
+        """Wait until the guest has completed two more writes."""
+        before = len(self.records())
+        until(
+            lambda: len(self.records()) > before + 1,
+            what=f"the guest {self.uuid} writes",
+            timeout_s=WAIT_TIMEOUT_S,
+        )
+
+    def _output(self) -> str:
+        logs = self.consoles.glob(f"*/*{self.uuid}*.log")
+        return "\0".join(log.read_text(errors="replace") + "\0\n" for log in logs)
+
+
+@dataclass(kw_only=True)
+class SanPool:
+    """A running pool. The logs of its services are in the directory `shared`."""
+
+    san: San
+    files: PoolOnOneMachine
+    shared: Path
+    _services: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
+
+    def call(self, method: str, *parameters: Any) -> Any:
+        """Call the API in a new session. Any thread may do this.
+
+        Raises:
+            XenAPI.Failure: The call has failed.
+        """
+        session = _call("session.login_with_password", "root", PASSWORD)
+        try:
+            return _call(method, session, *parameters)
+        finally:
+            _call("session.logout", session)
+
+    def host_ref(self, host: LinuxMachine) -> str:
+        """Return the reference of a host."""
+        return str(self.call("host.get_by_uuid", self.files.machine(host.name).uuid))
+
+    def is_live(self, host: LinuxMachine) -> bool:
+        """Return whether the pool considers a host live."""
+        metrics = self.call("host.get_metrics", self.host_ref(host))
+        return bool(self.call("host_metrics.get_live", metrics))
+
+    def create_sr(self, lun: int = 0) -> str:
+        """Create an iSCSI SR on a LUN, wait until all hosts use it, and return its reference."""
+        config = {
+            "target": PORTALS[0],
+            "targetIQN": TARGET_IQN,
+            "SCSIid": scsi_id(lun),
+            "chapuser": CHAP_USER,
+            "chappassword": CHAP_PASSWORD,
+        }
+        first = self.host_ref(self.san.hosts[0])
+        sr = self.call("SR.create", first, config, "0", "san", "", "lvmoiscsi", "user", True, {})
+        self.wait_until_attached(sr)
+        return str(sr)
+
+    def wait_until_attached(self, sr: str) -> None:
+        """Wait until the SR is attached to all hosts."""
+
+        def is_attached() -> bool:
+            pbds = self.call("PBD.get_all_records").values()
+            attached = [pbd for pbd in pbds if pbd["SR"] == sr and pbd["currently_attached"]]
+            return len(attached) == len(self.san.hosts)
+
+        until(is_attached, what="all hosts use the SR", timeout_s=WAIT_TIMEOUT_S)
+
+    def create_guest(self, name: str, sr: str, **fields: Any) -> CheckingGuest:
+        """Create a halted VM with one disk in `sr`. `fields` override fields of the VM record."""
+        boot = {
+            "PV_kernel": str(build_guest(self.shared / "kernel")),
+            "PV_args": f"vmpool.check={_RING_BLOCKS} vmpool.owner={zlib.crc32(name.encode())}",
+        }
+        vm = self.call("VM.create", vm_record(name, **(boot | fields)))
+        disk = {"name_label": name, "SR": sr, "virtual_size": str(DISK_SIZE), "type": "user"}
+        vdi = self.call(
+            "VDI.create", disk | {"sharable": False, "read_only": False, "other_config": {}}
+        )
+        drive = {"VM": vm, "VDI": vdi, "userdevice": "0", "mode": "RW", "type": "Disk"}
+        quality = {"qos_algorithm_type": "", "qos_algorithm_params": {}, "other_config": {}}
+        self.call("VBD.create", drive | quality | {"bootable": True, "empty": False})
+        uuid = self.call("VM.get_uuid", vm)
+        return CheckingGuest(vm=vm, uuid=uuid, vdi=vdi, consoles=self.shared / "consoles")
+
+    def boot(self, host: LinuxMachine) -> None:
+        """Power a host on again, and start its services."""
+        self.san.boot(host)
+        self._start_host_services(host)
+
+    def start_service(self, name: str) -> None:
+        """Start the master or its nats-server."""
+        with (self.shared / f"{name}.log").open("ab") as log:
+            self._services[name] = subprocess.Popen(
+                self.files.command_lines(_MASTER)[name],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                preexec_fn=die_with_parent,
+            )
+
+    def kill_service(self, name: str) -> None:
+        """Kill the master or its nats-server."""
+        service = self._services.pop(name)
+        service.kill()
+        service.wait()
+
+    def wait_for_master(self) -> None:
+        """Wait until the master answers."""
+
+        def answers() -> bool:
+            with suppress(*MASTER_UNAVAILABLE_ERRORS):
+                return bool(self.call("pool.get_all"))
+            return False
+
+        until(answers, what="the master answers", timeout_s=WAIT_TIMEOUT_S)
+
+    def install(self, host: LinuxMachine) -> None:
+        """Configure a new host, start its services, and wait until it is live."""
+        member, libvirt = self.files.machine(host.name), host.directory / "libvirt"
+        names = {other.name: other.address() for other in self.san.hosts}
+        write_host_files(libvirt, uuid=member.uuid, address=member.address, addresses_by_name=names)
+        host.check(
+            f"cp -r {self.files.directory / host.name}/etc/. /etc; cp {libvirt}/hosts /etc\n"
+            f"cp {libvirt}/etc/*.conf /etc/libvirt; : >/etc/resolv.conf; sync"
+        )
+        self._start_host_services(host)
+        self.wait_for_master()
+        self.call("host.create", member.uuid, host.name, "", host.name, member.address)
+        until(lambda: self.is_live(host), what=f"{host.name} is live", timeout_s=WAIT_TIMEOUT_S)
+
+    def _start_host_services(self, host: LinuxMachine) -> None:
+        agent = join(self.files.command_lines(host.name)[AGENT_SERVICE])
+        host.check(_HOST_SERVICES.format(agent=agent, log=self.shared / f"{host.name}.log"))
+
+
+def _call(method: str, *parameters: Any) -> Any:
+    with xmlrpc.client.ServerProxy(SERVER, allow_none=True) as server:
+        response: Any = getattr(server, method)(*parameters)
+    if response["Status"] != "Success":
+        raise XenAPI.Failure(response["ErrorDescription"])
+    return response["Value"]
+
+
+def _write_files(directory: Path, san: San) -> PoolOnOneMachine:
+    """Write the configuration and keys of the master and the hosts."""
+    shared, gateway = san.target.shared, Network.MANAGEMENT.gateway
+    directory.mkdir()
+    (directory / "password").write_text(PASSWORD)
+
+    def layout_of(machine: Machine) -> MachineLayout:
+        if machine.is_host:
+            agent = {
+                "accelerator": "tcg",
+                "client_tls": False,
+                "console_folder": str(shared / "consoles" / machine.name),
+                "kernel_folder": str(shared / "kernel"),
+            }
+            return MachineLayout(agent=agent)
+        master = {
+            "listen": SERVER.removeprefix("http://"),
+            **dict.fromkeys(("address", "tls_certificate", "tls_key"), ""),
+            "unix_socket": "",
+            "password_file": str(directory / "password"),
+        }
+        return MachineLayout(root=str(directory / _MASTER), listen=gateway, master=master)
+
+    machines = [Machine(name=_MASTER, address=gateway, is_host=False)]
+    machines += [Machine(name=host.name, address=host.address()) for host in san.hosts]
+    return PoolOnOneMachine.write(
+        directory, machines, layout_of, pool="san", masters=1, shared=None
+    )
+
+
+@contextmanager
+def running_san_pool(directory: Path, *, hosts: int = 2) -> Iterator[SanPool]:
+    """Yield a pool whose hosts are live, and a SAN with two empty LUNs that no host uses yet."""
+    with running_san(directory, hosts=hosts, lun_sizes=(4 << 30, 1 << 30)) as san:
+        files = _write_files(directory / "pool", san)
+        pool = SanPool(san=san, files=files, shared=san.target.shared)
+        with ExitStack() as stack:
+            for name in (NATS_SERVER, MASTER_SERVICE):
+                pool.start_service(name)
+                stack.callback(pool.kill_service, name)
+            with ThreadPoolExecutor(hosts) as threads:
+                list(threads.map(pool.install, san.hosts))
+            yield pool
