@@ -56,7 +56,7 @@ from host_agent.shell.reports.storage_watch import GuestFiles, StorageWatch
 from host_agent.shell.reports.usage_watch import watch_usage
 from host_agent.shell.storage.guest_volumes import GuestVolumes
 from host_agent.shell.storage.incoming_disks import IncomingDisks
-from host_agent.shell.storage.isos import IsoLibraries
+from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.pool_coordinator import PoolCoordinator, SrRequestSender
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.transfers.disks import DiskTransfers

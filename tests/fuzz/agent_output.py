@@ -36,7 +36,7 @@ from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.storage.guest_volumes import GuestVolumes
-from host_agent.shell.storage.isos import IsoLibraries
+from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.router import StorageRouter
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.storage.volumes import PoolStorage

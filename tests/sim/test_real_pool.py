@@ -1,10 +1,14 @@
 """A simulation of an installed pool has that pool's machines, networks, storage and times."""
 
+import contextvars
+import random
 import re
 import socket
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import pytest
 
@@ -17,11 +21,15 @@ from pool_master.shell.hosts.fencing import FenceAgent
 from pool_master.shell.leader.channels import Mail
 from tests.sim.installed_pool import extended, installed, write_export
 from tests.support.facts import vm_created
+from vmpool.simulator.clients.client import Session
 from vmpool.simulator.faults.schedule import CableCut, MasterCrash, SwitchOutage
 from vmpool.simulator.runs import incident_world
 from vmpool.simulator.runs.incident import Incident, IncidentError, load_incident, save_incident
 from vmpool.simulator.runs.stepped import SteppedWorld
 from vmpool.simulator.runs.topology import ASSUMED_BOOT_TIME_S, BootTime
+from vmpool.simulator.world.isolation import IsolationError
+from vmpool.simulator.world.processes import run_world
+from vmpool.simulator.world.virtual_time import OWNER, Owner
 
 HOW_TO: Final = Path(__file__).parents[2] / "docs/how-to/test-your-pool.md"
 POOL: Final = installed()
@@ -189,6 +197,49 @@ def test_a_simulation_contacts_nothing_that_the_state_names(
     assert any("VM_MIGRATE_CONTACT_REMOTE_SERVICE_FAILED" in str(event) for event in events)
     assert not any(type(event).__name__ == "AlertsDue" for event in events)
     assert calls == []
+
+
+def test_a_simulation_deletes_only_its_own_copy_of_an_iso_image() -> None:
+    (iso,) = (vdi.ref for vdi in POOL.pool.vdis.values() if vdi.location == "tiny.iso")
+
+    async def delete(world: SteppedWorld) -> None:
+        session = Session(world.cluster, random.Random(0))
+        for vbd in [x for x in world.checks.pool.vbds.values() if iso == x.config.VDI]:
+            await session.call("VBD.eject", vbd.ref)
+        await session.call("VDI.destroy", iso)
+
+    with SteppedWorld(log=POOL) as world:
+        world._run(delete(world))
+        assert iso not in world.checks.pool.vdis
+        assert world.problems() == []
+
+
+def unlink_in_worker_thread(path: Path) -> None:
+    """Delete a file as `to_thread` does on behalf of a simulated process."""
+    context = contextvars.Context()
+    context.run(OWNER.set, cast("Owner", object()))
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(context.run, path.unlink).result()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        Path.unlink,
+        lambda path: path.write_text(""),
+        lambda path: subprocess.run(["rm", path], check=True),
+        unlink_in_worker_thread,
+    ],
+)
+def test_a_simulation_cannot_change_the_real_machine(change: Any, tmp_path: Path) -> None:
+    (path := tmp_path / "real").write_text("content")
+
+    async def run(_loop: object) -> None:
+        change(path)
+
+    with pytest.raises(IsolationError):
+        run_world(run)
+    assert path.read_text() == "content"
 
 
 def test_a_pool_with_ten_million_events_needs_none_of_them() -> None:

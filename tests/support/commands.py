@@ -11,7 +11,7 @@ from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.power import Power
 from host_agent.shell.storage.guest_volumes import GuestVolumes
-from host_agent.shell.storage.isos import IsoLibraries
+from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.transfers.disks import DiskTransfers
 

@@ -24,7 +24,7 @@ from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import CommandControl, Storage
 from host_agent.shell.storage.guest_volumes import GuestVolumes, activate_disks
 from host_agent.shell.storage.incoming_disks import IncomingDisks
-from host_agent.shell.storage.isos import IsoLibraries
+from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.transfers.disks import DiskTransfers
 from shared.protocol.messages import DomainObservation, HostAction, HostCommand, StopMachine

@@ -15,7 +15,6 @@ from host_agent.shell.commands.live_copies import copy_live
 from host_agent.shell.commands.live_snapshots import resize_disk, snapshot_live
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.storage import CommandControl
-from host_agent.shell.storage import iso_uploads
 from shared.protocol.foreign_addresses import pin_disk_url
 from shared.protocol.messages import HostCommand
 from shared.protocol.storage import (
@@ -88,7 +87,7 @@ def _assert_no_abandoned_creation(host: Host, scan: HostCommand, sr_uuid: str) -
 @command_handler
 async def _(host: Host, pending: PendingCommand, make: MakeDisks) -> Result:
     if make.orders and make.orders[0].storage.kind.has_isos:
-        return await iso_uploads.create(make.orders[0])  # VDI.create requests one disk.
+        return await host.libraries.create(make.orders[0])  # VDI.create requests one disk.
     vm_uuid = pending.command.vm_uuid
     make = replace(make, orders=tuple([await _pin_source_address(x, make) for x in make.orders]))
     with (
@@ -188,7 +187,7 @@ async def _create_and_post_install(
 @command_handler
 async def _(host: Host, _pending: PendingCommand, delete: DeleteDisk) -> Result:
     if delete.storage.kind.has_isos:
-        return await iso_uploads.delete(
+        return await host.libraries.delete(
             delete.storage, delete.location, is_incomplete=delete.is_incomplete
         )
     host.incoming_disks.forget(delete.location)

@@ -8,7 +8,8 @@ import anyio
 import anyio.to_thread
 
 from host_agent.config import AgentConfig
-from host_agent.shell.storage.isos import IsoLibraries, list_isos
+from host_agent.shell.storage.iso_libraries import IsoLibraries
+from host_agent.shell.storage.isos import list_isos
 from shared.protocol.sr_locations import FILE, ISO, NFS
 from shared.protocol.storage import ConfiguredStorage, DiskObservation
 

@@ -15,7 +15,8 @@ import pytest
 
 from host_agent.shell.storage import iso_uploads
 from host_agent.shell.storage.files import FileStorage
-from host_agent.shell.storage.isos import IsoLibraries, open_library
+from host_agent.shell.storage.iso_libraries import IsoLibraries
+from host_agent.shell.storage.isos import open_library
 from host_agent.shell.storage.shares import NfsMounts
 from shared.protocol.sr_locations import sr_location
 from shared.protocol.storage import DiskSpec, StorageConfig

@@ -1,11 +1,18 @@
-"""ISO libraries for simulated hosts. They use no threads, which virtual time cannot await."""
+"""ISO libraries and NFS mounts for simulated hosts, which never touch the real ones."""
 
-from host_agent.shell.storage.isos import IsoLibraries
-from shared.protocol.storage import ConfiguredStorage, StorageConfig, StorageObservation
+from host_agent.shell.ports.storage import Storage
+from host_agent.shell.storage.iso_libraries import IsoLibraries
+from host_agent.shell.storage.shares import NfsMounts
+from shared.protocol.storage import ConfiguredStorage, DiskSpec, StorageConfig, StorageObservation
+from shared.xenapi.errors import SrBackendFailure
 
 
 class MemoryLibraries(IsoLibraries):
-    """ISO libraries that are always empty."""
+    """ISO libraries that list no files. A real pool's ISO images are disks in `storage`."""
+
+    def __init__(self, storage: Storage) -> None:
+        super().__init__()
+        self._storage = storage
 
     async def attach(self, storage: StorageConfig, *, is_new: bool) -> StorageObservation:
         return StorageObservation(physical_size=0, physical_utilisation=0)
@@ -13,5 +20,23 @@ class MemoryLibraries(IsoLibraries):
     async def detach(self, storage: StorageConfig) -> None:
         pass
 
+    async def create(self, spec: DiskSpec) -> StorageObservation:
+        raise SrBackendFailure("", "", "a simulated ISO library accepts no uploads")
+
+    async def delete(
+        self, storage: StorageConfig, location: str, *, is_incomplete: bool
+    ) -> StorageObservation:
+        return await self._storage.delete(storage, location)
+
     async def scan(self) -> tuple[ConfiguredStorage, ...]:
         return ()
+
+
+class MemoryMounts(NfsMounts):
+    """NFS shares that need no mounting."""
+
+    async def plug(self, storage: StorageConfig) -> None:
+        pass
+
+    async def unplug(self, storage: StorageConfig) -> None:
+        pass

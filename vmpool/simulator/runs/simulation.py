@@ -349,6 +349,8 @@ class Simulation:
             problems = self.checks.recovery_problems() + self.disk_checks.recovery_problems()
             problems += self.replication_checks.recovery_problems()
             problems += self.san_checks.recovery_problems()
+            # The pool considers a rebooting machine live until the HA timeout has expired.
+            problems += [f"{x.name} is off" for x in self.cluster.machines if x.outage is not None]
             clients = (*self.clients, *self.disk_clients, *self.replication_clients)
             problems += [f"client {x.name} has not finished" for x in clients if not x.is_done]
             now = self.loop.time()

@@ -61,7 +61,7 @@ from vmpool.simulator.memory.full_disk import JournalFull, is_disk_full_error
 from vmpool.simulator.memory.heartbeats import MemoryHeartbeatStore, SharedHeartbeats
 from vmpool.simulator.memory.images import MemoryImages, MemoryStorage
 from vmpool.simulator.memory.journal import MemoryJournalDisk, open_memory_journal
-from vmpool.simulator.memory.libraries import MemoryLibraries
+from vmpool.simulator.memory.libraries import MemoryLibraries, MemoryMounts
 from vmpool.simulator.memory.peers import PeerNetwork
 from vmpool.simulator.memory.received import MemoryReceivedFiles
 from vmpool.simulator.memory.replica import LogOrigin, MemoryLogReplica, MemoryReplicaDisk
@@ -488,7 +488,8 @@ class Cluster:
             wall_clock=self._hosts_time_us,
             images=images,
             files=MemoryReceivedFiles(images),
-            libraries=MemoryLibraries(),
+            libraries=MemoryLibraries(parts.storage),
+            shares=MemoryMounts(),
             heartbeat_store=MemoryHeartbeatStore(self.heartbeats, host.uuid, host.storage_stall),
             machine=host.identity,
             power=Power(

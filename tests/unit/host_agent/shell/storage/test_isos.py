@@ -6,8 +6,9 @@ from pathlib import Path
 import anyio
 import pytest
 
-from host_agent.shell.storage import isos
-from host_agent.shell.storage.isos import IsoLibraries, open_library
+from host_agent.shell.storage import iso_libraries, isos
+from host_agent.shell.storage.iso_libraries import IsoLibraries
+from host_agent.shell.storage.isos import open_library
 from host_agent.shell.storage.shares import is_mounted, mount, unmount
 from shared.protocol.names import is_share, validate
 from shared.protocol.sr_locations import mount_point_of, share_config, sr_location
@@ -110,7 +111,7 @@ async def test_a_library_that_does_not_respond_hides_no_other_one(
         return ()
 
     monkeypatch.setattr(isos, "list_isos", list_slowly)
-    monkeypatch.setattr(isos, "LIST_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(iso_libraries, "LIST_TIMEOUT_S", 0.2)
     try:
         with anyio.fail_after(30):
             while not (seen := await libraries.scan()):
