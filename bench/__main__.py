@@ -15,6 +15,7 @@ from bench import (
     agents,
     append,
     backups,
+    balancing,
     commands,
     disks,
     first_run,
@@ -60,6 +61,8 @@ def main() -> None:
         results += restarts.measure_restarts(data / "r", leader_cuts=1)
         console.print("failover forecast…")
         results += forecast.measure_forecast(data / "p")
+        console.print("load balancing…")
+        results += balancing.measure_decisions()
         console.print("memory usage of hosts…")
         results += agents.measure_agent_memory(data / "a")
         console.print("make run…")

@@ -24,6 +24,7 @@
                         reads the whole ring, and prints "wrong block 3: 41" for a block with an
                         unexpected record. After a boot, continue after the highest record
      vmpool.owner=N     a number that distinguishes these records from those of other guests
+     vmpool.burn=1      use the whole CPU between ticks, instead of halting it
      vmpool.fill=N      write to each page of N MiB of memory, which a migration must then transfer
      vmpool.writes=N    instead of ticking, write pages continuously to the first N MiB of the first
                         disk, alternating between sequential and random offsets. Every second, print
@@ -427,9 +428,14 @@ static void handle_key(uint8_t code) {
         is_sysrq = code == SYSRQ;
 }
 
+static bool is_burning_cpu;
+
 /* Wait for the next interrupt, then handle all pending events. */
 static void wait_for_events(void) {
-    asm volatile("hlt");
+    for (uint32_t seen = interrupts; is_burning_cpu && interrupts == seen;)
+        ;
+    if (!is_burning_cpu)
+        asm volatile("hlt");
     if (in16(power) & POWER_BUTTON) {
         print("lab guest: power button\n");
         out16(power + 4, POWER_OFF);
@@ -510,6 +516,7 @@ __attribute__((used)) static void run(const struct multiboot *boot) {
     out16(power + 2, POWER_BUTTON);
     if ((*(volatile uint32_t *)TPM_INTERFACE & 0xf) == TPM_2)
         print("lab guest: TPM 2\n");
+    is_burning_cpu = number("vmpool.burn", 0);
     for (uint32_t page = 0, pages = number("vmpool.fill", 0) * (MIB / PAGE); page < pages; page++)
         *(volatile uint32_t *)(FILLED + page * PAGE) = page + 1;
     for (int slot = 0; slot < SLOTS; slot++)

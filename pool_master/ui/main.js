@@ -1,1 +1,1 @@
-import"./chunk-5FHD35LW.js";
+import"./chunk-IDSLZEBI.js";

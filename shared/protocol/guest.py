@@ -43,7 +43,7 @@ class GuestsThawed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
 
 
 class GuestLoaded(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """A report of each VCPU's load (0 to 1) since the last sample, sent on significant changes."""
+    """A report of each VCPU's average load (0 to 1), sent on significant changes."""
 
     vm_uuid: str
     incarnation: int

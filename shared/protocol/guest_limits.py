@@ -53,7 +53,9 @@ class RateLimit:
 
 
 AGENT_REPORTS: Final = RateLimit(burst=10, interval_s=600.0)
-LOAD_REPORTS: Final = RateLimit(burst=30, interval_s=300.0)
+# Fewer than 100 a day. Each is an average over at least LOAD_WINDOW_S, except for the first.
+LOAD_REPORTS: Final = RateLimit(burst=10, interval_s=1_000.0)
+LOAD_WINDOW_S: Final = 180.0
 VARIABLE_REPORTS: Final = RateLimit(burst=16, interval_s=3_600.0)
 RTC_REPORTS: Final = RateLimit(burst=10, interval_s=3_600.0)
 # Lists of file systems with a new mount point. Each mount point is a time series in Prometheus.

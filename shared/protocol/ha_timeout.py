@@ -11,7 +11,7 @@ from shared.protocol.ranges import HA_TIMEOUT_RANGE
 
 TIMEOUT_KEY: Final = "timeout"
 TIMEOUT_S_DEFAULT: Final = 60
-TIMEOUT_S_MIN: Final = HA_TIMEOUT_RANGE.minimum
+TIMEOUT_S_MIN: Final = int(HA_TIMEOUT_RANGE.minimum)
 TIMEOUT_S_MAX: Final = HA_TIMEOUT_RANGE.maximum
 # Added to every timeout. When a network outage ends, TCP backoff and NATS leader election delay the
 # next lease by several seconds.

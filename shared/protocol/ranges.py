@@ -31,7 +31,7 @@ class Range:
     `special` is one more valid value with a meaning of its own, such as 0 for "use the default".
     """
 
-    minimum: int
+    minimum: float
     maximum: int
     unit: str = ""
     special: int | None = None

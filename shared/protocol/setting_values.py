@@ -165,11 +165,25 @@ def text_matching(is_valid: Callable[[str], bool], takes: str) -> ValueType[str]
     return ValueType(takes, read)
 
 
-def _parse_fraction(text: str) -> float:
-    share = float(text)
-    if not (math.isfinite(share) and share >= 0):
-        raise ValueError(text)
-    return _FRACTION_RANGE.clamp(share)
+def fraction_from(minimum: float, *, example: float) -> ValueType[float]:
+    """Return the value type for a fraction from `minimum` to 1.
+
+    A stored value outside these limits is clamped, but a negative value is unparsable.
+    """
+    valid = Range(minimum, 1)
+
+    def read(text: str) -> float:
+        share = float(text)
+        if not (math.isfinite(share) and share >= 0):
+            raise ValueError(text)
+        return valid.clamp(share)
+
+    return ValueType(
+        f"a fraction from {valid}, such as {example}",
+        read,
+        is_settable=lambda text: float(text) in valid,
+        range=valid,
+    )
 
 
 def _parse_window(text: str) -> tuple[datetime, datetime]:
@@ -188,13 +202,6 @@ def _parse_daily_time(text: str) -> Recurrence:
     return Recurrence(at.replace(tzinfo=None), time_zone=zone or UTC_NAME)
 
 
-_FRACTION_RANGE: Final = Range(0, 1)
-FRACTION: Final = ValueType(
-    f"a fraction from {_FRACTION_RANGE}, such as 0.5",
-    _parse_fraction,
-    is_settable=lambda text: float(text) in _FRACTION_RANGE,
-    range=_FRACTION_RANGE,
-)
 WINDOW: Final = ValueType(
     "START/END in ISO 8601, such as 2026-12-24T22:00Z/2026-12-25T02:00Z", _parse_window
 )

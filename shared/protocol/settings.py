@@ -23,13 +23,13 @@ from shared.protocol.ranges import (
     Range,
 )
 from shared.protocol.setting_values import (
-    FRACTION,
     RECURRENCE,
     TIME,
     WINDOW,
     Setting,
     ValueType,
     count_of,
+    fraction_from,
     integer_within,
     one_of,
     text_matching,
@@ -91,6 +91,28 @@ FAILBACK_DELAY: Final = Setting(
     doc="how long a host must be healthy, and a VM must not have moved, before the VM "
     "migrates back to its preferred host; 0 disables failback",
 )
+BALANCE: Final = Setting(
+    key="balance",
+    values=one_of("off", "recommend", "auto"),
+    default="recommend",
+    doc="what the pool does about a host whose CPUs stay overloaded: nothing, recommend a "
+    "migration, or migrate automatically",
+)
+BALANCE_ABOVE: Final = Setting(
+    key="balance-above",
+    values=fraction_from(0.5, example=0.85),
+    default=0.85,
+    doc="a host is overloaded once its guests have used more than this fraction of its CPUs for "
+    "15 minutes",
+)
+VM_BALANCE: Final = Setting(
+    key=BALANCE.key,
+    classes=("VM",),
+    values=one_of("on", "off"),
+    default="on",
+    doc="whether load balancing may migrate the VM; setting `on` also releases it from a host "
+    "that a user chose",
+)
 GUESTS_AT_HOST_STOP: Final = Setting(
     key="guests-at-host-stop",
     values=one_of("migrate", "suspend", "shutdown"),
@@ -99,7 +121,7 @@ GUESTS_AT_HOST_STOP: Final = Setting(
 )
 HA_STORM_FRACTION: Final = Setting(
     key="ha-storm-share",
-    values=FRACTION,
+    values=fraction_from(0, example=0.5),
     default=0.5,
     doc="if more than this fraction of the hosts become unreachable together, HA restarts "
     "wait for them to return; 1 disables the wait",
@@ -409,6 +431,8 @@ _OTHER_INTERNAL_KEYS: Final = (
 
 SETTINGS: Final[tuple[Setting[object], ...]] = (
     FAILBACK_DELAY,
+    BALANCE,
+    BALANCE_ABOVE,
     GUESTS_AT_HOST_STOP,
     HA_STORM_FRACTION,
     REPLICATION_INTERVAL,
@@ -433,6 +457,7 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     SUMMARY_AT,
     PREFERRED_HOSTS,
     ALLOWED_HOSTS,
+    VM_BALANCE,
     START_AT,
     STOP_AT,
     NEEDS,

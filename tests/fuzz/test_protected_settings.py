@@ -84,6 +84,7 @@ def unusual(teams: Teams, class_name: str, setting: ProtectedSetting) -> Any:
         "other_config:preferred-hosts": record["uuid"],
         "other_config:allowed-hosts": record["uuid"],
         "other_config:needs": teams.pool.record("VM", teams.web)["uuid"],
+        "other_config:balance": "off",
         "other_config:ready-address": "192.0.2.9",
         "ha_restart_priority": "best-effort",
         "locking_mode": "locked",
@@ -265,7 +266,12 @@ def test_clones_and_reverts_keep_restrictions_and_grant_no_privileges(
     newer = user.call("VM.snapshot", vm, "with the privileges")
     user.call("VM.revert", older)
     # The user may set these, so the snapshot's values apply.
-    own = ("affinity", "other_config:preferred-hosts", "HVM_shadow_multiplier")
+    own = (
+        "affinity",
+        "other_config:preferred-hosts",
+        "other_config:balance",
+        "HVM_shadow_multiplier",
+    )
     assert settings_of(teams, vm) == {k: v for k, v in settings.items() if k not in own}
     teams.pool.call("VM.set_start_delay", vm, "0")
     user.call("VM.revert", newer)

@@ -12,7 +12,7 @@ from shared.protocol.certificate import HostCa
 from shared.protocol.migration import MigrateDomain
 from shared.xenapi.enums import OnCrashBehaviour, VmOperation, VmTrigger
 from shared.xenapi.refs import NetworkRef, SrRef, SubjectRef, VdiRef, VifRef
-from tests.support.facts import OTHER_VM, task
+from tests.support.facts import HOST, OTHER_VM, task
 
 _VDI: Final = VdiRef("OpaqueRef:vdi")
 _NEW: Final = VdiRef("OpaqueRef:new")
@@ -24,7 +24,11 @@ VM_ARGUMENTS: Final[tuple[args.VmArguments, ...]] = (
     args.Resume(start_paused=True, image="vm.1", vdi=_VDI),
     args.Shutdown(asks=False),
     args.Crash(reason="the guest crashed", then=OnCrashBehaviour.RESTART, dump=_VDI),
-    args.Migration(options={"live": "true"}, activates_disks=True),
+    args.Migration(
+        options={"live": "true"},
+        activates_disks=True,
+        overload=args.Overload(source=HOST, source_percent=93, minutes=15, destination_percent=31),
+    ),
     args.DiskMigration(
         options={"live": "true"},
         vdis={_VDI: _NEW},

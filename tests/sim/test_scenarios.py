@@ -30,7 +30,13 @@ def test_there_are_enough_scenarios() -> None:
     assert len(scenario_names()) >= ENOUGH
 
 
-@pytest.mark.parametrize("name", scenario_names())
+def marks_of(name: str) -> list[pytest.MarkDecorator]:
+    """Scenarios about load take up to 40 simulated minutes, so only the shortest always runs."""
+    is_slow = name.startswith("load-") and name != "load-leader-changes"
+    return [pytest.mark.nightly] if is_slow else []
+
+
+@pytest.mark.parametrize("name", [pytest.param(x, marks=marks_of(x)) for x in scenario_names()])
 def test_scenario_passes(name: str) -> None:
     played = play(load_scenario(name))
     assert played.is_passed, str(played)

@@ -109,6 +109,7 @@ SUBCOMMANDS: Final = {
     "network": {"bridge": "pool.bridge:bridge", "set": "commands.settings:set_network"},
     "host": {
         "adopt": "commands.adoption:adopt",
+        "balance": "commands.balance:balance",
         "revoke": "pool.membership:revoke",
         "remove": "pool.removal:remove",
     },

@@ -7,7 +7,7 @@ memory, so they are repeated after a restart of the host agent.
 """
 
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final
 
 import anyio
@@ -16,13 +16,12 @@ from anyio.abc import TaskGroup
 from msgspec import structs
 
 from host_agent.core.domains.agent_silence import REBOOTING, RESPONDING, AgentSilence
-from host_agent.core.domains.guest_load import LoadSample, is_worth_reporting, load_between
+from host_agent.core.domains.guest_load import LoadHistory, LoadSample, update_load
 from host_agent.shell.ports.hypervisor import Hypervisor, HypervisorUnavailable
 from host_agent.shell.reports.filesystem_usage import FilesystemUsage
 from shared.process.internal_errors import InternalErrorHandler
 from shared.protocol.guest_limits import (
     AGENT_REPORTS,
-    LOAD_REPORTS,
     REBOOT_REPORTS,
     VARIABLE_REPORTS,
     RateLimit,
@@ -66,7 +65,7 @@ class _Guest:
     latest: GuestInfo | None = None
     reported: GuestInfo | None = None
     report_count: int = 0
-    load: LoadSample | None = None
+    load: LoadHistory = field(default_factory=LoadHistory)
     variables: str = ""
     variables_due_at: float = 0.0
     silence: AgentSilence = field(default_factory=AgentSilence)
@@ -274,16 +273,17 @@ class GuestWatch:
             )
 
     async def _poll_load(self, seen: DomainObservation, guest: _Guest) -> None:
-        times = await self._hypervisor.vcpu_times(seen.vm_uuid, seen.incarnation)
-        before = guest.load
-        guest.load = LoadSample(at_s=anyio.current_time(), times=times) if times else None
-        if before is None or guest.load is None:
+        if not guest.load.is_sample_due(anyio.current_time()):
             return
-        load = load_between(before, guest.load)
-        has_changed = is_worth_reporting(load, before.reported)
-        is_reported = has_changed and self._buckets_of(seen).take(GuestLoaded, LOAD_REPORTS)
-        guest.load = replace(guest.load, reported=load if is_reported else before.reported)
-        if is_reported:
+        times = await self._hypervisor.vcpu_times(seen.vm_uuid, seen.incarnation)
+        if not times:
+            return
+        sample = LoadSample(at_s=anyio.current_time(), times=times)
+        full_at, kind = self._buckets_of(seen).full_at, GuestLoaded.__name__
+        load, guest.load, full_at[kind] = update_load(
+            guest.load, sample, full_at.get(kind, sample.at_s)
+        )
+        if load:
             await self._report(
                 GuestLoaded(vm_uuid=seen.vm_uuid, incarnation=seen.incarnation, vcpus=load)
             )

@@ -61,7 +61,6 @@ from shared.xenapi.errors import (
 # Keys in a VM's `platform` map that control the behavior of its simulated guest.
 REFUSES_UNPLUG: Final = "vmpool-holds-on-to-devices"
 HAS_AGENT: Final = "vmpool-has-agent"
-IS_BUSY: Final = "vmpool-is-busy"
 IS_FULL: Final = "vmpool-is-full"
 # "true", or the number of power button presses that the guest ignores while it boots.
 IGNORES_SHUTDOWN: Final = "vmpool-ignores-shutdown"
@@ -320,19 +319,6 @@ def _addresses_for_mac(mac: str) -> tuple[str, str]:
     """Derive reserved IPv4 and IPv6 test addresses from the last two bytes of a MAC address."""
     end = int(mac.replace(":", "")[-4:], 16)
     return f"198.18.{end >> 8}.{end & 0xFF}", f"2001:db8::{end:x}"
-
-
-def simulated_vcpu_times(
-    domain: SimulatedDomain | None, incarnation: int, now: float
-) -> tuple[float, ...]:
-    """Return each VCPU's run time as `now / 2` if the VM is configured as busy, otherwise ().
-
-    The result is also () if the domain is missing or another incarnation.
-    """
-    if domain is None or domain.config.incarnation != incarnation:
-        return ()
-    is_busy = domain.config.platform.get(IS_BUSY) == "true"
-    return (now / 2,) * domain.config.vcpus_at_startup if is_busy else ()
 
 
 def apply_signal(domain: SimulatedDomain, signal: DomainSignal, *, now: float) -> SimulatedDomain:

@@ -118,6 +118,10 @@ class SimulatedFabric:
         """Simulate that a running guest hangs until its watchdog, if it has one, resets it."""
         self._change_running(vm_uuid, after_hang)
 
+    def set_guest_load(self, vm_uuid: str, demand: float | None) -> None:
+        """Set the load that each VCPU of a running guest demands; None restores the VM's setting."""
+        self._change_running(vm_uuid, lambda domain: replace(domain, cpu_demand=demand))
+
     def kill_host(self, host: str) -> None:
         """Cut a host's power, which stops its guests and removes its incoming copies.
 

@@ -44,6 +44,7 @@ class SimulatedDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
         is_frozen: Its host has self-fenced. The guest executes nothing, whatever its `state`.
         disk_error: The disk error that has paused the guest, such as "vda: I/O error".
         full_devices: The devices on which that error is a lack of space.
+        cpu_demand: The load that each VCPU demands (0 to 1), if it overrides the VM's setting.
     """
 
     config: DomainConfig
@@ -64,6 +65,7 @@ class SimulatedDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_frozen: bool = False
     disk_error: str = ""
     full_devices: tuple[str, ...] = ()
+    cpu_demand: float | None = None
 
 
 class FabricStore(Protocol):

@@ -6,6 +6,7 @@ waits for its duration, and then changes the domain in one step.
 """
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable, Collection
 from functools import partial
 from pathlib import Path
@@ -43,17 +44,18 @@ from host_agent.shell.simulated.actions import (
     require_active,
     require_running,
     require_started,
-    simulated_vcpu_times,
     start_domain,
     with_change,
 )
 from host_agent.shell.simulated.clocks import SimulatedClocks
+from host_agent.shell.simulated.cpu_load import VcpuClocks, demand_of
 from host_agent.shell.simulated.domain_changes import FabricChangeTracker
 from host_agent.shell.simulated.fabric import (
     SimulatedFabric,
     after_freeze,
     after_resume,
     after_stop,
+    loop_time,
     record_change,
     with_disks,
 )
@@ -94,6 +96,8 @@ from shared.xenapi.errors import (
 SCHEME: Final = "simulated://"
 # The limit of most NICs.
 MTU_MAX: Final = 9_000
+# A migration notices its cancellation only between two steps.
+MIGRATION_STEP_S_MAX: Final = 30.0
 
 Faults = Callable[[str], Exception | None]
 
@@ -138,6 +142,7 @@ class SimulatedHypervisor:
         self._departures: dict[str, asyncio.Event] = {}
         self._connected: dict[str, HostNetwork] = {}
         self._bonds: dict[str, tuple[str, ...]] = {}
+        self._vcpu_clocks = VcpuClocks(machine.cpu_count)
         self._tracker = FabricChangeTracker(fabric, host_name, poll_s=timings.poll_s)
 
     async def open(self) -> None:
@@ -482,9 +487,11 @@ class SimulatedHypervisor:
         return OnlineResources(domain.config.memory_static_max, domain.config.vcpus_at_startup)
 
     async def vcpu_times(self, vm_uuid: str, incarnation: int) -> tuple[float, ...]:
-        """Return each VCPU's seconds at 50 % load since time 0, or () if the guest is not busy."""
-        now = asyncio.get_running_loop().time()
-        return simulated_vcpu_times(self._fabric.get(self._host, vm_uuid), incarnation, now)
+        """Return each VCPU's run time in seconds, or () if the guest has no defined load."""
+        domain = self._fabric.get(self._host, vm_uuid)
+        if domain is None or domain.config.incarnation != incarnation or demand_of(domain) is None:
+            return ()
+        return self._vcpu_clocks.read(domain, self._fabric.domains(self._host), loop_time())
 
     async def dump(self, vm_uuid: str, incarnation: int, path: Path) -> None:
         """Store the domain's state under `path`, in place of a memory dump.
@@ -537,11 +544,12 @@ class SimulatedHypervisor:
             )
         self._tracker.mark_reported(vm_uuid, self._fabric.get(self._host, vm_uuid))
         try:
-            for step in range(1, 11):
-                progress((step - 1) / 10)
+            steps = max(10, math.ceil(self._timings.migrate_s / MIGRATION_STEP_S_MAX))
+            for step in range(1, steps + 1):
+                progress((step - 1) / steps)
                 self._raise_fault("migrate.copy")
-                self._inject_hand_over_fault(vm_uuid, target, is_last=step == 10)
-                step_ends_at = begins_at + (ends_at - begins_at) * step / 10
+                self._inject_hand_over_fault(vm_uuid, target, is_last=step == steps)
+                step_ends_at = begins_at + (ends_at - begins_at) * step / steps
                 await asyncio.sleep(max(0.0, step_ends_at - self._fabric.now()))
                 domain = self._fabric.get(self._host, vm_uuid)
                 if domain is None or not domain.moves_to:

@@ -9,7 +9,7 @@ from typing import Final
 
 from host_agent.core.metrics.rates import Reading
 from host_agent.core.metrics.simulated import load_of
-from host_agent.shell.simulated.actions import IS_BUSY
+from host_agent.shell.simulated.cpu_load import demand_of, granted_share
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.fabric_store import SimulatedDomain
 from host_agent.shell.simulated.machine import DEFAULT_MACHINE, SimulatedMachine
@@ -44,7 +44,8 @@ class SimulatedMeter:
         """
         now = self._clock()
         domains = [domain for domain in self._fabric.domains(self._host) if domain.domid >= 0]
-        guests = {domain.config.vm_uuid: _guest_metrics(domain, now) for domain in domains}
+        share = granted_share(domains, self._machine.cpu_count)
+        guests = {domain.config.vm_uuid: _guest_metrics(domain, now, share) for domain in domains}
         return Reading(at_s=now, levels={HOST: self._host_metrics(domains, guests, now), **guests})
 
     def _host_metrics(
@@ -75,7 +76,7 @@ class SimulatedMeter:
         return metrics
 
 
-def _guest_metrics(domain: SimulatedDomain, now: float) -> dict[str, float]:
+def _guest_metrics(domain: SimulatedDomain, now: float, cpu_share: float) -> dict[str, float]:
     config = domain.config
     is_running = domain.state is DomainState.RUNNING
 
@@ -83,8 +84,8 @@ def _guest_metrics(domain: SimulatedDomain, now: float) -> dict[str, float]:
         return load_of(f"{config.vm_uuid} {part}", now) if is_running else 0.0
 
     def cpu(number: int) -> float:
-        is_busy = is_running and config.platform.get(IS_BUSY) == "true"
-        return 0.5 if is_busy else load(f"cpu{number}")
+        demand = demand_of(domain)
+        return load(f"cpu{number}") if demand is None else demand * cpu_share
 
     cpus = {f"cpu{number}": cpu(number) for number in range(config.vcpus_at_startup)}
     metrics = {

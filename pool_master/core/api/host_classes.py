@@ -9,7 +9,14 @@ from pool_master.core.api.external_auth import EXTERNAL_AUTH_FIELDS
 from pool_master.core.apply.control_domain import control_domain_of
 from pool_master.core.cross_pool import migrate_send
 from pool_master.core.hosts import adoption as adoption_methods
-from pool_master.core.hosts import data_sources, extensions, findings, machine_actions, unresponsive
+from pool_master.core.hosts import (
+    data_sources,
+    extensions,
+    findings,
+    load_balancing,
+    machine_actions,
+    unresponsive,
+)
 from pool_master.core.hosts import evacuation as evacuation_methods
 from pool_master.core.hosts import maintenance as maintenance_methods
 from pool_master.core.hosts import membership as host_methods
@@ -270,6 +277,7 @@ PIF_FIELDS: Final[tuple[Field, ...]] = (
 HOST_METHODS: Final = (
     *calls_in(host_methods, adoption_methods, data_sources, evacuation_methods),
     *calls_in(maintenance_methods, host_death, findings, machine_actions, unresponsive),
+    *calls_in(load_balancing),
     *calls_in(migrate_send, extensions, of="host"),
 )
 

@@ -6,6 +6,7 @@ from pool_master.core.api.reason import EventSelector, Reason, Topic, last_event
 from pool_master.core.apply.alerts import NO_NETWORK, NO_STORAGE
 from pool_master.core.rules.alerts import last_alert
 from pool_master.core.rules.disks import pbd_of
+from pool_master.core.rules.load import host_load, is_overloaded
 from pool_master.core.rules.pifs import pif_ids, pif_on
 from pool_master.core.state.host import Host
 from pool_master.core.state.network import Network
@@ -32,6 +33,7 @@ def host_reasons(pool: Pool, host: Host) -> Iterator[Reason]:
             last_events(host.ref, "HostDisabled"),
         )
     yield from _pending_update_reasons(pool, host)
+    yield from _overload_reasons(pool, host)
     for sr in pool.srs.values():
         yield from sr_disconnection_reasons(pool, sr, host)
     for network in pool.networks.values():
@@ -90,6 +92,17 @@ def unresponsiveness_reasons(
             stable_state=""
             if status.failover_in_s is None
             else f"{host.name_label} is {status.state}",
+        )
+
+
+def _overload_reasons(pool: Pool, host: Host) -> Iterator[Reason]:
+    """Yield a reason if the host is overloaded."""
+    if is_overloaded(host, pool.time_us):
+        yield Reason(
+            f"{host.name_label} is overloaded",
+            f"Its guests use {100 * host_load(pool, host.ref):.0f} % of its CPUs. `vmpool host "
+            "balance` shows the migration that would relieve it, or why there is none.",
+            last_events(host.ref, "HostLoadChanged"),
         )
 
 

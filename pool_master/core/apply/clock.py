@@ -47,7 +47,13 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
     FailoverRequest: ("requested_at",),
     ForecastState: ("attempted_at", "requested_at"),
     GuestAlerts: ("filesystem_bucket_full_at", "address_bucket_full_at"),
-    Host: ("well_since_us", "lost_by_silence_at", "returns_until"),
+    Host: (
+        "well_since_us",
+        "lost_by_silence_at",
+        "returns_until",
+        "busy_changed_us",
+        "load_outdated_until_us",
+    ),
     MergeRetry: ("ended_at",),
     Pbd: ("scan_due", "plug_due"),
     PoolRecord: ("ha_restarts_held_until", "ha_paused_until"),
@@ -57,7 +63,7 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
     SiteReplication: ("not_before", "handover_until"),
     SnapshotRun: ("advanced_at",),
     Task: ("created", "finished"),
-    Vm: ("booted_at", "restart_bucket_full_at", "placed_us", "chosen_us"),
+    Vm: ("booted_at", "restart_bucket_full_at", "placed_us", "chosen_us", "balanced_us"),
 }
 AGES: Final[dict[type, tuple[str, ...]]] = {
     HostMetrics: ("last_updated",),

@@ -104,7 +104,8 @@ def _(pool: Pool, event: ev.VmLoadSeen, recorded: ev.RecordedEvent, vm: Vm) -> T
     if metrics is None:
         return []
     now, before = datetime_from_us(recorded.time_us), cpu_used(pool, vm)
-    touched = pool.put(with_changes(metrics, load=event.vcpus, last_updated=now))
+    seen = with_changes(metrics, load=event.vcpus, load_host=vm.resident_on, last_updated=now)
+    touched = pool.put(seen)
     adjust_committed_cpu(pool, vm, cpu_used(pool, vm) - before)
     return touched
 

@@ -35,6 +35,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fields import matching_fields
+from shared.protocol.settings import VM_BALANCE
 from shared.xenapi.refs import (
     NULL_HOST,
     HostCpuRef,
@@ -357,12 +358,14 @@ def _(
 
 
 def _is_new_preference(pool: Pool, before: Vm, after: Vm, field: str) -> bool:
-    """Return whether an edit of `field` sets the VM's affinity or changes its preferred hosts.
+    """Return whether an edit of `field` changes where the VM should run.
 
-    A new preference overrides the host that a user chose earlier for a start or migration.
+    That is the case for a new affinity, other preferred hosts, and the new setting `balance=on`.
+    Each overrides the host that a user chose earlier for a start or migration.
     """
     if field == "other_config":
-        return preferred_hosts(pool, before) != preferred_hosts(pool, after)
+        old, new = (vm.config.other_config.get(VM_BALANCE.key) for vm in (before, after))
+        return old != new == "on" or preferred_hosts(pool, before) != preferred_hosts(pool, after)
     return field == "affinity"
 
 

@@ -1,6 +1,7 @@
 """Applies events about the pool itself: its creation, its leader and its TLS certificate."""
 
 from pool_master.core.apply.applies import applies
+from pool_master.core.apply.load import await_reports_to_new_leader
 from pool_master.core.log import events as ev
 from pool_master.core.rules.memory_update import inherited_overcommit
 from pool_master.core.rules.placement import invalidate_committed
@@ -19,11 +20,12 @@ def _(pool: Pool, event: ev.PoolCreated, _recorded: ev.RecordedEvent) -> Touched
 
 
 @applies
-def _(pool: Pool, event: ev.MasterElected, _recorded: ev.RecordedEvent) -> Touched:
+def _(pool: Pool, event: ev.MasterElected, recorded: ev.RecordedEvent) -> Touched:
     pool.term = event.term
     pool.master = event.master
     pool.master_address = event.address
     pool.master_url = event.url
+    await_reports_to_new_leader(pool, recorded)
     if event.is_takeover:
         _mark_tasks_taken_over(pool)
     touched = (

@@ -8,6 +8,7 @@ from pool_master.core.apply.evacuation import (
     end_evacuation,
     end_evacuation_move,
 )
+from pool_master.core.apply.load import await_measurements
 from pool_master.core.apply.operation_task import begin_task, move_task
 from pool_master.core.apply.plugging import end_device_operation
 from pool_master.core.apply.storage_operation import end_storage_operation
@@ -20,6 +21,7 @@ from pool_master.core.apply.vm import (
 )
 from pool_master.core.log import events as ev
 from pool_master.core.rules.disks import vdis_held
+from pool_master.core.rules.load import hosts_of_load_migration
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
@@ -103,7 +105,11 @@ def _(pool: Pool, event: ev.OperationAccepted, recorded: ev.RecordedEvent) -> To
     placed_us, chosen_host, chosen_us = vm.placed_us, vm.chosen_host, vm.chosen_us
     if event.operation in RESERVING:
         placed_us = recorded.time_us
-        if subtask_of == NULL_TASK and recorded.actor.kind is ev.ActorKind.USER:
+        if operation.is_for_load:
+            # The pool has chosen the destination, even if a user applies its recommendation.
+            vm = with_changes(vm, balanced_us=recorded.time_us)
+            await_measurements(pool, hosts_of_load_migration(operation), recorded)
+        elif subtask_of == NULL_TASK and recorded.actor.kind is ev.ActorKind.USER:
             named = event.host if event.destination == NULL_HOST else event.destination
             chosen_host = named if event.operation in TO_NAMED_HOST else NULL_HOST
             chosen_us = recorded.time_us
@@ -203,6 +209,8 @@ def _end_vm_operation(
     """
     touched_hosts = end_evacuation_move(pool, operation, event, recorded)
     task, vm = operation.task, pool.vms.get(operation.vm)
+    if operation.is_for_load:
+        await_measurements(pool, hosts_of_load_migration(operation), recorded)
     if vm is None:
         return touched_hosts
     if (restart := pool.restarts.get(vm.ref)) is not None and restart.is_locked:

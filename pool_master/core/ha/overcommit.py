@@ -9,6 +9,7 @@ are to be tolerated, or if `ha_allow_overcommit` is set.
   to be restarted. Automatic starts have a further limit (headroom.py).
 """
 
+from collections.abc import Callable
 from dataclasses import replace
 
 from pool_master.core.apply.transaction import Draft
@@ -23,6 +24,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.placement import eligible_hosts
 from pool_master.core.rules.replicas import hosts_for_replica, is_stopped_replica, replicas_of
+from pool_master.core.rules.scheduler import COARSE_BANDS, FINE_BANDS
 from pool_master.core.rules.vm_operations import restart_error
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
@@ -41,6 +43,27 @@ def guard_failover_plan(pool: Pool, events: list[ev.Event], context: Context) ->
             VM to its host, or take the capacity for a pending restart.
     """
     return _guard(pool, events, context, pool.record.ha_host_failures_to_tolerate)
+
+
+def place_within_plan(
+    choose: Callable[..., HostRef], place: Callable[[HostRef], list[ev.Event]]
+) -> list[ev.Event]:
+    """Return the events that place a VM on a lightly loaded host, if the failover plan allows it.
+
+    The least loaded host may hold the memory that the plan needs. The host is then chosen again
+    with coarse load bands, so that a difference in load does not prevent the start.
+
+    Args:
+        choose: returns a host, given the keyword argument `bands`.
+        place: returns the events for a host, checked by `guard_failover_plan`.
+    """
+    host = choose(bands=FINE_BANDS)
+    try:
+        return place(host)
+    except HaOperationWouldBreakFailoverPlan:
+        if (other := choose(bands=COARSE_BANDS)) == host:
+            raise
+        return place(other)
 
 
 def guard_pending_restarts(pool: Pool, events: list[ev.Event], context: Context) -> list[ev.Event]:

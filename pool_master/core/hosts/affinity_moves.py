@@ -1,5 +1,7 @@
 """Migrates running VMs to satisfy their host preferences and VM group rules.
 
+The same controller then relieves overloaded hosts (load_balancing.py).
+
 This includes failback: after a failed host has recovered, the VMs that prefer it migrate back.
 
 Rules:
@@ -10,17 +12,24 @@ Rules:
   hosts or groups.
 - VMs that strict affinity groups keep together form a unit: either all of them move, or none.
 - Every move reduces the violations, so the moves terminate.
+- No VM moves to a host that it would overload, unless a strict rule requires the move.
 - No VM moves to or from an unresponsive host.
 - No VM moves during an evacuation or while a restart is pending, and no move may break the failover
   plan. A restart or evacuation that makes no progress delays moves only for a limited time
   (rules/waits.py).
 """
 
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
+from pool_master.core.hosts.load_balancing import relieve_overloads
+from pool_master.core.hosts.move_limits import (
+    free_migration_slots,
+    healthy_hosts,
+    is_recovering,
+    move_context,
+)
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.affinity import (
@@ -33,6 +42,7 @@ from pool_master.core.rules.affinity import (
     preferred_hosts,
 )
 from pool_master.core.rules.internal_errors import contain_errors
+from pool_master.core.rules.load import would_overload
 from pool_master.core.rules.placement import (
     choose_among,
     constraint_error,
@@ -42,22 +52,17 @@ from pool_master.core.rules.placement import (
 )
 from pool_master.core.rules.responsiveness import avoided_hosts
 from pool_master.core.rules.scheduler import GroupRule, count_violations
-from pool_master.core.rules.waits import TOTAL_WAIT_MAX
-from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.selection import vms_where
-from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.migration import destination_error
 from pool_master.core.vm.pool_migration import pool_migrate
 from shared.protocol.codec import datetime_to_us
 from shared.protocol.settings import FAILBACK_DELAY
-from shared.xenapi.enums import PowerState, VmOperation
+from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import NULL_HOST, HostRef, VmGroupRef
 
-# No move starts while this many migrations of any origin are in flight.
-MIGRATIONS_MAX: Final = 2
 # The number of VMs that one decision examines.
 CANDIDATES_MAX: Final = 20
 # A VM that a user has placed counts as this many more members of its affinity group, so that the
@@ -65,53 +70,42 @@ CANDIDATES_MAX: Final = 20
 USER_PLACED_WEIGHT: Final = 1_000
 
 
-def decide_affinity_moves(pool: Pool, context: Context) -> list[ev.Event]:
-    """Return the events that start the next migrations to hosts with a better affinity.
+def decide_moves(pool: Pool, context: Context) -> list[ev.Event]:
+    """Return the events that start the next automatic migrations: for affinity, then for load.
 
-    The result is empty if the failback delay is 0, or while restarts or evacuations are active. No
-    move starts once MIGRATIONS_MAX migrations are in flight.
+    One controller decides both kinds, so that they share their limits and never undo each other.
     """
-    delay_s = FAILBACK_DELAY.value_in(pool.record.other_config) if pool.pools else 0
-    if not delay_s or _is_recovering(pool, context):
+    if not pool.pools:
         return []
+    draft = Draft(pool, context)
+    _restore_affinity(pool, draft)
+    relieve_overloads(pool, draft)
+    return draft.events
+
+
+def _restore_affinity(pool: Pool, draft: Draft) -> None:
+    """Add the events that start migrations to hosts with a better affinity.
+
+    Nothing moves if the failback delay is 0, or while restarts or evacuations are active. No move
+    starts once MIGRATIONS_MAX migrations are in flight.
+    """
+    context, delay_s = draft.context, FAILBACK_DELAY.value_in(pool.record.other_config)
+    if not delay_s or is_recovering(pool, context):
+        return
     before_us = datetime_to_us(context.now) - delay_s * 1_000_000
     vms = [vm for vm in vms_where(pool, _is_candidate) if _is_settled(vm, before_us)]
     avoided = avoided_hosts(pool)
     if not (vms := [vm for vm in vms if vm.resident_on not in avoided]):
-        return []
-    hosts = [
-        host.ref
-        for host in pool.hosts.values()
-        if host.enabled and pool.is_reachable(host.ref) and host.well_since_us <= before_us
-        if host.ref not in avoided
-    ]
-    migrations = [
-        x for x in pool.in_flight(Operation).values() if x.kind is VmOperation.POOL_MIGRATE
-    ]
-    free_slots = MIGRATIONS_MAX - len(migrations)
-    draft = Draft(pool, context)
+        return
+    hosts, free_slots = healthy_hosts(pool, before_us), free_migration_slots(pool)
     # Start at a random position, so that VMs that fit nowhere do not starve the others.
     first = int(len(vms) * context.chance)
     for vm in [*vms[first:], *vms[:first]][:CANDIDATES_MAX]:
-        subject = f"move of {vm.config.name_label} to satisfy its affinity"
-        move = partial(_migrate_to_better_host, draft.pool, vm, hosts, context)
-        if free_slots > 0 and (events := contain_errors(draft.pool, subject, move)):
+        own_context = move_context(context, vm, "satisfy its affinity")
+        move = partial(_migrate_to_better_host, draft.pool, vm, hosts, own_context)
+        if free_slots > 0 and (events := contain_errors(draft.pool, own_context.label, move)):
             draft.add(*events)
             free_slots -= 1
-    return draft.events
-
-
-def _is_recovering(pool: Pool, context: Context) -> bool:
-    """Return whether restarts or evacuations are active, so that affinity moves must wait.
-
-    A restart or evacuation that is older than TOTAL_WAIT_MAX no longer counts, unless the
-    evacuation is moving a VM.
-    """
-    since = context.now - TOTAL_WAIT_MAX
-    return any(restart.due_at > since for restart in pool.restarts.values()) or any(
-        evacuation.moves or pool.tasks[task].created > since
-        for task, evacuation in pool.in_flight(Evacuation).items()
-    )
 
 
 def _is_candidate(vm: Vm) -> bool:
@@ -138,13 +132,8 @@ def _migrate_to_better_host(
     host = better_host(pool, vm, hosts)
     if host is None:
         return []
-    move_context = replace(
-        context,
-        command_id=f"{context.command_id}/{vm.uuid}",
-        label=f"move of {vm.config.name_label} to satisfy its affinity",
-    )
     try:
-        return pool_migrate(pool, move_context, vm, pool.hosts[host])
+        return pool_migrate(pool, context, vm, pool.hosts[host])
     except XenApiError:
         return []
 
@@ -178,7 +167,14 @@ def better_host(pool: Pool, vm: Vm, hosts: list[HostRef]) -> HostRef | None:
     better = {
         host: score for host in hosts if (False, *(score := violations(host))) < current_score
     }
-    possible = [host for host in better if _can_colocate(pool, unit, host)]
+    # A violated strict rule, including a unit that is split, outranks the destination's load.
+    is_optional = not any(current_score[:2]) and len({effective_host(mate) for mate in unit}) == 1
+    possible = [
+        host
+        for host in better
+        if _can_colocate(pool, unit, host)
+        and not (is_optional and would_overload(pool, unit, host))
+    ]
     if not possible:
         return None
     # Only the last two criteria depend on the unit's current hosts, so they rank all other hosts

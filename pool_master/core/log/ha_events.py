@@ -96,6 +96,18 @@ class HostResponsive(Event, frozen=True, kw_only=True):
     host: HostRef
 
 
+class HostLoadChanged(Event, frozen=True, kw_only=True):
+    """The host's CPU load crossed `balance-above`, or an alert reported its overload or the end.
+
+    `percent` is the share of the host's CPUs that its guests used at that time.
+    """
+
+    host: HostRef
+    percent: int
+    is_busy: bool = False
+    is_alerted: bool = False
+
+
 class HostSilent(Event, frozen=True, kw_only=True):
     """The host is unreachable: its timeout has expired, but it may still be running its guests.
 

@@ -5,6 +5,7 @@ only if the event log places that VM on the reporting host. If it names an incar
 the current one. A report that changes nothing is not logged.
 """
 
+import math
 import re
 from collections.abc import Mapping
 from typing import Final, assert_never
@@ -58,9 +59,7 @@ def decide_guest_report(
             # Older host agents forward the guest's strings without sanitizing them.
             return _record_guest_info(pool, vm, sanitize(guest))
         case GuestLoaded(vcpus=vcpus):
-            metrics = pool.vm_metrics.get(vm.metrics)
-            has_changed = metrics is not None and metrics.load != vcpus
-            return [ev.VmLoadSeen(vm=vm.ref, vcpus=vcpus)] if has_changed else []
+            return _record_load(pool, vm, vcpus)
         case EfiVariablesSeen(variables=variables):
             return _record_efi_variables(vm, variables)
     assert_never(report)
@@ -131,6 +130,20 @@ def _storage_stall_alert(vm: Vm, mounts: str, context: Context) -> ev.Event:
         obj_uuid=vm.uuid,
         about=mounts,
     )
+
+
+def _record_load(pool: Pool, vm: Vm, reported: tuple[float, ...]) -> list[ev.Event]:
+    """Return the event for a changed CPU load, or for the first one after a migration.
+
+    The host is not trusted: each load is limited to the range from 0 to 1, loads for VCPUs that the
+    VM does not have are dropped, and a report that is empty or contains NaN is ignored.
+    """
+    metrics, reported = pool.vm_metrics.get(vm.metrics), reported[: vm.config.VCPUs_max]
+    if metrics is None or not reported or any(map(math.isnan, reported)):
+        return []
+    vcpus = tuple(min(1.0, max(0.0, load)) for load in reported)
+    is_known = (metrics.load, metrics.load_host) == (vcpus, vm.resident_on)
+    return [] if is_known else [ev.VmLoadSeen(vm=vm.ref, vcpus=vcpus)]
 
 
 def _record_efi_variables(vm: Vm, variables: str) -> list[ev.Event]:

@@ -80,7 +80,7 @@ from pool_master.core.rules.placement import (
     possible_hosts,
 )
 from pool_master.core.rules.responsiveness import prefer_responsive
-from pool_master.core.rules.scheduler import HostAssignments
+from pool_master.core.rules.scheduler import COARSE_BANDS, FINE_BANDS, HostAssignments
 from pool_master.core.rules.sizes import resize_events
 from pool_master.core.rules.vm_operations import restart_error
 from pool_master.core.rules.waits import start_delay
@@ -578,12 +578,16 @@ class _StartBatch:
         return _is_down(vm) and not restart.is_given_up and restart.tries >= _attempts_max(vm)
 
     def _choose(self, restart: Restart, hosts: list[HostRef]) -> HostRef:
-        """Return the restart's reserved host if it is in `hosts`, or else the scheduler's choice."""
+        """Return the restart's reserved host if it is in `hosts`, or else the scheduler's choice.
+
+        After a failure, memory is scarce, so free memory outranks small differences in CPU load.
+        """
         pool = self._draft.pool
+        bands = FINE_BANDS if restart.reason == START_REASON else COARSE_BANDS
         return (
             restart.host
             if restart.host in hosts
-            else choose_among(pool, pool.vms[restart.vm], hosts)
+            else choose_among(pool, pool.vms[restart.vm], hosts, bands=bands)
         )
 
     def _start(self, restart: Restart, host: HostRef) -> None:

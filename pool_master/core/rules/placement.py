@@ -30,6 +30,8 @@ from pool_master.core.rules.hardware_version import hardware_version_error
 from pool_master.core.rules.reservations import members_with_reservations, reserved_host
 from pool_master.core.rules.responsiveness import avoided_hosts
 from pool_master.core.rules.scheduler import (
+    COARSE_BANDS,
+    FINE_BANDS,
     GroupRule,
     Guest,
     HostCapacity,
@@ -455,15 +457,21 @@ _ERROR_PRIORITY: Final = (
 
 
 def capacity_of(
-    pool: Pool, hosts: Iterable[HostRef], groups: Iterable[VmGroupRef], *, placed: Vm | None = None
+    pool: Pool,
+    hosts: Iterable[HostRef],
+    groups: Iterable[VmGroupRef],
+    *,
+    placed: Vm | None = None,
+    bands: int = COARSE_BANDS,
 ) -> HostCapacity:
     """Return the free capacity of these hosts, with the member counts of these groups per host.
 
-    `placed` is the VM that is being placed. Its own restart reservation does not count.
+    `placed` is the VM that is being placed. Its own restart reservation does not count. `bands` is
+    the resolution with which CPU load ranks the hosts.
     """
     own = (placed.ref,) if placed and reserved_host(pool, placed) != NULL_HOST else ()
     members = members_with_reservations(pool, groups, without=own)
-    capacity = HostCapacity({}, members=members, avoided=avoided_hosts(pool))
+    capacity = HostCapacity({}, members=members, avoided=avoided_hosts(pool), bands=bands)
     for host in hosts:
         metrics, taken = (
             pool.host_metrics[pool.hosts[host].metrics],
@@ -481,23 +489,29 @@ def guest_to_place(pool: Pool, vm: Vm, need: int, hosts: Iterable[HostRef]) -> G
     return Guest(vm.ref, need, frozenset(hosts), cpu_used(pool, vm), *affinity, avoided)
 
 
-def choose_among(pool: Pool, vm: Vm, hosts: Sequence[HostRef], chance: float = 0.0) -> HostRef:
+def choose_among(
+    pool: Pool, vm: Vm, hosts: Sequence[HostRef], chance: float = 0.0, *, bands: int = FINE_BANDS
+) -> HostRef:
     """Return the best host for the VM from `hosts`, all of which must be able to boot it.
 
     `chance` is a random number in [0, 1) that spreads the choice; 0 selects the top-ranked host. If
     the scheduler accepts none of the hosts, the first is returned.
     """
     guest = guest_to_place(pool, vm, 0, hosts)
-    return capacity_of(pool, hosts, vm.groups, placed=vm).choose(guest, chance) or hosts[0]
+    capacity = capacity_of(pool, hosts, vm.groups, placed=vm, bands=bands)
+    return capacity.choose(guest, chance) or hosts[0]
 
 
-def choose_host(pool: Pool, vm: Vm, chance: float, *, without: tuple[HostRef, ...] = ()) -> HostRef:
+def choose_host(
+    pool: Pool, vm: Vm, chance: float, *, without: tuple[HostRef, ...] = (), bands: int = FINE_BANDS
+) -> HostRef:
     """Choose the host on which to start a VM, by the rules of scheduler.py (XenAPI reference 1.7).
 
     Args:
         chance: a random number in [0, 1) that selects among the best hosts, so that simultaneous
             starts are spread out.
         without: hosts to exclude.
+        bands: the resolution with which CPU load ranks the hosts.
 
     Raises:
         XenApiError: the VM's settings are invalid, or no host fits. In the second case it is the
@@ -507,7 +521,7 @@ def choose_host(pool: Pool, vm: Vm, chance: float, *, without: tuple[HostRef, ..
     if error := config_error(vm):
         raise error
     if fitting := [host for host in possible_hosts(pool, vm) if host not in without]:
-        return choose_among(pool, vm, fitting, chance)
+        return choose_among(pool, vm, fitting, chance, bands=bands)
     needs = requirements_of(pool, vm)
     errors = [host_error(pool, needs, host) for host in pool.hosts]
     for kind in _ERROR_PRIORITY:

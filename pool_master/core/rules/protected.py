@@ -18,7 +18,13 @@ from pool_master.core.schema.datamodel import MANDATORY, Kind, fields_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.subject import Actor
 from pool_master.core.state.vm import VmConfig
-from shared.protocol.settings import ALLOWED_HOSTS, NEEDS, PREFERRED_HOSTS, READY_ADDRESS
+from shared.protocol.settings import (
+    ALLOWED_HOSTS,
+    NEEDS,
+    PREFERRED_HOSTS,
+    READY_ADDRESS,
+    VM_BALANCE,
+)
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import NULL, TaskRef
 
@@ -28,6 +34,7 @@ Record = TypeVar("Record", bound=Struct)
 KEY_ROLES: Final[Mapping[str, Role]] = {
     PREFERRED_HOSTS.key: Role.VM_POWER_ADMIN,
     ALLOWED_HOSTS.key: Role.VM_POWER_ADMIN,
+    VM_BALANCE.key: Role.VM_POWER_ADMIN,
     NEEDS.key: Role.POOL_OPERATOR,
     READY_ADDRESS.key: Role.POOL_OPERATOR,
 }
@@ -36,6 +43,7 @@ KEY_ROLES: Final[Mapping[str, Role]] = {
 RESTRICTIONS: Final = frozenset(
     {
         *("affinity", f"other_config:{PREFERRED_HOSTS.key}", f"other_config:{ALLOWED_HOSTS.key}"),
+        f"other_config:{VM_BALANCE.key}",
         *("locking_mode", "ipv4_allowed", "ipv6_allowed", "HVM_shadow_multiplier"),
     }
 )

@@ -6,8 +6,9 @@ It works on plain values, not on the pool's records. The rules, in order of prio
 2. The host should be responsive, and offer the VM's machine type.
 3. The host should be the VM's most preferred host.
 4. The host should violate the VM's affinity and anti-affinity groups as little as possible.
-5. The host should have the lowest CPU load, in whole multiples of its capacity. Among equals, it
-   should have the most free memory.
+5. The host should be in the lowest band of CPU load. Within a band, it should have the most free
+   memory. A band is a fifth of the host's CPUs for a VM that starts, and all its CPUs in plans for
+   failovers and evacuations, where packing the memory matters more.
 
 Only the first rule is mandatory. The others are relaxed if guests would otherwise not fit.
 """
@@ -22,6 +23,10 @@ from shared.xenapi.refs import HostRef, VmGroupRef, VmRef
 SEARCH_STEPS_MAX: Final = 2_000
 # Larger than the memory of any host in bytes, so that CPU load dominates the score.
 _CPU_LOAD_PENALTY: Final = 2**60
+# The number of load bands between an idle and a fully used host. Hosts in one band count as equally
+# loaded, so that simultaneous starts are spread over them.
+FINE_BANDS: Final = 5
+COARSE_BANDS: Final = 1
 
 
 class GroupRule(NamedTuple):
@@ -89,9 +94,9 @@ class HostCapacity:
         cpu_total: the CPU capacity per host, in percent of one CPU.
         cpu_used: the CPU usage per host, in the same unit.
         members: the number of VMs of each group on each host.
-        score: ranks the hosts, highest first. A lower CPU load, in whole multiples of the capacity,
-            wins; then more free memory.
+        score: ranks the hosts, highest first. A lower band of CPU load wins; then more free memory.
         avoided: the unresponsive hosts, which get only the guests that fit nowhere else.
+        bands: the number of load bands into which a host's CPU capacity is divided.
     """
 
     memory: dict[HostRef, int]
@@ -100,6 +105,7 @@ class HostCapacity:
     members: dict[VmGroupRef, dict[HostRef, int]] = field(default_factory=dict)
     score: dict[HostRef, int] = field(default_factory=dict)
     avoided: frozenset[HostRef] = frozenset()
+    bands: int = COARSE_BANDS
 
     def __post_init__(self) -> None:
         """Score the hosts by their free memory alone, if no scores were given."""
@@ -109,7 +115,9 @@ class HostCapacity:
         """Add a host with its free memory (bytes), CPU count and CPU usage (percent of one CPU)."""
         self.memory[host], self.cpu_total[host] = memory, max(1, cpu_count) * 100
         self.cpu_used[host] = cpu_used
-        self.score[host] = memory - cpu_used // self.cpu_total[host] * _CPU_LOAD_PENALTY
+        self.score[host] = (
+            memory - cpu_used * self.bands // self.cpu_total[host] * _CPU_LOAD_PENALTY
+        )
 
     def without(self, hosts: Iterable[HostRef] = ()) -> "HostCapacity":
         """Return an independent copy without these hosts and the group members on them."""
@@ -120,6 +128,7 @@ class HostCapacity:
             {group: dict(mates) for group, mates in self.members.items()},
             dict(self.score),
             self.avoided,
+            self.bands,
         )
         for host in hosts:
             for by_host in (copy.memory, copy.score, *copy.members.values()):
@@ -131,7 +140,7 @@ class HostCapacity:
         self.memory[host] -= count * guest.need
         if total := self.cpu_total.get(host, 0):
             self.cpu_used[host] = used = self.cpu_used[host] + count * guest.cpu
-            self.score[host] = self.memory[host] - used // total * _CPU_LOAD_PENALTY
+            self.score[host] = self.memory[host] - used * self.bands // total * _CPU_LOAD_PENALTY
         else:
             self.score[host] = self.memory[host]
         for tie in guest.ties:

@@ -15,6 +15,7 @@ from shared.xenapi.enums import OnCrashBehaviour, VmOperation, VmTrigger
 from shared.xenapi.refs import (
     NULL_TASK,
     NULL_VDI,
+    HostRef,
     NetworkRef,
     SrRef,
     SubjectRef,
@@ -75,16 +76,27 @@ class Crash(Arguments, frozen=True):
     dump: VdiRef = NULL_VDI
 
 
+class Overload(Struct, frozen=True, kw_only=True, gc=False):
+    """The reason for a migration for load. Loads are in percent of each host's CPUs."""
+
+    source: HostRef
+    source_percent: int
+    minutes: int
+    destination_percent: int
+
+
 class Migration(Arguments, frozen=True):
     """Arguments of a migration within the pool.
 
     Attributes:
         options: the client's options, unchanged.
         activates_disks: the destination must activate the VM's disks before the guest is sent.
+        overload: set if the migration relieves an overloaded host.
     """
 
     options: StringMap
     activates_disks: bool = False
+    overload: Overload | None = None
 
 
 class DiskMigration(Arguments, frozen=True):

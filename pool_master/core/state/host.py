@@ -51,6 +51,11 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
             (leases/first_lease.py).
         well_since_us: when the host's liveness last changed, or it was enabled or disabled (UTC,
             microseconds).
+        is_busy: the guests use more of the host's CPUs than `balance-above` allows.
+        busy_changed_us: when `is_busy` last changed (UTC, microseconds).
+        is_overload_alerted: an alert has reported the host's overload, and none its end.
+        load_outdated_until_us: until then, the load of the host's guests may be outdated, because
+            of a migration for load or a change of leader (UTC, microseconds).
         lost_by_silence_at: when the host was declared dead, as long as missing heartbeats are the
             only evidence; otherwise EPOCH.
         kept_domains: the stale domains that the host failed to remove, each with the number of
@@ -84,6 +89,10 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     has_lived: bool = False
     is_provisional: bool = False
     well_since_us: int = 0
+    is_busy: bool = False
+    busy_changed_us: int = 0
+    is_overload_alerted: bool = False
+    load_outdated_until_us: int = 0
     lost_by_silence_at: datetime = EPOCH
     kept_domains: dict[str, tuple[int, int]] = field(default_factory=dict)
     unbound: tuple[str, ...] = ()

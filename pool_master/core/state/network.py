@@ -52,7 +52,7 @@ MTU_DEFAULT: Final = 1500
 VLANS_ON: Final = "PIF.VLAN_slave_of"
 VLAN_OF: Final = "PIF.VLAN_master_of"
 # 4095 is reserved.
-VLAN_TAGS: Final = range(VLAN_RANGE.minimum, VLAN_RANGE.maximum + 1)
+VLAN_TAGS: Final = range(int(VLAN_RANGE.minimum), VLAN_RANGE.maximum + 1)
 # The reverse links from a PIF to the bond of which it is a member, and to the bond that created it.
 BOND_WITH: Final = "PIF.bond_slave_of"
 BOND_OF: Final = "PIF.bond_master_of"

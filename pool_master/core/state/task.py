@@ -108,6 +108,11 @@ class Operation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False,
         """The ID of the host command for the current step. It is the same under every leader."""
         return f"{self.task}/{self.step}"
 
+    @property
+    def is_for_load(self) -> bool:
+        """Whether the operation is a migration that relieves an overloaded host."""
+        return isinstance(self.arguments, args.Migration) and self.arguments.overload is not None
+
 
 class DeviceOperation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=True):
     """An operation on a device that is in flight, which `host` executes.

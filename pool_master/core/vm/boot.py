@@ -5,7 +5,7 @@ from functools import partial
 from typing import Final
 
 from pool_master.core.ha.desired_state import decide_always_run_for_operation
-from pool_master.core.ha.overcommit import guard_failover_plan
+from pool_master.core.ha.overcommit import guard_failover_plan, place_within_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.addresses import boot_addresses
@@ -73,11 +73,14 @@ def _decide_start(context: Context, pool: Pool, vm: Vm, *, is_paused: bool) -> l
     assert_vm_operation_allowed(vm, VmOperation.START)
     if error := attach_error(pool, vm):
         raise error
-    host = choose_host(pool, vm, context.chance)
-    accepted = _accept_start(vm, VmOperation.START, context, host=host, is_paused=is_paused)
-    return guard_failover_plan(
-        pool, [accepted, *decide_always_run_for_operation(vm, VmOperation.START)], context
-    )
+
+    def start_on_host(host: HostRef) -> list[ev.Event]:
+        accepted = _accept_start(vm, VmOperation.START, context, host=host, is_paused=is_paused)
+        return guard_failover_plan(
+            pool, [accepted, *decide_always_run_for_operation(vm, VmOperation.START)], context
+        )
+
+    return place_within_plan(partial(choose_host, pool, vm, context.chance), start_on_host)
 
 
 @call(operation, operation=VmOperation.START_ON, role=Role.VM_POWER_ADMIN, errors=BOOT_FAILURES)

@@ -106,6 +106,7 @@ def accept_migration(
     context: Context,
     *,
     options: dict[str, str] = EMPTY_MAP,
+    overload: args.Overload | None = None,
 ) -> ev.OperationAccepted:
     """Return the event that accepts the migration of a running VM."""
     activates_disks = destination != vm.resident_on and needs_activation(pool, vm.ref)
@@ -114,6 +115,8 @@ def accept_migration(
         VmOperation.POOL_MIGRATE,
         context,
         host=destination if activates_disks else vm.resident_on,
-        arguments=args.Migration(options=options, activates_disks=activates_disks),
+        arguments=args.Migration(
+            options=options, activates_disks=activates_disks, overload=overload
+        ),
     )
     return with_changes(accepted, destination=destination)

@@ -13,13 +13,14 @@ Safety:
 - Images are named by VM and incarnation, so a delayed command cannot remove a newer image.
 """
 
+from functools import partial
 from typing import Final
 
 from pool_master.core.ha.desired_state import (
     decide_always_run_after_failure,
     decide_always_run_for_operation,
 )
-from pool_master.core.ha.overcommit import guard_failover_plan
+from pool_master.core.ha.overcommit import guard_failover_plan, place_within_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.storage_events import VdiDestroyed
@@ -96,11 +97,17 @@ def resume(pool: Pool, context: Context, vm: Vm, start_paused: bool, force: bool
     if error := operation_error(vm, VmOperation.RESUME) or _resume_error(pool, vm):
         raise error
     incompatible_hosts = () if force else tuple(h for h in pool.hosts if cpu_error(pool, vm, h))
-    host = choose_host(pool, vm, context.chance, without=incompatible_hosts)
-    accepted = _accept_resume(vm, VmOperation.RESUME, context, host=host, is_paused=start_paused)
-    return guard_failover_plan(
-        pool, [accepted, *decide_always_run_for_operation(vm, VmOperation.RESUME)], context
-    )
+
+    def resume_on_host(host: HostRef) -> list[ev.Event]:
+        accepted = _accept_resume(
+            vm, VmOperation.RESUME, context, host=host, is_paused=start_paused
+        )
+        return guard_failover_plan(
+            pool, [accepted, *decide_always_run_for_operation(vm, VmOperation.RESUME)], context
+        )
+
+    choose = partial(choose_host, pool, vm, context.chance, without=incompatible_hosts)
+    return place_within_plan(choose, resume_on_host)
 
 
 @call(operation, operation=VmOperation.RESUME_ON, role=Role.VM_POWER_ADMIN, errors=BOOT_FAILURES)

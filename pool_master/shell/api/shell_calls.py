@@ -32,6 +32,7 @@ from pool_master.core.devices.vtpm import VtpmGetContents, VtpmSetContents
 from pool_master.core.hosts.adoption import GetUnknownDomains
 from pool_master.core.hosts.data_sources import MetricsRequest
 from pool_master.core.hosts.findings import GetFindings, GetHostFindings
+from pool_master.core.hosts.load_balancing import GetBalanceRecommendations, recommendations
 from pool_master.core.hosts.machine_actions import HostPowerOn, MachineActionRequest
 from pool_master.core.hosts.membership import GetServerCertificate
 from pool_master.core.hosts.quorum import ComputeQuorumLoss, quorum_loss
@@ -277,7 +278,7 @@ class ShellCalls:
         """Execute a SHELL method of the class `host`, and return its result.
 
         These methods power on a host, declare it dead, issue a migration ticket, or list unknown
-        domains, unresponsive hosts or rejected hosts.
+        domains, overloaded hosts, unresponsive hosts or rejected hosts.
         """
         match request:
             case DeclareDead() | HostPowerOn():
@@ -287,6 +288,8 @@ class ShellCalls:
                 return self.tickets.issue(services.writer.pool, request, caller.session, addresses)
             case GetUnknownDomains(host=host):
                 return await services.unknown_domains.list_for_host(services.writer.pool, host)
+            case GetBalanceRecommendations():
+                return recommendations(services.writer.pool, caller.context(services.now))
             case GetUnresponsiveHosts():
                 return {ref: each.encode() for ref, each in services.heartbeats.statuses().items()}
             case _:

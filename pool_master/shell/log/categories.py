@@ -63,7 +63,7 @@ _TYPES_BY_CATEGORY: Final = {
         BackupsScanned BackupStoreIdentified VmBackupsSeen VmBackupsScrubbed
         SrMeasured SrPromised VdiMeasured VdiChainMeasured VdiRebased
         SrKeyIssued SrKeyRevoked SrHostFenced SrHostLeft
-        FailoverForecastMade FailoverForecastFailed
+        FailoverForecastMade FailoverForecastFailed HostLoadChanged
     """,
 }
 _TYPES_BY_OUTCOME: Final = {

@@ -15,7 +15,7 @@ from pool_master.core.log.schedule_events import SnapshotRunAccepted
 from pool_master.core.log.storage_events import StorageOperationAccepted
 from pool_master.core.state import arguments as args
 from pool_master.core.state.backup import BackupAction
-from pool_master.shell.log.sentences import truncate
+from pool_master.shell.log.sentences import describe_load_move, truncate
 from shared.xenapi.refs import NULL
 
 # A phrase lists at most this many VMs by name.
@@ -117,6 +117,8 @@ def _phrase(operation: str, rest: str) -> Phrase:
 def _place(event: ev.OperationAccepted) -> str:
     if isinstance(event.arguments, args.Outgoing):
         return f" to the pool at {truncate(event.arguments.masters)}"
+    if isinstance(event.arguments, args.Migration) and event.arguments.overload:
+        return describe_load_move(event.arguments.overload, event.destination, str)
     if event.destination != NULL:
         return f" from {event.host} to {event.destination}"
     return "" if event.host == NULL else f" on {event.host}"

@@ -16,7 +16,8 @@ UNITS = {"seconds": "-s", "days": "-days", "MiB/s": "-mib", "Mbit/s": "-mbit"}
 
 def test_keys_are_spelled_in_one_way_and_end_in_their_unit() -> None:
     keys = [setting.key for setting in SETTINGS]
-    assert len(set(keys)) == len(keys)
+    per_class = [(name, x.key) for x in SETTINGS for name in x.classes]
+    assert len(set(per_class)) == len(per_class)
     assert [key for key in keys if not re.fullmatch(r"[a-z]+(-[a-z]+)*", key)] == []
     for setting in SETTINGS:
         unit = setting.values.takes.removeprefix("a whole number of ")
@@ -31,6 +32,10 @@ def test_keys_are_spelled_in_one_way_and_end_in_their_unit() -> None:
         ("replication-evry-s", "60", "did you mean replication-every-s?"),
         ("guests-at-host-stop", "stay", "it takes migrate, suspend or shutdown"),
         ("ha-storm-share", "nan", "it takes a fraction from 0 to 1, such as 0.5"),
+        ("balance", "on", "it takes off, recommend or auto"),
+        ("balance-above", "0.49", "it takes a fraction from 0.5 to 1, such as 0.85"),
+        ("balance-above", "85", "it takes a fraction from 0.5 to 1, such as 0.85"),
+        ("balance-above", "nan", "it takes a fraction from 0.5 to 1, such as 0.85"),
         ("mail-summary-at", "6", "it takes a time, such as 06:00"),
     ],
 )

@@ -21,6 +21,8 @@ const GENERAL_SETTINGS = declared.filter((setting) => !MAIL_SETTINGS.includes(se
 /** The titles of the settings. A setting without a title is labelled with its key alone. */
 const TITLES: Record<string, string> = {
   "return-after-s": "Failback delay",
+  balance: "Load balancing",
+  "balance-above": "Overload threshold",
   "guests-at-host-stop": "VMs at host shutdown",
   "ha-storm-share": "Mass failure threshold",
   "replication-every-s": "Replication interval",

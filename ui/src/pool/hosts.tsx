@@ -8,6 +8,7 @@ import { pastRecords } from "../api/live";
 import { isPermitted } from "../api/role";
 import { reportFailure } from "../api/tasks";
 import type { Vm } from "../api/records";
+import { Recommendations } from "../host/balance";
 import { plan } from "../host/plan";
 import { performAction, shutdownActionFor, startActionFor, moveActionFor, type Action } from "../vm/actions";
 import { loadOf, loadOfVm } from "./load";
@@ -74,6 +75,7 @@ export function HostsView() {
         <SectionTabs sections={SECTIONS} />
         <AddMachine />
       </div>
+      <Recommendations />
       {currentSection(SECTIONS) ? <HostTable rows={hosts.value} /> : <HostGrid />}
     </>
   );

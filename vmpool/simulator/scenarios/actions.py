@@ -204,6 +204,22 @@ def _guest_action(runner: ActionRunner, arguments: tuple[str, ...]) -> Undo:
     return _permanent
 
 
+def _guest_load(runner: ActionRunner, arguments: tuple[str, ...]) -> Undo:
+    """Set the load that each VCPU of a guest demands, given as (VM name, fraction)."""
+    vm_uuid, fabric = runner.vm_uuid(arguments[0]), runner.cluster.fabric
+
+    def set_load(demand: float | None) -> bool:
+        is_running = vm_uuid in [guest.vm_uuid for guest in fabric.running_guests()]
+        if is_running:
+            fabric.set_guest_load(vm_uuid, demand)
+        return is_running
+
+    def restore() -> None:
+        set_load(None)
+
+    return restore if set_load(float(arguments[1])) else no_undo
+
+
 def _failure_action(kind: str) -> Callable[[ActionRunner, tuple[str, ...]], Undo]:
     def start(runner: ActionRunner, arguments: tuple[str, ...]) -> Undo:
         return runner.inject_failure(kind, arguments[0], arguments[1] if len(arguments) > 1 else "")
@@ -282,6 +298,7 @@ SCENARIO_ACTIONS: Final[dict[str, Callable[[ActionRunner, tuple[str, ...]], Undo
     "fail": _failure_action("fail"),
     "break": _failure_action("break"),
     "guest": _guest_action,
+    "load": _guest_load,
     "fence-miswire": _miswire_fence_device,
     "fence-slow": _slow_fence_device,
 }
@@ -292,5 +309,6 @@ VERBS: Final[dict[str, Verb]] = FAULTS | {
     "fence-slow": Verb(("host", "number")),
     "fail": Verb((EVERY_POINT, "host"), optional=1),
     "break": Verb((EVERY_POINT, "host"), optional=1),
+    "load": Verb(("vm", "number")),
     "guest": Verb(("vm", "|".join(GUEST_ACTIONS))),
 }

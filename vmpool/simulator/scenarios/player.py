@@ -14,8 +14,10 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
 
+from host_agent.shell.simulated.cpu_load import IS_BUSY
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
 from shared.protocol.ha_timeout import TIMEOUT_KEY
+from shared.protocol.settings import VM_BALANCE
 from vmpool.simulator.checks.coverage import POOL
 from vmpool.simulator.checks.disks import DiskChecks
 from vmpool.simulator.checks.invariants import Checks, Violation
@@ -252,6 +254,8 @@ class _ScenarioRun:
                 key: str(value) if type(value) is int else value for key, value in vm.fields.items()
             },
         }
+        if vm.load is not None:
+            record["platform"] = {**vm.fields.get("platform", {}), IS_BUSY: str(vm.load)}
         ref = await self.session.call("VM.create", record)
         self.names.bind(vm.name, ref)
         if self.scenario.pool.san:
@@ -259,6 +263,8 @@ class _ScenarioRun:
             self.names.bind(f"{vm.name}-disk", disk)
         if vm.on:
             await self.session.call("VM.start_on", ref, self.names.refs[vm.on], False, False)
+        if vm.load is not None and VM_BALANCE.key not in vm.fields.get("other_config", {}):
+            await self.session.call("VM.add_to_other_config", ref, VM_BALANCE.key, "on")
 
     # --- steps
 
@@ -412,6 +418,6 @@ def _create_cluster(loop: SimulationLoop, scenario: Scenario) -> Cluster:
     for master in cluster.masters:
         master.disk.unarchived_records = spec.records_kept
     for host in cluster.hosts:
-        host.machine = SimulatedMachine(memory_total=spec.memory_mib * MIB)
+        host.machine = SimulatedMachine(memory_total=spec.memory_mib * MIB, cpu_count=spec.cpus)
         host.watchdog.is_enabled = spec.watchdogs
     return cluster

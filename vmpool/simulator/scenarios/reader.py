@@ -167,15 +167,16 @@ class _Reader:
             raise _Invalid(location, "not a table")
         if name in (*self._names["who"], "pool", "log", "null"):
             raise _Invalid(location, "reserved name")
-        own = {key: table[key] for key in ("on", "memory_mib") if key in table}
+        own = {key: table[key] for key in ("on", "memory_mib", "load") if key in table}
         rest = {key: value for key, value in table.items() if key not in own}
         settable = [
             x.name for x in CLASS_BY_NAME["VM"].fields if x.qualifier is not Qualifier.RUNTIME
         ]
-        _check_keys(rest, ("on", "memory_mib", *settable), location)
+        _check_keys(rest, ("on", "memory_mib", "load", *settable), location)
         if "on" in own:
             self._check_argument("host", own["on"], f"{location}.on")
         _get_typed(own, "memory_mib", int, 0)
+        _get_typed(own, "load", float, 0.0)
         return VmSpec(name=name, fields=rest, **own)
 
     # --- steps

@@ -14,6 +14,7 @@ class PoolSpec:
 
     Attributes:
         memory_mib: The memory of each host.
+        cpus: The number of CPUs of each host.
         tolerate: The number of host failures that HA must tolerate.
         overcommit: The value of the pool's `ha_allow_overcommit`.
         shares_storage: Whether the hosts can exchange storage heartbeats.
@@ -30,6 +31,7 @@ class PoolSpec:
     hosts: int = 3
     masters: int = 2
     memory_mib: int = 2_500
+    cpus: int = 16
     seed: int = 4
     ha: bool = False
     tolerate: int = 0
@@ -52,12 +54,14 @@ class PoolSpec:
 class VmSpec:
     """A VM of the initial pool. It runs on the host `on`, or is halted if that is empty.
 
-    `fields` holds additional fields for `VM.create`.
+    `fields` holds additional fields for `VM.create`. With a `load`, each VCPU demands that fraction
+    of a CPU, and load balancing may migrate the VM although a user has placed it.
     """
 
     name: str
     on: str = ""
     memory_mib: int = 600
+    load: float | None = None
     fields: dict[str, Any] = field(default_factory=dict)
 
 

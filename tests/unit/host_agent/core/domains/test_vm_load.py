@@ -1,10 +1,19 @@
 """The VCPU fields of VM_metrics: measured values, and values derived from the domain."""
 
+from collections.abc import Callable
+from itertools import pairwise
+from random import Random
 from typing import Any
 
 import pytest
 
-from host_agent.core.domains.guest_load import LoadSample, is_worth_reporting, load_between
+from host_agent.core.domains.guest_load import (
+    LoadHistory,
+    LoadSample,
+    is_worth_reporting,
+    load_between,
+    update_load,
+)
 from pool_master.core.log import events as ev
 from shared.protocol.messages import GuestLoaded
 from tests.support.facts import VM, VM_UUID, a_pool, running, vm_created, vm_started
@@ -70,11 +79,43 @@ def test_load_is_the_share_of_cpu_time_between_two_samples(
         ((0.5,), (), True),
         ((), (), False),
         ((), (0.5,), False),
-        ((0.5,), (0.45,), False),
+        ((0.5,), (0.46,), False),
+        ((0.5, 0.5), (0.46, 0.46), True),
+        ((0.5, 0.5), (0.42, 0.58), False),
         ((0.5, 0.0), (0.5, 0.2), True),
     ],
 )
-def test_a_load_is_reported_where_it_differs_by_a_tenth(
+def test_a_load_is_reported_if_a_vcpu_or_the_total_has_changed(
     load: tuple[float, ...], reported: tuple[float, ...], is_due: bool
 ) -> None:
     assert is_worth_reporting(load, reported) is is_due
+
+
+def reports_of(load_at: Callable[[int], float], *, hours: int) -> list[tuple[int, float]]:
+    """Poll a guest with one VCPU every 30 s, and return the time and the load of each report."""
+    history, full_at, used_s, reports = LoadHistory(), 0.0, 0.0, []
+    for now_s in range(0, hours * 3_600, 30):
+        if history.is_sample_due(now_s):
+            sample = LoadSample(at_s=now_s, times=(used_s,))
+            load, history, full_at = update_load(history, sample, full_at)
+            reports += [(now_s, each) for each in load]
+        used_s += 30 * load_at(now_s)
+    return reports
+
+
+def test_a_fluctuating_guest_causes_at_most_100_reports_a_day() -> None:
+    random = Random(1)
+    assert len(reports_of(lambda _at: random.random(), hours=24)) <= 100
+    assert 50 < len(reports_of(lambda at: at // 600 % 2, hours=24)) <= 100
+
+
+def test_a_lasting_change_is_reported_within_two_windows() -> None:
+    reports = reports_of(lambda at: 0.9 if at >= 1_000 else 0.1, hours=2)
+    assert (reports[0], reports[-1]) == ((30, 0.1), (1_290, 0.9))
+
+
+@pytest.mark.parametrize("period_s", [720, 900, 1_080, 1_800])
+def test_the_rate_limit_does_not_make_short_peaks_look_lasting(period_s: int) -> None:
+    reports = reports_of(lambda at: float(at % period_s < 360), hours=24)
+    durations = [later[0] - at for (at, load), later in pairwise(reports) if load > 0.85]
+    assert max(durations) < 600

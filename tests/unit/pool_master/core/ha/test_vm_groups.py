@@ -119,7 +119,7 @@ def test_a_start_prefers_the_host_with_the_fewest_group_members() -> None:
 
 
 def test_vms_of_a_normal_group_are_placed_as_if_there_were_none() -> None:
-    roomy = host_described(1, memory_total=64 * GIB)
+    roomy = host_described(1, memory_total=64 * GIB, cpu_count=64)
     group = made(placement=PlacementPolicy.NORMAL)
     example = given(*a_pool(3), roomy, group, *member("a"), *member("b"))
     assert [chosen(example, "a"), chosen(example, "b")] == [HOST, HOST]

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given as given_any
 from hypothesis import strategies as st
 
-from pool_master.core.hosts.affinity_moves import decide_affinity_moves
+from pool_master.core.hosts.affinity_moves import decide_moves
 from pool_master.core.log import events as ev
 from pool_master.core.log import vm_group_events as gev
 from pool_master.core.log.context import Context
@@ -53,7 +53,7 @@ def look(example: Example) -> dict[VmRef, HostRef]:
         actor=MASTER,
         label="places",
     )
-    example.record(decide_affinity_moves(example.pool, context), MASTER)
+    example.record(decide_moves(example.pool, context), MASTER)
     begun = example.pool.in_flight(Operation)
     return {x.vm: x.destination for task, x in begun.items() if task not in before}
 

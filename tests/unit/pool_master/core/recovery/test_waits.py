@@ -9,7 +9,7 @@ import pytest
 from pool_master.core.ha import planner
 from pool_master.core.ha.planner import layout_of, plan_exists
 from pool_master.core.hosts import evacuation_steps
-from pool_master.core.hosts.affinity_moves import decide_affinity_moves
+from pool_master.core.hosts.affinity_moves import decide_moves
 from pool_master.core.hosts.evacuation_steps import decide_evacuations
 from pool_master.core.hosts.returning import decide_returns
 from pool_master.core.log import events as ev
@@ -180,8 +180,8 @@ def test_a_restart_that_never_succeeds_does_not_stop_affinity_moves() -> None:
     stuck = protected("stuck", blocked_operations={VmOperation.START: "no"})
     example = a_loss(*stuck, *protected("web", HOST_2, affinity=host_ref(3)))
     busy(example)
-    assert decide_affinity_moves(example.after(29 * MINUTE_S).pool, context_of(example)) == []
-    assert decide_affinity_moves(example.after(MINUTE_S).pool, context_of(example)) != []
+    assert decide_moves(example.after(29 * MINUTE_S).pool, context_of(example)) == []
+    assert decide_moves(example.after(MINUTE_S).pool, context_of(example)) != []
 
 
 def break_for_one_vm(patch: pytest.MonkeyPatch, module: ModuleType, name: str) -> None:

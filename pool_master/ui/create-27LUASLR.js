@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-QKRZDRAT.js";import"./chunk-BE5TEWCZ.js";import"./chunk-STVBCVBR.js";import"./chunk-NWB3XYW5.js";import"./chunk-QU2C4P3G.js";import"./chunk-5FHD35LW.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-FUBUUPHQ.js";import"./chunk-OMM276ZO.js";import"./chunk-JMHYVAVT.js";import"./chunk-3SFF23NC.js";import"./chunk-IMGZTJNR.js";import"./chunk-BQHMFDP6.js";import"./chunk-LIJCS2DX.js";import"./chunk-5FHD35LW.js";export{a as UsersView,b as issueToken};
