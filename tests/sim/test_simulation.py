@@ -26,6 +26,7 @@ from vmpool.simulator.world.config import (
     KINDS,
     MERGES,
     OUTAGES,
+    SAN,
     TIMEOUT_CHANGES,
     SimulationConfig,
 )
@@ -61,7 +62,7 @@ def run_batch(seeds: tuple[int, ...]) -> Summary:
     configs = [SimulationConfig()]
     if SEEDS >= ENOUGH and set(seeds) <= set(failed_before()):
         configs.append(SimulationConfig(kinds=BASIC_FAULTS))  # with the faults that there were then
-        newer = (*FENCE_DEVICES, *MERGES, *OUTAGES, *TIMEOUT_CHANGES, *INSTALLED_POOL)
+        newer = (*FENCE_DEVICES, *MERGES, *OUTAGES, *TIMEOUT_CHANGES, *INSTALLED_POOL, *SAN)
         configs.append(SimulationConfig(kinds=tuple(kind for kind in KINDS if kind not in newer)))
     for config in configs:
         for seed in seeds:
