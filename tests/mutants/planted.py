@@ -305,7 +305,7 @@ SAN: Final = (
         file=_SR_RULES,
         old="        mapped = (name for name in frees if name in holder.volumes)\n",
         new="        mapped = ()\n",
-        tests=(f"{_SCENARIO}[san-stale-mapping]",),
+        tests=(f"{_SCENARIO}[san-stale-mapping-of-a-reader]",),
     ),
     Mutant(
         rule="a host counts as fenced from a SAN only when its key is gone",

@@ -32,13 +32,6 @@ def frees_extents_that_others_map(patch: Patch) -> None:
         return lock_conflicts(pool, own, ())
 
     patch.setattr(rules, "lock_conflicts", only_the_lock)
-    # The claim for the discard would wait for the other host too.
-    grants_volumes_of_unfenced_hosts(patch)
-
-    async def skip_discard(*_: object) -> None:
-        pass
-
-    patch.setattr(MemoryLvm, "discard", skip_discard)
 
 
 def records_fencing_without_preemption(patch: Patch) -> None:

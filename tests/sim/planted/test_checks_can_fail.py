@@ -210,7 +210,11 @@ BUGS: Final = (
     ),
     Bug(name="grants_volumes_of_unfenced_hosts", seen_by="38 ", scenario="san-late-write"),
     Bug(name="ignores_orphaned_lvm_processes", seen_by="39 ", scenario="san-stalled-lvm-command"),
-    Bug(name="frees_extents_that_others_map", seen_by="40 ", scenario="san-stale-mapping"),
+    Bug(
+        name="frees_extents_that_others_map",
+        seen_by="40 ",
+        scenario="san-stale-mapping-of-a-reader",
+    ),
     Bug(name="records_fencing_without_preemption", seen_by="41 ", scenario="san-late-write"),
     Bug(name="fences_living_hosts", seen_by="42 ", scenario="san-late-write-after-forced-shutdown"),
     Bug(
