@@ -119,6 +119,8 @@ def _place(event: ev.OperationAccepted) -> str:
         return f" to the pool at {truncate(event.arguments.masters)}"
     if isinstance(event.arguments, args.Migration) and event.arguments.overload:
         return describe_load_move(event.arguments.overload, event.destination, str)
+    if event.destination == event.host != NULL:  # The first step prepares the destination.
+        return f" to {event.destination}"
     if event.destination != NULL:
         return f" from {event.host} to {event.destination}"
     return "" if event.host == NULL else f" on {event.host}"
