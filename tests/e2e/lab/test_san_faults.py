@@ -1,7 +1,7 @@
 """Guests on a SAN keep their data when a host loses its paths, its network, both or its power.
 
 The hosts are User Mode Linux machines with real iSCSI, multipath, LVM, libvirt and QEMU. Each guest
-verifies its disk every second. A round takes about three minutes.
+verifies its disk every second. A round takes about five minutes.
 """
 
 import random
@@ -29,6 +29,8 @@ pytestmark = [
     pytest.mark.skipif(bool(lab_unavailable_reason()), reason="needs root and namespaces"),
 ]
 ROUNDS: Final = 30
+# On a busy test machine, these hosts can be unresponsive for a minute.
+HA_TIMEOUT_S: Final = 120
 PATH_OUTAGE_S: Final = (20.0, 180.0)
 
 
@@ -171,7 +173,7 @@ def create_stage(pool: SanPool) -> Stage:
     """Create the SR and the guests, start the protected guest, and enable high availability."""
     sr = pool.create_sr()
     protected = pool.create_guest("protected", sr, ha_restart_priority="restart")
-    pool.call("pool.enable_ha", [sr], {})
+    pool.call("pool.enable_ha", [sr], {"timeout": str(HA_TIMEOUT_S)})
     pool.call("VM.start", protected.vm, False, False)
     protected.wait_until_writing()
     unprotected = pool.create_guest("unprotected", sr)
