@@ -4,7 +4,7 @@ import json
 import os
 import subprocess
 import uuid
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -105,6 +105,8 @@ class CheckingCoordinator(LocalCoordinator):
         self._sr_uuid = ""
         self.claimed: dict[str, bool] = {}
         self.used_elsewhere: set[str] = set()
+        # What another host does before the next claim is granted.
+        self.before_grant: Callable[[], Awaitable[None]] | None = None
 
     async def join(self, storage: StorageConfig) -> None:
         await self._luns.register(storage, _KEY)
@@ -113,6 +115,9 @@ class CheckingCoordinator(LocalCoordinator):
         await self._luns.unregister(storage, _KEY)
 
     async def claim(self, storage: StorageConfig, volumes: Mapping[str, bool]) -> None:
+        action, self.before_grant = self.before_grant, None
+        if action is not None:
+            await action()
         self._sr_uuid = storage.sr_uuid
         self.claimed |= {x: writes or self.claimed.get(x, False) for x, writes in volumes.items()}
 

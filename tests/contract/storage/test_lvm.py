@@ -339,6 +339,20 @@ async def test_a_scan_removes_only_the_drafts_that_no_host_is_filling(host: Grou
     await host.storage.roll_back_disks((here,))
 
 
+@on_shared_groups
+async def test_a_scan_does_not_discard_a_disk_that_has_replaced_a_draft(host: GroupHost) -> None:
+    name, group = await host.create("raw"), await host.groups.group(host.sr)
+    await host.io(name, "write -P 7 0 1M")
+    await host.lvm.set_tag(group, [name], "vmpool.draft", is_set=True)
+    # Another host completes the disk while the scan waits for its claim.
+    host.coordinator.before_grant = lambda: host.lvm.set_tag(
+        group, [name], "vmpool.draft", is_set=False
+    )
+
+    assert await names_in(host.storage, host.sr) == [name]
+    await host.io(name, "read -P 7 0 1M")
+
+
 async def test_a_damaged_image_hides_no_other_and_is_never_shrunk(host: GroupHost) -> None:
     healthy, headless, corrupt = [await host.create() for _ in range(3)]
     await host.io(corrupt, "write -P 7 0 8M")

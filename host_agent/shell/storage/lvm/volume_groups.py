@@ -311,9 +311,12 @@ class VolumeGroups:
             await self._require_inactive(storage, name)
             if is_complete:
                 await self.lvm.set_tag(group, [name], DRAFT_TAG, is_set=True)
-        if (volume := metadata.volumes.get(name)) is not None:
+        if name in metadata.volumes:
             async with self.hold(storage, {name: True}):
-                await self.lvm.discard(group.path(name), volume.size)
+                # Until the claim was granted, another host could replace the draft with a disk.
+                metadata = await self.read(storage)
+                if name in metadata.volumes.keys() - complete_volumes(metadata).keys():
+                    await self.lvm.discard(group.path(name), metadata.volumes[name].size)
         async with coordinator.metadata_change(storage, frees=(name,)):
             metadata = await self.read(storage)
             if name in complete_volumes(metadata):
