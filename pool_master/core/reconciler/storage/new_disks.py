@@ -44,6 +44,7 @@ from pool_master.core.vm.migration_steps import complete_offline_move
 from pool_master.core.vm.reverting import complete_revert
 from pool_master.core.vm.snapshots import complete_snapshot
 from shared.protocol.messages import CommandFailed, HostAction
+from shared.protocol.names import is_image_name
 from shared.protocol.storage import (
     CopyLiveDisks,
     DiskObservation,
@@ -266,6 +267,11 @@ def _record_disk(
         events += record_overlay(new_disk, source, disks)
     elif new_disk.base and source is not None and new_disk.base_ref not in pool.vdis:
         events = _split_off_base(new_disk, source, disks.get(new_disk.base))
+    sr_type = type_of(pool.srs.get(new_disk.config.SR))
+    location, image_format = new_disk_location(pool, new_disk), new_disk_format(pool, new_disk)
+    # An update of the host during the operation changes the default format of a volume group.
+    if disk is not None and sr_type.has_block_devices and is_image_name(disk.location):
+        location, image_format = disk.location, disk.location.rpartition(".")[2]
     created = sev.VdiCreated(
         vdi=new_disk.vdi,
         uuid=new_disk.uuid,
@@ -273,14 +279,14 @@ def _record_disk(
             new_disk.config,
             virtual_size=disk.virtual_size if disk else new_disk.config.virtual_size,
         ),
-        location=new_disk_location(pool, new_disk),
-        format=new_disk_format(pool, new_disk),
+        location=location,
+        format=image_format,
         physical_utilisation=disk.physical_utilisation if disk else 0,
         parent=new_disk.base_ref,
         snapshot_of=new_disk.source if new_disk.is_a_snapshot else NULL_VDI,
         is_temporary=new_disk.is_temporary,
         image_of=memory_image_owner(operation, new_disk),
-        is_incomplete=type_of(pool.srs.get(new_disk.config.SR)).has_isos,
+        is_incomplete=sr_type.has_isos,
     )
     events += [created, *_record_content_ids(pool, created, source)]
     can_reset = type_of(pool.srs.get(created.config.SR)).has_files
