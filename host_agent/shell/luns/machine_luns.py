@@ -255,7 +255,9 @@ class MachineLuns:
         await refresh_identities(disks_of(scsi_id))
         if not (disks := disks_of(scsi_id)):
             raise _unknown_lun(wanted.address)
-        if multipath_device(scsi_id) is None and is_in_use(disks):
+        # The machine's own multipath device, which may hold its root, must not get an SR's settings.
+        is_own = wanted.storage.sr_uuid in self._connections or multipath.is_configured(scsi_id)
+        if not (is_own and multipath_device(scsi_id)) and is_in_use(disks):
             reason = f"The LUN {scsi_id} is mounted or otherwise in use on the host"
             raise LunError(LunFault.IN_USE, reason)
         try:

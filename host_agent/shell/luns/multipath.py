@@ -115,6 +115,11 @@ async def create_device(scsi_id: str) -> MultipathDevice:
     return device
 
 
+def is_configured(scsi_id: str) -> bool:
+    """Return whether `create_device` has configured the LUN, possibly before the last boot."""
+    return _file_of(scsi_id).exists()
+
+
 async def remove_device(scsi_id: str) -> None:
     """Undo `create_device`. A device that the machine's own configuration asks for stays.
 

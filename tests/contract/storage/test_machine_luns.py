@@ -289,13 +289,19 @@ async def test_a_mounted_or_reserved_lun_is_always_refused(
     with pytest.raises(XenApiError, match="reserved by other hosts"):
         check_new_lun((await second.probe(SR.device_config)).luns[0], {"erase": scsi_id(0)})
     first.machine.check(f"mount {DEVICE} /mnt")
+    settings = f"/etc/multipath/conf.d/vmpool-{scsi_id(0)}.conf"
     try:
         with pytest.raises(XenApiError, match="is mounted"):
             check_new_lun(await first.luns.inspect(SR), {"erase": scsi_id(0)}, (KEY_1,))
         with pytest.raises(XenApiError, match=LunFault.IN_USE):
             await first.luns.disconnect(SR)
+        # Without vmpool's file, the mounted multipath device is one of the machine's own.
+        first.machine.check(f"mv {settings} /run/settings")
+        with pytest.raises(XenApiError, match="is mounted"):
+            await first.luns.connect(replace(SR, sr_uuid=SECOND_SR.sr_uuid))
+        first.machine.check(f"test ! -e {settings}")
     finally:
-        first.machine.check("umount /mnt")
+        first.machine.check(f"[ ! -e /run/settings ] || mv /run/settings {settings}; umount /mnt")
 
 
 async def test_the_volume_groups_on_other_luns_are_not_activated(san: San, new_host: Host) -> None:
