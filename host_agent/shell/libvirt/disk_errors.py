@@ -109,19 +109,18 @@ def _full_disks(domain: Any) -> tuple[DiskConfig, ...]:
     """
     xml = domain.XMLDesc(0)
     in_use = {(disk.device, disk.source) for disk in read_disks(xml)}
+    volumes = [
+        x for x in pool_disks(xml) if x.storage is not None and (x.device, x.source) in in_use
+    ]
+    if not volumes:
+        return ()  # The statistics of a file wait for its NFS server, which may be down.
     stats = domain.connect().domainListGetStats([domain], libvirt.VIR_DOMAIN_STATS_BLOCK)[0][1]
     # For a block device, the allocation is the end of the furthest write, even of a failed one.
     ends = {
         stats.get(f"block.{number}.name"): stats.get(f"block.{number}.allocation", 0)
         for number in range(stats.get("block.count", 0))
     }
-    return tuple(
-        disk
-        for disk in pool_disks(xml)
-        if disk.storage is not None
-        and (disk.device, disk.source) in in_use
-        and ends.get(disk.device, 0) > _volume_size(disk.source)
-    )
+    return tuple(x for x in volumes if ends.get(x.device, 0) > _volume_size(x.source))
 
 
 def _volume_size(path: str) -> int:
