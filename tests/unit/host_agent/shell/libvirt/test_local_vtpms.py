@@ -132,3 +132,50 @@ def test_unmounted_storage_is_not_mistaken_for_an_empty_tpm(tmp_path: Path) -> N
         copies.latest(VM_UUID)
     (tmp_path / SR_MARKER).touch()
     assert copies.latest(VM_UUID) == (0, b"")
+
+
+class MemoryVolumes:
+    """One host's view of the TPM volumes in `copies`, which are keyed by SR and VM."""
+
+    def __init__(self, copies: dict[tuple[str, str], tuple[int, bytes]]) -> None:
+        self._copies, self.active = copies, set[str]()
+
+    def latest(self, sr_uuid: str, vm_uuid: str) -> tuple[int, bytes]:
+        return self._copies.get((sr_uuid, vm_uuid), (0, b""))
+
+    def write(self, sr_uuid: str, vm_uuid: str, copy: tuple[int, bytes]) -> None:
+        self._copies[sr_uuid, vm_uuid] = copy
+        self.active.add(vm_uuid)
+
+    def release(self, vm_uuid: str) -> None:
+        self.active.discard(vm_uuid)
+
+    def remove(self, sr_uuid: str, vm_uuid: str) -> None:
+        self._copies.pop((sr_uuid, vm_uuid), None)
+
+
+async def test_tpm_state_on_a_san_follows_a_migration_and_a_restart(tmp_path: Path) -> None:
+    copies: dict[tuple[str, str], tuple[int, bytes]] = {}
+    first, second = Host(tmp_path, "a"), Host(tmp_path, "b")
+    volumes = MemoryVolumes(copies), MemoryVolumes(copies)
+    for host, each in zip((first, second), volumes, strict=True):
+        store = VtpmStore("")
+        store.volumes = each
+        host.vtpms = LocalVtpms(
+            host.own, store, lambda: (os.geteuid(), os.getegid()), is_shared=False
+        )
+    first.vtpms.prepare_start(VM_UUID, 1, "sr")
+    for host in (first, second):
+        host.write(b"migrated")
+    await first.vtpms.on_guest_migrated(VM_UUID)
+    assert (copies["sr", VM_UUID][1], volumes[0].active) == (b"migrated", set())
+
+    second.vtpms.on_guest_arrived(VM_UUID, 1, "sr")
+    second.write(b"changed")
+    second.vtpms.copy(VM_UUID)
+    first.vtpms.prepare_start(VM_UUID, 2, "sr")
+    assert first.file.read_bytes() == b"changed"
+
+    second.write(b"stale")
+    second.vtpms.copy(VM_UUID)
+    assert (copies["sr", VM_UUID][1], volumes[1].active) == (b"changed", set())
