@@ -236,7 +236,7 @@ def test_clients_can_see_what_they_missed_by_counts() -> None:
     counts = valid_ref_counts(example.pool)
     there = {name: count for name, count in counts.items() if count}
     assert there == {
-        **{"pool": 1, "host": 2, "host_metrics": 2, "host_cpu": 16, "sm": 5, "message": 1},
+        **{"pool": 1, "host": 2, "host_metrics": 2, "host_cpu": 16, "sm": 7, "message": 1},
         # A guest, and the hosts' control domains with their consoles.
         **{"vm": 3, "vm_metrics": 3, "vm_guest_metrics": 1, "console": 4},
     }
