@@ -161,6 +161,11 @@ class Stage:
         self.wait_for_recovery(host)
         if fault is not Fault.POWER:
             self.unprotected.wait_until_writing()
+            until(
+                lambda: self.pool.call("VM.get_power_state", self.unprotected.vm) == "Running",
+                what="the pool has recorded that the paused guest resumed",
+                timeout_s=WAIT_TIMEOUT_S,
+            )
             assert self.start_time(self.unprotected) == started_at, "the guest was restarted"
         assert self.protected.problems() + self.unprotected.problems() == []
 
