@@ -13,7 +13,12 @@ from typing import Final
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.hosts.load_moves import Move, Relief, has_current_load, pool_hold
-from pool_master.core.hosts.move_limits import MIGRATIONS_MAX, free_migration_slots, move_context
+from pool_master.core.hosts.move_limits import (
+    MIGRATIONS_MAX,
+    free_migration_slots,
+    migrating_hosts,
+    move_context,
+)
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HostLoadChanged
@@ -83,7 +88,7 @@ def relieve_overloads(base: Pool, draft: Draft) -> None:
 
 
 def _is_waiting(pool: Pool, now_us: int, host: Host) -> bool:
-    return not has_current_load(pool, host, now_us)
+    return host.ref in migrating_hosts(pool) or not has_current_load(pool, host, now_us)
 
 
 def _overloaded_hosts(pool: Pool, now_us: int) -> list[Host]:
@@ -136,7 +141,11 @@ def _delay(pool: Pool, context: Context, host: Host) -> str:
     """Return why a migration from this host must wait, as a clause, or "" if it need not."""
     is_current = has_current_load(pool, host, datetime_to_us(context.now))
     is_current &= is_above(pool, host.ref, busy_threshold(pool))
-    return pool_hold(pool, context) or ("" if is_current else "the pool awaits new measurements")
+    if hold := pool_hold(pool, context):
+        return hold
+    if not is_current:
+        return "the pool awaits new measurements"
+    return "the host takes part in another migration" if host.ref in migrating_hosts(pool) else ""
 
 
 def _lack_of_slots(pool: Pool) -> str:
@@ -255,7 +264,7 @@ def apply_balance_recommendation(
         relief = Relief(pool, context, source)
         if move := relief.move_to(vm, destination.ref):
             return [relief.accept(move, context)]
-        problem = relief.describe_obstacles()
+        problem = relief.describe_refusal(vm)
     raise OperationNotAllowed(
         f"{vm.config.name_label} cannot be migrated to {destination.name_label} for load: "
         f"{problem}. Request the recommendations again"

@@ -20,7 +20,12 @@ from typing import Final
 
 from pool_master.core.apply.load import MEASUREMENT_WAIT_US
 from pool_master.core.ha.pause import is_paused
-from pool_master.core.hosts.move_limits import healthy_hosts, is_recovering
+from pool_master.core.hosts.move_limits import (
+    healthy_hosts,
+    is_recovering,
+    migrating_hosts,
+    running_migrations,
+)
 from pool_master.core.hosts.returning import has_pending_returns
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -28,6 +33,7 @@ from pool_master.core.rules.affinity import (
     colocated_vms,
     count_members,
     group_rules_of,
+    placed_members,
     preferred_hosts,
 )
 from pool_master.core.rules.disks import inaccessible_media
@@ -111,7 +117,12 @@ def pool_hold(pool: Pool, context: Context) -> str:
     is_restarting = context.now.timestamp() < RESTARTS_UNTIL.value_in(record.other_config)
     if record.software_update or is_restarting:
         return "the pool is being updated or restarted"
-    return "high availability is paused" if is_paused(pool) else ""
+    if is_paused(pool):
+        return "high availability is paused"
+    # A migrating VM occupies two hosts. That can suspend the plan, which no check then protects.
+    if record.ha_enabled and record.ha_host_failures_to_tolerate and running_migrations(pool):
+        return "the failover plan cannot be checked until the running migrations end"
+    return ""
 
 
 def has_current_load(pool: Pool, host: Host, now_us: int) -> bool:
@@ -137,7 +148,8 @@ class Relief:
     """The search for a migration that relieves one overloaded host.
 
     `obstacles` counts the VMs that the search has rejected, by reason. `may_get_destination` is
-    true if a host is left out only because the pool awaits its measurements.
+    true if a host is left out only because the pool awaits its measurements, or the end of a
+    migration.
     """
 
     def __init__(self, pool: Pool, context: Context, source: Host) -> None:
@@ -152,10 +164,12 @@ class Relief:
         healthy = healthy_hosts(pool, self._now_us - delay_s * 1_000_000)
         avoided = avoided_hosts(pool) | {source.ref}
         others = [pool.hosts[x] for x in healthy if x not in avoided and not pool.hosts[x].is_busy]
+        # A VM whose migration fails stays on its source, where the group rules do not count it.
+        migrating = migrating_hosts(pool)
         self._destinations = {
             host.ref: (committed_resources(pool, host.ref).cpu, cpu_capacity(pool, host.ref))
             for host in others
-            if has_current_load(pool, host, self._now_us)
+            if host.ref not in migrating and has_current_load(pool, host, self._now_us)
         }
         self.may_get_destination = len(self._destinations) < len(others)
         self.obstacles = Counter[Obstacle]()
@@ -197,6 +211,17 @@ class Relief:
             return "the pool has no other host"
         reasons = (f"{x} ({n} VM{'s' * (n > 1)})" for x, n in self.obstacles.most_common())
         return "; ".join(reasons) or f"no VM uses {VM_SHARE_MIN * 100:.0f} % of the host's CPUs"
+
+    def describe_refusal(self, vm: Vm) -> str:
+        """Return why `move_to` found no move for the VM, as a clause."""
+        if not self.obstacles:
+            return f"it uses less than {VM_SHARE_MIN * 100:.0f} % of the host's CPUs"
+        if not self._destinations:
+            return (
+                "the destination is busy, has not been healthy for long enough, or has no current "
+                "measurements"
+            )
+        return self.describe_obstacles()
 
     def _moves_of(self, vm: Vm) -> Iterator[Move]:
         """Yield the VM's moves, best first, or count its obstacle. The failover plan is ignored."""
@@ -262,6 +287,9 @@ class _DestinationCheck:
         self._preferred = preferred_hosts(pool, vm)
         self._rules = group_rules_of(pool, vm)
         self._members = count_members(pool, (x.group for x in self._rules), without=(vm.ref,))
+        together = (x.group for x in self._rules if not x.is_apart)
+        mates = (mate for group in together for mate in placed_members(pool, (vm.ref,), group))
+        self._user_choices = [x.chosen_host for x in mates if x.chosen_host == x.resident_on]
 
     def obstacle(self, host: HostRef) -> Obstacle | None:
         """Return why the VM must not move to the host, or None if it may."""
@@ -280,7 +308,12 @@ class _DestinationCheck:
         return Obstacle.IMMOBILE if error or pool.has_stale_domain(host, vm) else None
 
     def _violations(self, host: HostRef) -> list[int]:
-        """Return the host's rank among the preferred hosts, and the violations of each group."""
+        """Return the numbers that no move may increase.
+
+        They are the host's rank among the preferred hosts, the number of affinity group members
+        that a user placed on other hosts, and the violations of each group.
+        """
         preferred = self._preferred
         rank = preferred.index(host) if host in preferred else len(preferred)
-        return [rank, *(count_violations((rule,), self._members, host) for rule in self._rules)]
+        groups = (count_violations((rule,), self._members, host) for rule in self._rules)
+        return [rank, sum(x != host for x in self._user_choices), *groups]

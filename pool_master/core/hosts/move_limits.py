@@ -9,7 +9,7 @@ from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
-from shared.xenapi.enums import VmOperation
+from pool_master.core.vm.migration_steps import MIGRATION_OPERATIONS
 from shared.xenapi.refs import HostRef
 
 # No move starts while this many migrations of any origin are in flight.
@@ -18,8 +18,20 @@ MIGRATIONS_MAX: Final = 2
 
 def free_migration_slots(pool: Pool) -> int:
     """Return how many more moves may start now. The result can be negative."""
-    operations = pool.in_flight(Operation).values()
-    return MIGRATIONS_MAX - sum(x.kind is VmOperation.POOL_MIGRATE for x in operations)
+    return MIGRATIONS_MAX - len(running_migrations(pool))
+
+
+def running_migrations(pool: Pool) -> list[Operation]:
+    """Return all migrations of VMs that are in flight, with or without disks."""
+    return [x for x in pool.in_flight(Operation).values() if x.kind in MIGRATION_OPERATIONS]
+
+
+def migrating_hosts(pool: Pool) -> set[HostRef]:
+    """Return the sources and destinations of all migrations that are in flight."""
+    migrations = running_migrations(pool)
+    # `Operation.host` is not the source in every phase.
+    sources = {pool.vms[x.vm].resident_on for x in migrations if x.vm in pool.vms}
+    return sources | {x.destination for x in migrations}
 
 
 def is_recovering(pool: Pool, context: Context) -> bool:

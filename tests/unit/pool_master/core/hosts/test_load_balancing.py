@@ -14,7 +14,7 @@ from pool_master.core.hosts.load_balancing import ENDED, OVERLOADED, recommendat
 from pool_master.core.log import events as ev
 from pool_master.core.log import vm_group_events as gev
 from pool_master.core.log.clock_events import ClockStepped
-from pool_master.core.log.ha_events import HaPaused, HostSilent, HostUnresponsive
+from pool_master.core.log.ha_events import HaPaused, HostResponsive, HostSilent, HostUnresponsive
 from pool_master.core.log.usb_events import VusbCreated
 from pool_master.core.rules.placement import choose_host
 from pool_master.core.state.task import Operation
@@ -106,6 +106,10 @@ def group(policy: PlacementPolicy, *names: str) -> list[ev.Event]:
 def with_failover_plan(example: Example) -> Example:
     example.when_called("pool.enable_ha", [], {}).then_apply()
     return example.when_called("pool.set_ha_host_failures_to_tolerate", POOL, "1").then_apply()
+
+
+def migrate(example: Example, name: str, host: HostRef) -> Example:
+    return example.when_called("VM.pool_migrate", ref_of(name), host, {}).then_apply()
 
 
 # --- placement
@@ -219,6 +223,19 @@ def test_each_host_has_one_migration_and_the_pool_has_two() -> None:
     assert len(moves) == len(sources) == len(set(moves.values())) == 2
 
 
+def test_migrations_with_disks_count_towards_the_limit() -> None:
+    sending = (operation_accepted(VmOperation.MIGRATE_SEND, n) for n in (8, 9))
+    assert_blocked(busy_pool(*sending), "2 migrations are running")
+
+
+def test_nothing_moves_while_another_migration_may_relieve_the_host() -> None:
+    example = migrate(busy_pool(hosts=3).after(15 * MINUTE_S), "db", HOST_3)
+    assert run_controller(example) == {}
+    (task,) = example.pool.in_flight(Operation)
+    example.and_given(ev.TaskFailed(task=task, error_info=("X",)))
+    assert run_controller(example).keys() == {"web"}
+
+
 def test_a_new_leader_continues_the_15_minutes_but_first_awaits_reports() -> None:
     example = busy_pool().after(10 * MINUTE_S).and_given(master_elected(2))
     assert moves_after(example, 5) == {"web": HOST_2}
@@ -285,6 +302,13 @@ def test_a_host_that_was_unreachable_starts_its_15_minutes_again() -> None:
     assert moves_after(example, 1) == {"web": HOST_2}
 
 
+def test_a_few_missed_heartbeats_do_not_restart_the_15_minutes() -> None:
+    """An overloaded host may often miss heartbeats, and would then never be relieved."""
+    example = busy_pool().after(14 * MINUTE_S).and_given(HostUnresponsive(host=HOST))
+    assert run_controller(example) == {}
+    assert moves_after(example.and_given(HostResponsive(host=HOST)), 1) == {"web": HOST_2}
+
+
 @pytest.mark.parametrize(
     ("reported", "recorded"),
     [
@@ -344,6 +368,24 @@ def test_no_move_leaves_a_group_less_satisfied(policy: PlacementPolicy, mate: Ho
     assert_blocked(example, "placement rules (1 VM)")
 
 
+def test_no_vm_moves_to_a_host_that_a_strict_opponent_has_not_left_yet() -> None:
+    """The opponent's migration may fail, and both VMs would then share the host."""
+    apart = group(PlacementPolicy.STRICT_ANTI_AFFINITY, "web", "mate")
+    example = migrate(busy_pool(*guest("mate", HOST_2, 1), *apart, hosts=3), "mate", HOST_3)
+    assert moves_after(example, 15) == {}
+    finish_migrations(example)
+    assert run_controller(example) == {"web": HOST_2}
+
+
+def test_no_vm_leaves_a_group_member_that_a_user_placed() -> None:
+    """The affinity controller would bring the VM back as soon as the load allows it."""
+    mates = [*guest("near", HOST, 1), *guest("far", HOST_2, 1)]
+    together = group(PlacementPolicy.AFFINITY, "web", "near", "far")
+    example = migrate(migrate(busy_pool(*mates, *together), "near", HOST), "far", HOST_2)
+    example.and_given(gev.VmGrouped(vm=ref_of("far"), groups=(GROUP,)))
+    assert_blocked(example, "placement rules (1 VM)")
+
+
 @pytest.mark.parametrize("kind", [VbdType.DISK, VbdType.CD])
 def test_a_vm_with_a_local_disk_or_cd_stays(kind: VbdType) -> None:
     disk = [vdi_created(), vbd_created(vm=ref_of("web"), type=kind)]
@@ -371,6 +413,21 @@ def test_no_move_breaks_the_failover_plan() -> None:
     large = host_described(1, memory_total=64 * GIB)
     example = busy_pool(large, *guest("safe", HOST, 1, **protected), **memory(3 * GIB))
     assert_blocked(with_failover_plan(example), "the failover plan would break (1 VM)")
+
+
+def test_a_running_migration_does_not_hide_the_failover_plan() -> None:
+    """A migrating VM occupies two hosts, so no plan exists that the check could protect."""
+    protected = {"ha_restart_priority": "restart", "ha_always_run": True, **memory(6 * GIB)}
+    guests = [
+        *guest("safe", HOST, 1, **protected),
+        *guest("x", HOST_3, 1, **memory(3 * GIB)),
+        *guest("y", HOST_2, 1, **memory(3 * GIB)),
+    ]
+    large = host_described(1, memory_total=64 * GIB)
+    example = with_failover_plan(busy_pool(large, *guests, hosts=4, **memory(3 * GIB)))
+    assert moves_after(migrate(example, "x", host_ref(4)), 15) == {}
+    finish_migrations(example)
+    assert run_controller(example)["web"] != HOST_3
 
 
 @pytest.mark.parametrize(
@@ -457,16 +514,20 @@ def test_by_default_the_pool_only_recommends_and_applying_does_not_pin_the_vm() 
 
 
 def test_an_outdated_recommendation_is_refused() -> None:
-    def refusal(name: str = "web") -> str:
-        error = example.when_called(APPLY, ref_of(name), HOST_2).refusal
+    def refusal(name: str = "web", host: HostRef = HOST_2) -> str:
+        error = example.when_called(APPLY, ref_of(name), host).refusal
         assert error is not None
         assert error.code == "OPERATION_NOT_ALLOWED"
         return error.parameters[0]
 
-    example = busy_pool(*guest("other", HOST_2, 50), hosts=3)
+    example = busy_pool(*guest("other", HOST_2, 50), *guest("idle", HOST, 1), hosts=3)
     assert "does not run on an overloaded host" in refusal()
     example.after(15 * MINUTE_S)
     assert "enough free CPU" in refusal()
     assert "balance=off" in refusal("db")
+    assert "it uses less than 3 %" in refusal("idle", HOST_3)
+    assert "the destination is busy" in refusal(host=HOST)
+    example.and_given(ev.HostDisabled(host=HOST_3))
+    assert "has not been healthy" in refusal(host=HOST_3)
     example.and_given(*(operation_accepted(VmOperation.POOL_MIGRATE, n) for n in (8, 9)))
     assert "2 migrations are running" in refusal()
