@@ -197,7 +197,7 @@ class SanChecks(SanObserver):
         """Describe the paused guests, idle mappings, missing keys and leaked volumes."""
         if not self._san.luns:
             return []
-        pool, problems = self._checks.pool, []
+        pool, problems = self._checks.pool, list[str]()
         for host in self._cluster.hosts:
             problems += self._host_problems(host)
         known = {vdi.location for vdi in pool.vdis.values()} | {HEARTBEAT_VOLUME}
