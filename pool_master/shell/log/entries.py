@@ -173,7 +173,9 @@ def _display_name(
     if known.object_class == "VM" and known.vms:
         origin = _display_name(objects, is_visible, known.vms[0], depth + 1)
         return f"{truncate(known.name)} (snapshot of {origin})"
-    if known.object_class in {"VM", "VDI"}:  # A user has chosen the name, so it is shown as it is.
+    # A name that a user has chosen is shown as it is. A control domain has no UUID in the catalog,
+    # and its name contains the reference of its host.
+    if known.object_class in {"VM", "VDI"} and known.uuid:
         return truncate(known.name)
     return _REFERENCE.sub(lambda x: _display_name(objects, is_visible, x[0], depth + 1), known.name)
 

@@ -11,8 +11,10 @@ import pytest
 
 from pool_master.core.api.classes import CLASSES
 from pool_master.core.api.roles import HTTP_PERMISSIONS
+from pool_master.core.apply.control_domain import control_domain_of
 from pool_master.core.log import events as ev
 from pool_master.core.log.access_events import AccessDenied
+from pool_master.core.log.console_events import ConsoleLogRead
 from pool_master.core.schema.datamodel import Audit
 from pool_master.shell.log import audit_index, index_feed
 from pool_master.shell.log.audit import AuditLog
@@ -22,7 +24,7 @@ from pool_master.shell.log.entries import full_entry
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from tests.golden.samples import _EVENTS
 from tests.integration.log.test_follower import change, copy_in, follow_and_save, records_of
-from tests.support.facts import MASTER, OTHER_VM, OTHER_VM_UUID, VM, a_pool, vm_created
+from tests.support.facts import HOST, MASTER, OTHER_VM, OTHER_VM_UUID, VM, a_pool, vm_created
 from tests.support.spec import Example, given
 
 Search = Callable[..., Any]
@@ -122,6 +124,15 @@ async def test_a_search_in_small_pages_finds_what_a_scan_finds(
         assert await search(**filters) == expected
         assert await search(**filters, limit="2") == expected[:2]
         assert await search(**filters, before="9999", limit="3") == expected[-3:]
+
+
+async def test_a_control_domain_is_named_after_its_host(tmp_path: Path) -> None:
+    example = web()
+    example.record([ConsoleLogRead(vm=control_domain_of(HOST))], actor=BOB)
+    async with searching(tmp_path, example, tmp_path / "index") as search:
+        (entry,) = await search(type="ConsoleLogRead")
+    assert "the control domain of " in entry["message"]
+    assert HOST not in entry["message"]
 
 
 async def test_every_event_type_is_indexed_and_described(tmp_path: Path) -> None:
