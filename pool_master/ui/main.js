@@ -1,1 +1,1 @@
-import"./chunk-IDSLZEBI.js";
+import"./chunk-OSDKLUIP.js";

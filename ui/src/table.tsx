@@ -131,7 +131,7 @@ export function Table<Row>({ label, rows, columns, keyOf, nameOf, searchText, cu
         <table aria-label={label}>
           <thead>
             <tr>
-              {offered.length > 0 && <td class="select"><input type="checkbox" aria-label="Select all rows" checked={selected.length === listed.length} onChange={(event) => select(event.currentTarget.checked ? listed : [])} /></td>}
+              {offered.length > 0 && <td class="select"><label><input type="checkbox" aria-label="Select all rows" checked={selected.length === listed.length} onChange={(event) => select(event.currentTarget.checked ? listed : [])} /><span>Select all</span></label></td>}
               {columns.map((column) => <Heading key={column.label} table={label} column={column} direction={column !== sorted ? undefined : direction === "descending" ? direction : "ascending"} />)}
               {actions && <th scope="col"><span class="visually-hidden">Actions</span></th>}
             </tr>

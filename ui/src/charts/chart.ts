@@ -58,7 +58,7 @@ export function drawChart(frame: HTMLElement, chart: Chart, times: number[]): Ch
         y: { range: (_, __, max) => [0, chart.max || nextPowerOfTwo(Math.max(chart.min ?? 1, max))] },
       },
       axes: [
-        { ...axis, grid: { show: false }, size: 24, space: 85, values: timeLabels },
+        { ...axis, grid: { show: false }, size: 24, gap: 8, space: 85, values: timeLabels },
         { ...axis, size: AXIS_PX, space: 34, incrs: STEPS, values: (_, values) => values.map(chart.format) },
       ],
       series: [

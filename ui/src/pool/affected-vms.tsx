@@ -9,7 +9,7 @@ const LISTED_NAMES_MAX = 10;
 export function AffectedVms({ vms }: { vms: Vm[] }) {
   return (
     <ul>
-      {vms.slice(0, LISTED_NAMES_MAX).map((vm) => <li key={vm.ref}><strong>{vm.name_label}</strong> {nameOf(vm.resident_on)}</li>)}
+      {vms.slice(0, LISTED_NAMES_MAX).map((vm) => <li key={vm.ref}><strong>{vm.name_label}</strong> <span class="detail">{nameOf(vm.resident_on)}</span></li>)}
       {vms.length > LISTED_NAMES_MAX && <li>and {vms.length - LISTED_NAMES_MAX} more</li>}
     </ul>
   );

@@ -11,7 +11,7 @@ import { formatMoment } from "../time";
 import { NEW, ScheduleForm } from "./backup-schedule-form";
 import { BackupTable } from "./backup-table";
 import { nextBackup, type BackupSchedule as Schedule } from "./next-run";
-import { pool, parseTime } from "./view";
+import { pool, parseTime, pluralize } from "./view";
 
 export function Backups() {
   useEffect(watchDetails, []);
@@ -66,8 +66,8 @@ function OffsiteCopyStatus() {
 }
 
 function describeSchedule({ target, time, time_zone = "UTC", every_hours, tags, VMs, keep_hourly, keep_daily, keep_weekly, keep_monthly }: Schedule): string {
-  const filters = [tags && `tagged ${tags!.replaceAll(",", " or ")}`, VMs && `${VMs.split(",").length} selected`].filter(Boolean);
-  const selection = filters.length ? `VMs: ${filters.join(", ")}` : "all VMs";
+  const filters = [tags && `VMs tagged ${tags!.replaceAll(",", " or ")}`, VMs && pluralize(VMs.split(",").length, "selected VM")].filter(Boolean);
+  const selection = filters.join(", ") || "all VMs";
   const retained = [[keep_hourly, "hour"], [keep_daily, "day"], [keep_weekly, "week"], [keep_monthly, "month"]].filter(([count]) => Number(count));
   const hours = Number(every_hours);
   const interval = hours < 24 ? `Every ${hours === 1 ? "hour" : `${hours} hours`}, aligned to` : "Daily at";

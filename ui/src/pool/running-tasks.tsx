@@ -22,10 +22,10 @@ const BACKUP_TASK_LABELS: Record<string, string> = {
 
 const CLASS_LABELS: Record<string, string> = { VDI: "Disk", VBD: "Disk attachment", VIF: "Network interface", SR: "Storage", PBD: "Storage connection", PIF: "NIC", VMSS: "Snapshot schedule", subject: "User" };
 
-/** Convert an API method such as "VDI.pool_migrate" to "Disk: pool migrate". Other task names are returned unchanged. */
+/** Convert an API method such as "VDI.pool_migrate" to "Disk: pool migrate", and "VM.start_on" to "VM: start". Other task names are returned unchanged. */
 function describeMethod(method: string): string {
   const [, kind, operation] = /^(\w+)\.(\w+)$/.exec(method) ?? [];
-  return kind ? `${CLASS_LABELS[kind] ?? kind[0]!.toUpperCase() + kind.slice(1)}: ${operation}`.replaceAll("_", " ") : method;
+  return kind ? `${CLASS_LABELS[kind] ?? kind[0]!.toUpperCase() + kind.slice(1)}: ${operation!.replace(/_on$/, "")}`.replaceAll("_", " ") : method;
 }
 
 export function RunningTasks() {

@@ -6,6 +6,7 @@ import { pastRecords, records } from "../api/live";
 import type { Console as ConsoleRecord, Vm } from "../api/records";
 import { permissionError } from "../api/role";
 import { currentSession, server } from "../api/xenapi";
+import { EmptyState } from "../card";
 import { registerPreload } from "../lazy";
 import { ConsoleLog, fetchConsoleLog } from "./console-log";
 import { Drive } from "./drive";
@@ -31,7 +32,7 @@ export function Console({ vm }: { vm: Vm }) {
   if (pastRecords.value) return <p>Consoles are not available in the history.</p>;
   const disabledReason = permissionError("http/connect_console");
   if (disabledReason) return <p>{disabledReason}</p>;
-  if (!shown) return <p>The console is available only while the VM is running.</p>;
+  if (!shown) return <EmptyState icon="console" title="No console">The console is available only while the VM is running.</EmptyState>;
   return (
     <>
       {consoles.length > 1 && (

@@ -73,16 +73,16 @@ export function ScheduleForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
 
   return (
     <EditForm label={`Schedule of ${vm.name_label}`} save={save} onDone={onDone}>
-      <div class="fields">{TIME_FIELDS.map(([key, label, example]) => field([key, `${label} (${zoneFor(key)})`, example]))}</div>
+      <div class="fields long-placeholders">{TIME_FIELDS.map(([key, label, example]) => field([key, `${label} (${zoneFor(key)})`, example]))}</div>
       <p class="detail">For another time zone, add its name: 07:00 {poolZone() === "UTC" ? "Europe/Berlin" : poolZone()}.</p>
       <Select label="Snapshot schedule" name="vmss" disabled={!isPermitted("VM.set_snapshot_schedule")} initial={original.snapshot_schedule} options={[[NULL_REF, "none"], ...schedules]} />
-      <p class="detail">When the pool starts VMs, each VM waits until its dependencies are ready. VMs are shut down in reverse order.</p>
       {dependencies.map(({ uuid, name_label }) => (
         <Checkbox key={uuid} name="needs" value={uuid} defaultChecked disabled={!canSetDependencies}>Depends on {name_label}</Checkbox>
       ))}
       <Select label={dependencies.length > 0 ? "Also depends on" : "Depends on"} name="needs" disabled={!canSetDependencies} options={[["", "no other VM"], ...others]} />
-      <p class="detail">Readiness check for VMs that depend on {vm.name_label}:</p>
-      <div class="fields">{READINESS_FIELDS.map(field)}</div>
+      <p class="detail">When the pool starts VMs, each VM waits until its dependencies are ready. VMs are shut down in reverse order.</p>
+      <p class="form-section"><strong>Readiness check for VMs that depend on {vm.name_label}</strong></p>
+      <div class="fields long-placeholders">{READINESS_FIELDS.map(field)}</div>
     </EditForm>
   );
 }

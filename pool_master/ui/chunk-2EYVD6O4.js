@@ -1,1 +1,0 @@
-import{I as e,Y as l}from"./chunk-IDSLZEBI.js";var r=10;function i({vms:n}){return e("ul",{children:[n.slice(0,r).map(o=>e("li",{children:[e("strong",{children:o.name_label})," ",l(o.resident_on)]},o.ref)),n.length>r&&e("li",{children:["and ",n.length-r," more"]})]})}export{i as a};

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-JN4DAAEN.js";import"./chunk-AZ3F7GAU.js";import"./chunk-SC4A4FXO.js";import"./chunk-UTXMV5MN.js";import"./chunk-FJW7HKAM.js";import"./chunk-IDSLZEBI.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-N7IJWIZY.js";import"./chunk-UFSXV4JJ.js";import"./chunk-VYIBKJFB.js";import"./chunk-QBK4KMUU.js";import"./chunk-YUUE2PXO.js";import"./chunk-N3JN3BQI.js";import"./chunk-JWLZZCFH.js";import"./chunk-IDSLZEBI.js";export{a as UsersView,b as issueToken};
