@@ -283,7 +283,7 @@ async def test_the_content_of_a_lun_is_named_and_can_be_erased(
 async def test_a_mounted_or_reserved_lun_is_always_refused(
     san: San, hosts: tuple[Host, ...]
 ) -> None:
-    write_lun(san, "mkfs.ext4 -q $lun")
+    write_lun(san, "mkfs.ext4 -q $lun 4M")
     first, second = hosts
     await first.join(KEY_1)
     with pytest.raises(XenApiError, match="reserved by other hosts"):
