@@ -311,7 +311,18 @@ class VolumeGroups:
             await self._require_inactive(storage, name)
             if is_complete:
                 await self.lvm.set_tag(group, [name], DRAFT_TAG, is_set=True)
-        if name in metadata.volumes:
+        try:
+            await self._remove_draft(storage, name, exists=name in metadata.volumes)
+        except (DiskLocked, VdiInUse):
+            # A deleted disk no longer exists once it is a draft. A scan is removing that draft
+            # concurrently, or a later scan will.
+            if not is_complete:
+                raise
+
+    async def _remove_draft(self, storage: StorageConfig, name: str, *, exists: bool) -> None:
+        """Discard a draft if its volume exists, and remove it together with its marker."""
+        group, coordinator = await self.group(storage), self.coordinator(storage)
+        if exists:
             async with self.hold(storage, {name: True}):
                 # Until the claim was granted, another host could replace the draft with a disk.
                 metadata = await self.read(storage)
