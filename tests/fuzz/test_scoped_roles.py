@@ -161,7 +161,11 @@ def calls_of(attack: Attack, message: ApiMethod, own: dict[str, str]) -> Iterato
         plain[Kind.DATETIME] = "19700101T00:00:00Z"
         if kind.kind is Kind.REF and kind.name in own:
             return own[kind.name]
-        return plain[kind.kind] if kind.kind in plain else typed(attack.teams, chance, kind)
+        if kind.kind in plain:
+            return plain[kind.kind]
+        # A random value may be another team's name, which Anna's own task would then repeat.
+        values = (typed(attack.teams, chance, kind) for _ in range(100))
+        return next(value for value in values if SECRET not in str(value))
 
     values = [harmless(each) for each in message.parameters]
     for number, parameter in enumerate(message.parameters):
