@@ -1,6 +1,7 @@
 """A simulation of an installed pool has that pool's machines, networks, storage and times."""
 
 import contextvars
+import os
 import random
 import re
 import socket
@@ -28,7 +29,6 @@ from vmpool.simulator.runs.incident import Incident, IncidentError, load_inciden
 from vmpool.simulator.runs.stepped import SteppedWorld
 from vmpool.simulator.runs.topology import ASSUMED_BOOT_TIME_S, BootTime
 from vmpool.simulator.world.isolation import IsolationError
-from vmpool.simulator.world.processes import run_world
 from vmpool.simulator.world.virtual_time import OWNER, Owner
 
 HOW_TO: Final = Path(__file__).parents[2] / "docs/how-to/test-your-pool.md"
@@ -225,7 +225,7 @@ def unlink_in_worker_thread(path: Path) -> None:
 @pytest.mark.parametrize(
     "change",
     [
-        Path.unlink,
+        os.unlink,
         lambda path: path.write_text(""),
         lambda path: subprocess.run(["rm", path], check=True),
         unlink_in_worker_thread,
@@ -234,11 +234,11 @@ def unlink_in_worker_thread(path: Path) -> None:
 def test_a_simulation_cannot_change_the_real_machine(change: Any, tmp_path: Path) -> None:
     (path := tmp_path / "real").write_text("content")
 
-    async def run(_loop: object) -> None:
+    async def run() -> None:
         change(path)
 
-    with pytest.raises(IsolationError):
-        run_world(run)
+    with SteppedWorld(log=POOL) as world, pytest.raises(IsolationError):
+        world._run(run())
     assert path.read_text() == "content"
 
 

@@ -64,6 +64,7 @@ from vmpool.simulator.runs.topology import (
 from vmpool.simulator.world.candidacy import INSTALLED_TIMES
 from vmpool.simulator.world.cluster import HOST_MEMORY, Cluster, Machine
 from vmpool.simulator.world.disruptions import Disruption
+from vmpool.simulator.world.isolation import isolate
 from vmpool.simulator.world.processes import SimulationLoop
 
 STATES: Final = {PowerState.RUNNING: DomainState.RUNNING, PowerState.PAUSED: DomainState.PAUSED}
@@ -88,6 +89,7 @@ def create_cluster(loop: SimulationLoop, seed: int, incident: Incident) -> Clust
 
     Create its `Checks` next, and then call `start_pool`.
     """
+    isolate(loop)
     pool = incident.pool
     cluster = Cluster(
         loop,

@@ -10,13 +10,12 @@ the run depend on real time. An audit hook (PEP 578) refuses such calls before t
 protects against mistakes in vmpool's own code, and is not a sandbox.
 """
 
+import asyncio
 import os
 import sys
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import cache
 from typing import Any, Final
+from weakref import WeakSet
 
 from pool_master.core.cross_pool.migrate_send import MigrationRequest
 from pool_master.core.state.arguments import Outgoing
@@ -36,7 +35,7 @@ _REFUSED_EVENTS: Final = frozenset(
 )
 _WRITE_FLAGS: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 
-_isolated_threads: set[int] = set()
+_isolated_loops: Final = WeakSet[asyncio.AbstractEventLoop]()
 
 
 class NoAlertChannels(AlertSettings):
@@ -57,19 +56,14 @@ class IsolationError(AssertionError):
     """A simulation tried to use the real machine, which is a defect in vmpool."""
 
 
-@contextmanager
-def isolated() -> Iterator[None]:
-    """Make the calling thread raise IsolationError if it tries to change the machine.
+def isolate(loop: asyncio.AbstractEventLoop) -> None:
+    """Make the code on this loop raise IsolationError if it tries to change the machine.
 
     This covers writing files, sending network traffic, and starting or signaling processes. It
     also covers the worker threads to which simulated processes pass their context.
     """
     _install_hook()
-    _isolated_threads.add(threading.get_ident())
-    try:
-        yield
-    finally:
-        _isolated_threads.discard(threading.get_ident())
+    _isolated_loops.add(loop)
 
 
 @cache
@@ -78,10 +72,15 @@ def _install_hook() -> None:
     sys.addaudithook(_refuse_changes)
 
 
+def _is_isolated() -> bool:
+    try:
+        return asyncio.get_running_loop() in _isolated_loops
+    except RuntimeError:  # This may be a worker thread.
+        return OWNER.get() is not None and not all(x.is_closed() for x in _isolated_loops)
+
+
 def _refuse_changes(event: str, arguments: tuple[Any, ...]) -> None:
-    if event not in _REFUSED_EVENTS:
-        return
-    if threading.get_ident() not in _isolated_threads and OWNER.get() is None:
+    if event not in _REFUSED_EVENTS or not _is_isolated():
         return
     if event == "open":
         path, _mode, flags = arguments

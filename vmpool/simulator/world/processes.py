@@ -17,7 +17,6 @@ from typing import Any, Final, TypeVar, cast
 
 from anyio._backends import _asyncio as anyio_backend
 
-from vmpool.simulator.world.isolation import isolated
 from vmpool.simulator.world.virtual_time import OWNER, Event, Owner, VirtualTimeLoop
 
 T = TypeVar("T")
@@ -125,11 +124,6 @@ class SimulationLoop(VirtualTimeLoop):
         self.serials = itertools.count()
         self.is_over = False
         super().__init__()
-
-    def run_forever(self) -> None:
-        """Run the loop until it is stopped, isolated from the real machine."""
-        with isolated():
-            super().run_forever()
 
     def create_future(self) -> asyncio.Future[Any]:
         return _SerialFuture(loop=self)
