@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.schedule_events import SnapshotRunAccepted
@@ -118,7 +119,7 @@ def _place(event: ev.OperationAccepted) -> str:
     if isinstance(event.arguments, args.Outgoing):
         return f" to the pool at {truncate(event.arguments.masters)}"
     if isinstance(event.arguments, args.Migration) and event.arguments.overload:
-        return describe_load_move(event.arguments.overload, event.destination, str)
+        return describe_load_move(asdict(event.arguments.overload), event.destination, str)
     if event.destination == event.host != NULL:  # The first step prepares the destination.
         return f" to {event.destination}"
     if event.destination != NULL:
