@@ -4,9 +4,9 @@ from enum import StrEnum
 
 
 class LunUse(StrEnum):
-    """What a pool can do with a LUN.
+    """The permitted use of a LUN.
 
-    It can create an SR on an empty LUN, attach the SR that is on the LUN, or create an SR after
+    A pool can create an SR on an empty LUN, attach the SR that is on the LUN, or create an SR after
     erasing other data. It can do nothing with a LUN that is in use, reserved or unreadable.
     """
 

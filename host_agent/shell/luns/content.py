@@ -41,7 +41,7 @@ class Content(NamedTuple):
 
 
 async def detect_content(device: str, size: int) -> Content:
-    """Return what a device of `size` bytes holds."""
+    """Identify the content of a block device of `size` bytes."""
     with tempfile.TemporaryDirectory(prefix="content-", dir=run_directory()) as name:
         head_file, other_file = Path(name, "head"), Path(name, "other")
         head = await _read(device, head_file, 0, _HEAD_SIZE)

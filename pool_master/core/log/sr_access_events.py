@@ -11,7 +11,7 @@ from shared.xenapi.refs import HostRef
 class SrKeyIssued(Event, frozen=True, kw_only=True):
     """The host may use the SR with this reservation key, which is 0 on a LUN without keys.
 
-    `was_lost` means that the LUN has lost the host's previous key, which nobody had revoked.
+    `was_lost` means that the host's previous key disappeared from the LUN without being revoked.
     """
 
     host: HostRef

@@ -98,7 +98,7 @@ def _lun_record(pool: Pool, config: StringMap, lun: Lun) -> dict[str, Any]:
 
 
 def _use_of(pool: Pool, lun: Lun) -> tuple[LunUse, str]:
-    """Return what the pool can do with a LUN, and a description of the LUN's content."""
+    """Return the permitted use of a LUN, and a description of its content."""
     if (name := sr_on_lun(pool, lun.scsi_id)) is not None:
         return LunUse.NONE, f"this pool's SR {name}"
     content = lun.description or lun.content.value

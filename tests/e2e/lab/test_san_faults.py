@@ -35,7 +35,7 @@ PATH_OUTAGE_S: Final = (20.0, 180.0)
 
 
 class Fault(StrEnum):
-    """What a host loses."""
+    """The injected failure of a host. BOTH disconnects its network and its SAN paths."""
 
     BOTH = "both"
     POWER = "power"
