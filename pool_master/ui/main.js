@@ -1,1 +1,1 @@
-import"./chunk-OSDKLUIP.js";
+import"./chunk-TY7YMIVA.js";

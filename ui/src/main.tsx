@@ -1,4 +1,4 @@
-// The entry point of the web UI: login, event subscription and layout. All views except the dashboard are loaded lazily.
+// The entry point of the web UI: login, event subscription and layout. All views except the dashboard and Hosts are loaded lazily.
 
 import { effect } from "@preact/signals";
 import { render } from "preact";
@@ -10,6 +10,7 @@ import { isTimelineOpen } from "./history/moment";
 import { lazy, preloadAll } from "./lazy";
 import { RunningTasks } from "./pool/running-tasks";
 import { Header } from "./pool/header";
+import { HostsView } from "./pool/hosts";
 import { pollLoad } from "./pool/load";
 import { LoginDialog } from "./pool/login";
 import { currentView, isPaletteOpen } from "./pool/navigation";
@@ -17,7 +18,6 @@ import { isCreating, selectedHost, selectedSr, selectedVm } from "./pool/view";
 import { Notices } from "./toasts";
 
 // Ordered by how soon users typically need them, which is also the preload order.
-const HostsView = lazy(async () => (await import("./pool/hosts")).HostsView);
 const Palette = lazy(async () => (await import("./pool/palette")).Palette);
 const VmPanel = lazy(async () => (await import("./vm/panel")).VmPanel);
 const HostPanel = lazy(async () => (await import("./host/panel")).HostPanel);
@@ -78,8 +78,8 @@ void initialLoad.promise.then(preloadAll);
 const container = document.getElementById("page")!;
 container.replaceChildren(); // remove the load error placeholder
 render(<App />, container);
-// Load the initial view in parallel with the first API calls. A search from the dashboard needs the Hosts view.
+// Load the initial view in parallel with the first API calls.
 const initialView = VIEWS[currentView.peek().view];
-("load" in initialView ? initialView : HostsView).load();
+if ("load" in initialView) initialView.load();
 void watchPool();
 void pollLoad();

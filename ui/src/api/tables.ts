@@ -34,7 +34,8 @@ export const emptyTables = (names: ClassName[]) => Object.fromEntries(names.map(
 export async function loadTables(target: Tables, names: ClassName[], callApi: ApiCall, priorityRefs: () => Ref[]): Promise<{ token: string; loadRemaining: () => Promise<void> }> {
   const fields = names.map((name) => [name, INITIAL_FIELDS[name] ?? REQUESTED_FIELDS[name] ?? []]);
   const response = callApi<Result>("event.get_tables", Object.fromEntries(fields));
-  compareNames("", ""); // create the collator while the request is in flight
+  // Create the collator while the request is in flight. The request is sent only after this function has yielded.
+  setTimeout(() => compareNames("", ""));
   const { token, tables } = await response;
   const loaded = new Map(names.map((name) => [name, buildTable(decodeRecords(tables, name), name)]));
   const publish = (classNames: ClassName[]) =>

@@ -1,19 +1,13 @@
-// The table of hosts, and the badge with a host's status.
+// The table of hosts.
 
+import "../main"; // see lazy.tsx
 import { call } from "../api/xenapi";
 import { EmptyState } from "../card";
 import { Badge, Meter } from "../severity";
 import { forEachRow, Table, type BulkAction, type Column } from "../table";
+import { HostStatus, stateOf } from "./host-status";
 import { loadOf } from "./load";
-import { statusOf } from "./unresponsive";
-import { formatBytes, hasFailed, isJoining, linkTo, route, type HostView } from "./view";
-
-const stateOf = (host: HostView): string => statusOf(host) || (host.enabled ? "available" : "disabled");
-
-export function HostStatus({ host }: { host: HostView }) {
-  const state = stateOf(host);
-  return <Badge tone={state === "available" ? "good" : hasFailed(host) ? "critical" : isJoining(host) ? "info" : "warning"}>{state}</Badge>;
-}
+import { formatBytes, linkTo, route, type HostView } from "./view";
 
 const memoryShare = (host: HostView) => (host.memoryTotal ? host.memoryUsed / host.memoryTotal : undefined);
 

@@ -1,6 +1,7 @@
 // The Hosts view: each host with its load and VMs, and the VMs that are not running.
+//
+// This view is part of the initial download, because it shows the results of a search from the dashboard.
 
-import "../main"; // see lazy.tsx
 import { computed, signal, useSignal } from "@preact/signals";
 import type { RefObject } from "preact";
 import { useLayoutEffect, useRef } from "preact/hooks";
@@ -8,7 +9,6 @@ import { pastRecords } from "../api/live";
 import { isPermitted } from "../api/role";
 import { reportFailure } from "../api/tasks";
 import type { Vm } from "../api/records";
-import { Recommendations } from "../host/balance";
 import { plan } from "../host/plan";
 import { performAction, shutdownActionFor, startActionFor, moveActionFor, type Action } from "../vm/actions";
 import { loadOf, loadOfVm } from "./load";
@@ -29,10 +29,14 @@ import {
 } from "./view";
 import { EmptyState, NoMatches } from "../card";
 import { Icon } from "../icon";
+import { lazy } from "../lazy";
 import { Badge } from "../severity";
 import { currentSection, SectionTabs } from "../tabs";
 import { PowerState } from "../vm/power-state";
-import { HostStatus, HostTable } from "./host-table";
+import { HostStatus } from "./host-status";
+
+const HostTable = lazy(async () => (await import("./host-table")).HostTable);
+const Recommendations = lazy(async () => (await import("../host/balance")).Recommendations);
 
 // With more VMs than this, the view becomes unreadable and slow. It then shows only a few VMs per host and links to the
 // VM table for the rest.

@@ -1,1 +1,0 @@
-import{I as r,_ as a}from"./chunk-OSDKLUIP.js";function l({vm:o}){let t=a(o),e=t?`${o.power_state}? ${t}`:o.power_state;return r("span",{class:`state ${t?"unknown":o.power_state.toLowerCase()}`,role:"img","aria-label":e,title:e})}export{l as a};

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-5OGJNHIO.js";import"./chunk-C2AWOJW5.js";import"./chunk-BN2TBNL3.js";import"./chunk-DADB2GOS.js";import"./chunk-EVEV7GII.js";import"./chunk-OSDKLUIP.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-VBO5G3RD.js";import"./chunk-3Z3OP3JA.js";import"./chunk-HXSHDMRA.js";import"./chunk-VNQNA2IA.js";import"./chunk-NO5RRZZB.js";import"./chunk-NHVL5E4P.js";import"./chunk-RT6NWKS6.js";import"./chunk-OSDKLUIP.js";export{a as UsersView,b as issueToken};
