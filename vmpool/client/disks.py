@@ -3,13 +3,18 @@
 Disk contents are transferred by `transfers.py`, which is slow to import.
 """
 
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Final
 
 from pool_master.core.schema.default_records import OWNER, disk_record
-from vmpool.client.errors import ApiError, undo_on_error
+from vmpool.client.errors import ApiError, ignore_deleted, undo_on_error
 from vmpool.client.pool_client import NULL, PoolClient
+
+# How long a deletion waits for another deletion of the same object.
+DELETION_TIMEOUT_S: Final = 600.0
+POLL_INTERVAL_S: Final = 0.2
 
 
 def disks_of(client: PoolClient, vm: str, *, writable_only: bool = False) -> list[str]:
@@ -41,9 +46,11 @@ def owned_disks(client: PoolClient, vm: dict[str, Any]) -> dict[str, dict[str, A
 
     found = {}
     for ref in vm["VBDs"]:
-        vbd = client.call("VBD.get_record", ref)
-        is_owned = vbd["mode"] == "RW" or OWNER in vbd["other_config"]
-        if vbd["type"] == "Disk" and vbd["VDI"] != NULL and is_owned:
+        with ignore_deleted():
+            vbd = client.call("VBD.get_record", ref)
+            is_owned = vbd["mode"] == "RW" or OWNER in vbd["other_config"]
+            if vbd["type"] != "Disk" or vbd["VDI"] == NULL or not is_owned:
+                continue
             disk = client.call("VDI.get_record", vbd["VDI"])
             # Any user can attach an ISO as a disk and mark it.
             if (
@@ -51,6 +58,15 @@ def owned_disks(client: PoolClient, vm: dict[str, Any]) -> dict[str, dict[str, A
                 and not type_or_default(client.call("SR.get_type", disk["SR"])).has_isos
             ):
                 found[vbd["VDI"]] = disk
+    return found
+
+
+def existing_vms(client: PoolClient, refs: Iterable[str]) -> dict[str, dict[str, Any]]:
+    """Return the records of those VMs or snapshots that still exist, by reference."""
+    found = {}
+    for ref in refs:
+        with ignore_deleted():
+            found[ref] = client.call("VM.get_record", ref)
     return found
 
 
@@ -69,14 +85,8 @@ def default_sr(client: PoolClient) -> str:
 
 def snapshots_of(client: PoolClient, vm: str) -> list[dict[str, Any]]:
     """Return the records of a VM's snapshots, newest first, each with its reference as `ref`."""
-    found = []
-    for ref in client.call("VM.get_snapshots", vm):
-        try:
-            found.append({**client.call("VM.get_record", ref), "ref": ref})
-        except ApiError as error:
-            # Retention may delete a snapshot between the two calls.
-            if error.code != "HANDLE_INVALID":
-                raise
+    snapshots = existing_vms(client, client.call("VM.get_snapshots", vm))
+    found = [{**record, "ref": ref} for ref, record in snapshots.items()]
     return found[::-1]  # The pool lists them in order of creation; their dates may be wrong.
 
 
@@ -155,6 +165,36 @@ def destroy_with_disks(client: PoolClient, vms: list[str]) -> None:
 
 
 def _destroy_with_disks(client: PoolClient, vm: str) -> None:
-    for vdi in client.call("VM.get_own_disks", vm):
-        client.call("VDI.destroy", vdi)
-    client.call("VM.destroy", vm)
+    with ignore_deleted():
+        for vdi in client.call("VM.get_own_disks", vm):
+            ensure_destroyed(client.call, "VDI", vdi)
+        client.call("VM.destroy", vm)
+
+
+def ensure_destroyed(call: Callable[[str, str], object], class_name: str, ref: str) -> None:
+    """Destroy a VM or VDI that the pool, or another client, may be deleting at the same time.
+
+    An object that no longer exists is not an error. If another deletion is running, the call is
+    retried for up to DELETION_TIMEOUT_S.
+
+    Args:
+        call: Runs an API method with one parameter, and waits for its end.
+
+    Raises:
+        ApiError: The pool has refused the deletion, or the deletion has failed.
+    """
+    deadline = time.monotonic() + DELETION_TIMEOUT_S
+    with ignore_deleted():
+        while True:
+            try:
+                call(f"{class_name}.destroy", ref)
+            except ApiError as error:
+                if not _is_being_deleted(error) or time.monotonic() > deadline:
+                    raise
+                time.sleep(POLL_INTERVAL_S)
+            else:
+                return
+
+
+def _is_being_deleted(error: ApiError) -> bool:
+    return error.code == "OTHER_OPERATION_IN_PROGRESS" and error.description[3:4] == ["destroy"]

@@ -72,6 +72,20 @@ def undo_on_error(undo: Callable[..., object], *parameters: object) -> Iterator[
 
 
 @contextmanager
+def ignore_deleted() -> Iterator[None]:
+    """Skip the rest of the block if an object that it uses no longer exists (HANDLE_INVALID).
+
+    The pool deletes expired snapshots and replicas in the background, so they can disappear between
+    any two calls.
+    """
+    try:
+        yield
+    except ApiError as error:
+        if error.code != "HANDLE_INVALID":
+            raise
+
+
+@contextmanager
 def wrap_os_error(prefix: str) -> Iterator[None]:
     """Re-raise an OSError in the block as an `OperationError` with the text "prefix: reason"."""
     try:

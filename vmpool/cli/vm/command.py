@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -31,7 +32,7 @@ from vmpool.cli.vm.replicas import (
     request_replica_for_migration,
 )
 from vmpool.client.batch import Batch
-from vmpool.client.disks import default_sr, owned_disks
+from vmpool.client.disks import default_sr, ensure_destroyed, existing_vms, owned_disks
 from vmpool.client.errors import ApiError, ClientError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, NoWaitFlag, VmName, VmNames, pool_session
@@ -497,16 +498,17 @@ def destroy(
         name, uuid = name_of(client, ref), client.call("VM.get_uuid", ref)
         refs = [ref, *(client.call("VM.get_snapshots", ref) if disks else ())]
         vdis: dict[str, dict[str, Any]] = {}
-        for each in refs:
-            vdis |= owned_disks(client, client.call("VM.get_record", each))
+        for record in existing_vms(client, refs).values():
+            vdis |= owned_disks(client, record)
         names = ", ".join(disk["name_label"] or disk["uuid"] for disk in vdis.values())
         if not yes and terminal.err.is_interactive:
             with_disks = f" with {names}" if disks and vdis else ""
             typer.confirm(f"Destroy {name} ({uuid}){with_disks}?", abort=True, err=True)
         for each in refs:
-            client.call("VM.destroy", each)
+            ensure_destroyed(client.call, "VM", each)
+        run = partial(run_command_task, client, terminal, label=f"Destroying {names}")
         for vdi in vdis if disks else ():
-            run_command_task(client, terminal, "VDI.destroy", vdi, label=f"Destroying {names}")
+            ensure_destroyed(run, "VDI", vdi)
     disk_note = (
         f" These disks were kept, because --disks was not given: {names}"
         if vdis and not disks

@@ -1,6 +1,7 @@
 """xe commands that install a VM from a template, and uninstall VMs with their disks."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 from xml.etree import ElementTree
 
@@ -11,7 +12,7 @@ from vmpool.cli.xe.methods import run_with_progress
 from vmpool.cli.xe.params import find_object
 from vmpool.cli.xe.selection import for_each, select_vms
 from vmpool.cli.xe.xe_classes import XE_CLASSES
-from vmpool.client.disks import owned_disks
+from vmpool.client.disks import ensure_destroyed, existing_vms, owned_disks
 from vmpool.client.errors import NotFound, OperationError, UsageError, undo_on_error
 from vmpool.client.lookup import find
 from vmpool.client.output.render import Terminal, print_raw
@@ -129,7 +130,7 @@ def _uninstall(client: PoolClient, terminal: Terminal, refs: list[str], *, is_fo
     Raises:
         OperationError: The user did not confirm, or some of several VMs were not destroyed.
     """
-    vms = {ref: client.call("VM.get_record", ref) for ref in refs}
+    vms = existing_vms(client, refs)
     disks = {ref: owned_disks(client, vm) for ref, vm in vms.items()}
     if not terminal.is_json:
         print_raw("The following items are about to be destroyed")
@@ -145,9 +146,9 @@ def _uninstall(client: PoolClient, terminal: Terminal, refs: list[str], *, is_fo
         for ref in (owner, *(x for x, vm in vms.items() if vm.get("snapshot_of") == owner)):
             if vms[ref]["power_state"] != "Halted":
                 run_with_progress(client, terminal, "VM.hard_shutdown", ref)
-            client.call("VM.destroy", ref)
+            ensure_destroyed(client.call, "VM", ref)
             for vdi in disks[ref]:
-                run_with_progress(client, terminal, "VDI.destroy", vdi)
+                ensure_destroyed(partial(run_with_progress, client, terminal), "VDI", vdi)
 
     owners = [ref for ref, vm in vms.items() if vm.get("snapshot_of") not in vms]
     for_each(client, XE_CLASSES["vm"], owners, destroy)

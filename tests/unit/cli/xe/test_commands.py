@@ -249,6 +249,15 @@ def test_uninstall_destroys_snapshots_and_unshared_disks(
     assert f"VDI: {DISK_UUID} (root)" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("deleted", [DISK, SNAPSHOT, KEPT_DISK])
+def test_uninstall_continues_if_the_pool_has_deleted_an_object(
+    pool: FakePool, deleted: str
+) -> None:
+    pool.refusals[deleted] = ["HANDLE_INVALID", "VDI", deleted]
+    xe.run(pool, "vm-uninstall", ["vm=web", "force=true"])
+    assert pool.asked[-1] == ("VDI.destroy", KEPT_DISK)
+
+
 @pytest.mark.parametrize(("answer", "is_done"), [("yes\n", True), ("y\n", False), ("", False)])
 def test_uninstall_asks_first(
     pool: FakePool, monkeypatch: pytest.MonkeyPatch, answer: str, is_done: bool
