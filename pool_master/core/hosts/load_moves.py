@@ -119,7 +119,7 @@ def pool_hold(pool: Pool, context: Context) -> str:
         return "the pool is being updated or restarted"
     if is_paused(pool):
         return "high availability is paused"
-    # A migrating VM occupies two hosts. That can suspend the plan, which no check then protects.
+    # The plan check assumes that running migrations succeed. An optional move does not rely on that.
     if record.ha_enabled and record.ha_host_failures_to_tolerate and running_migrations(pool):
         return "the failover plan cannot be checked until the running migrations end"
     return ""

@@ -100,3 +100,14 @@ def effective_host(vm: Vm) -> HostRef:
     """Return the host that the VM is scheduled to move to, else its current host, or NULL_HOST."""
     is_scheduled = vm.scheduled_to_be_resident_on != NULL_HOST
     return vm.scheduled_to_be_resident_on if is_scheduled else vm.resident_on
+
+
+def is_migrating(vm: Vm) -> bool:
+    """Return whether the VM runs on one host, and is scheduled to move to another host."""
+    return vm.resident_on not in (NULL_HOST, effective_host(vm))
+
+
+def migration_sources(pool: Pool, group: VmGroupRef) -> list[HostRef]:
+    """Return the host that each migrating VM of the group is leaving."""
+    members = (pool.vms[VmRef(ref)] for ref in pool.linked_refs(MEMBERS, group))
+    return [vm.resident_on for vm in members if is_migrating(vm)]

@@ -17,6 +17,7 @@ from typing import Final
 from pool_master.core.rules.affinity import (
     allowed_hosts,
     group_rules_of,
+    migration_sources,
     preferred_hosts,
 )
 from pool_master.core.rules.compatibility import hosts_without_machine_type
@@ -247,9 +248,23 @@ def requirements_of(pool: Pool, vm: Vm) -> HostRequirements:
         srs=tuple(srs_of_vm(pool, vm.ref, with_media=not is_running)),
         hosts=hosts,
         ties=ties,
-        members=members_with_reservations(pool, (tie.group for tie in ties), without=(vm.ref,)),
+        members=_other_members(pool, vm, ties),
         is_plain=is_common and not (vm.VTPMs or vm.VUSBs or ties or hosts is not None),
     )
+
+
+def _other_members(pool: Pool, vm: Vm, ties: tuple[GroupRule, ...]) -> MemberCounts:
+    """Return the number of other VMs per host in each of the VM's groups.
+
+    A migrating member of a strict anti-affinity group also counts on its source, where it stays if
+    the migration fails. The VM's own host is exempt, so that the VM does not have to leave too.
+    """
+    members = members_with_reservations(pool, (tie.group for tie in ties), without=(vm.ref,))
+    for group in (tie.group for tie in ties if tie.is_apart and tie.is_strict):
+        for source in migration_sources(pool, group):
+            if source != vm.resident_on:
+                members[group][source] = members[group].get(source, 0) + 1
+    return members
 
 
 def boot_error(pool: Pool, vm: Vm, host: HostRef) -> XenApiError | None:

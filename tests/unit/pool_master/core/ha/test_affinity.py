@@ -168,3 +168,15 @@ def test_a_plan_explains_each_placement() -> None:
     assert plan[VM] == {"host": HOST_3, "reason": "it prefers this host"}
     moves = example.answer("host.retrieve_wlb_evacuate_recommendations", HOST)
     assert moves[VM] == ("WLB", host_uuid(3), "it prefers this host")
+
+
+def test_a_migrating_vm_excludes_both_hosts_for_its_strict_anti_affinity_group() -> None:
+    """The migration can fail, and the VM then stays on its source."""
+    example = given(*a_pool(3), *grouped(PlacementPolicy.STRICT_ANTI_AFFINITY, HOST, HOST_2, None))
+    example.when_called("VM.pool_migrate", vm_ref("vm0"), HOST_3, {}).then_apply()
+    code, reason = "VM_INCOMPATIBLE_WITH_THIS_HOST", "a strict VM group excludes this host"
+    for host in (HOST, HOST_3):
+        moved = example.when_called("VM.pool_migrate", vm_ref("vm1"), host, {})
+        moved.then_refused(code, vm_ref("vm1"), host, reason)
+        started = example.when_called("VM.start_on", vm_ref("vm2"), host, *(False, False))
+        started.then_refused(code, vm_ref("vm2"), host, reason)

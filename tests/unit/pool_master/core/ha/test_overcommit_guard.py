@@ -10,7 +10,7 @@ from pool_master.core.state.evacuation import Evacuation
 from shared.protocol.settings import ALLOWED_HOSTS
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
-from shared.xenapi.refs import derive
+from shared.xenapi.refs import HostRef, derive
 from tests.support.controllers import context_of
 from tests.support.facts import HOST, HOST_2, HOST_3, a_pool
 from tests.support.spec import Example, given
@@ -100,3 +100,12 @@ def test_a_blocked_vm_does_not_allow_changes_that_tie_other_vms_to_their_host() 
 def test_vms_can_be_protected_while_the_only_other_host_is_disabled() -> None:
     example = two_hosts(*guest("app", **PLAIN), ev.HostDisabled(host=HOST_2))
     assert refusal(example, "VM.set_ha_restart_priority", APP, "restart") == ""
+
+
+@pytest.mark.parametrize(("host", "expected"), [(HOST_2, BREAKS_PLAN), (HOST_3, "")])
+def test_the_plan_is_protected_while_a_migration_suspends_it(host: HostRef, expected: str) -> None:
+    """db can fail over only to host 2, after the other VM has left it."""
+    vms = (*guest("db", **memory(6)), *guest("other", HOST_2, **PLAIN, **memory(3)))
+    example = given(*a_pool(3), ENABLED, tolerating(1), *vms, halted("app", 3))
+    example.when_called("VM.pool_migrate", OTHER, HOST_3, {}).then_apply()
+    assert refusal(example, "VM.start_on", APP, host, *(False, False)) == expected
