@@ -6,7 +6,7 @@ Usage: python -m bench.balancing [--weeks N]
 import argparse
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from rich.console import Console
 
@@ -21,6 +21,7 @@ from tests.support.load import (
     master_context,
     pool_setting,
     run_controller,
+    with_failover_plan,
 )
 from tests.support.load_week import simulate_week, unmet_without_balancing
 from tests.support.spec import given
@@ -29,13 +30,14 @@ HOSTS: Final = 100
 VMS: Final = 3_000
 ROUNDS: Final = 21
 DECISION_MS_GOAL: Final = 10.0
+PROTECTED: Final[dict[str, Any]] = {"ha_restart_priority": "restart", "ha_always_run": True}
 
 
 def measure_decisions() -> list[BenchmarkResult]:
     """Time the controller in a pool of 100 hosts and 3,000 VMs, in CPU time."""
     example = given(*a_pool(HOSTS, memory_total=256 * GIB), pool_setting("balance", "auto"))
     for number in range(VMS):
-        example.and_given(*guest(f"vm{number}", host_ref(1 + number % HOSTS), None))
+        example.and_given(*guest(f"vm{number}", host_ref(1 + number % HOSTS), None, **PROTECTED))
     pool = example.pool
 
     def decide() -> object:
@@ -47,10 +49,14 @@ def measure_decisions() -> list[BenchmarkResult]:
     run_controller(example.and_given(*(load_seen(f"vm{n}", 4) for n in range(0, VMS, HOSTS))))
     example.after(HOUR_S)
     assert decide(), "no move was found"
+    overloaded_ms = _cpu_ms(decide)
+    with_failover_plan(example)
+    assert decide(), "no move keeps the failover plan"
     rows = (
         ("no overload", calm_ms, DECISION_MS_GOAL),
         ("no VM measured yet", unmeasured_ms, DECISION_MS_GOAL),
-        ("one overloaded host", _cpu_ms(decide), None),
+        ("one overloaded host", overloaded_ms, None),
+        ("one overloaded host, one check of the failover plan", _cpu_ms(decide), None),
     )
     return [
         BenchmarkResult(

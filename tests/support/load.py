@@ -38,6 +38,12 @@ def pool_setting(key: str, value: str) -> ev.MapKeySet:
     return ev.MapKeySet(object_class="pool", ref=POOL, field="other_config", key=key, value=value)
 
 
+def with_failover_plan(example: Example) -> Example:
+    """Enable high availability, with a plan for one host failure."""
+    example.when_called("pool.enable_ha", [], {}).then_apply()
+    return example.when_called("pool.set_ha_host_failures_to_tolerate", POOL, "1").then_apply()
+
+
 def master_context(example: Example) -> Context:
     """Return the context in which the leader's controller would run now."""
     now = datetime_from_us(example.now_us)

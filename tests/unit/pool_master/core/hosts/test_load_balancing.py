@@ -59,6 +59,7 @@ from tests.support.load import (
     pool_setting,
     ref_of,
     run_controller,
+    with_failover_plan,
 )
 from tests.support.spec import Example, given
 from tests.support.storage import an_sr, vbd_created, vdi_created
@@ -101,11 +102,6 @@ def group(policy: PlacementPolicy, *names: str) -> list[ev.Event]:
     config = VmGroupConfig(name_label="g", placement=policy)
     members = (gev.VmGrouped(vm=ref_of(name), groups=(GROUP,)) for name in names)
     return [gev.VmGroupCreated(group=GROUP, uuid="g", config=config), *members]
-
-
-def with_failover_plan(example: Example) -> Example:
-    example.when_called("pool.enable_ha", [], {}).then_apply()
-    return example.when_called("pool.set_ha_host_failures_to_tolerate", POOL, "1").then_apply()
 
 
 def migrate(example: Example, name: str, host: HostRef) -> Example:
@@ -295,6 +291,14 @@ def test_stale_load_causes_no_move(events: list[ev.Event]) -> None:
     assert moves_after(example, 1) == moves_after(example, 30) == {}
 
 
+def test_a_vm_is_not_chosen_by_the_load_that_its_previous_host_measured() -> None:
+    example = given(*a_pool(), AUTO, *guest("db", HOST, 93, **FIXED), *guest("web", HOST_2, 30))
+    example.and_given(ev.VmMigrated(vm=ref_of("web"), host=HOST, domid=2))
+    assert run_controller(example) == {}
+    assert moves_after(example, 30) == {}
+    assert run_controller(example.and_given(load_seen("web", 5))) == {"web": HOST_2}
+
+
 def test_a_host_that_was_unreachable_starts_its_15_minutes_again() -> None:
     outage = HostSilent(host=HOST, evidence="test"), ev.HostCameAlive(host=HOST)
     example = busy_pool().after(14 * MINUTE_S).and_given(*outage)
@@ -391,6 +395,12 @@ def test_a_vm_with_a_local_disk_or_cd_stays(kind: VbdType) -> None:
     disk = [vdi_created(), vbd_created(vm=ref_of("web"), type=kind)]
     assert_blocked(busy_pool(*an_sr(1), *disk), "disks on local storage (1 VM)")
     assert moves_after(busy_pool(*an_sr(1, 2), *disk), 15) == {"web": HOST_2}
+
+
+def test_a_vm_does_not_join_a_split_strict_affinity_group_for_load() -> None:
+    mate = guest("mate", HOST_2, 1)
+    together = group(PlacementPolicy.STRICT_AFFINITY, "web", "mate")
+    assert_blocked(busy_pool(pool_setting("return-after-s", "0"), *mate, *together), "rules (1 VM)")
 
 
 def test_a_vm_with_a_usb_device_stays() -> None:
