@@ -3,9 +3,11 @@
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from itertools import cycle
+from pathlib import Path
 from typing import Any, Final
 from uuid import uuid4
 
+from host_agent.shell.simulated.storage import USED_PERCENT_KEY, DirectoryMapping
 from tests.support.vms import vm_record
 
 LONG: Final = "customer-portal-production-europe-frankfurt-availability-zone-2-replica-"
@@ -87,7 +89,7 @@ def fill_with_typical(xenapi: Any) -> None:
         sizes = dict.fromkeys(MEMORY_FIELDS, str(gib * GIB))
         sizes |= dict.fromkeys(("VCPUs_max", "VCPUs_at_startup"), str(cpus))
         vm = xenapi.VM.create(vm_record(name, tags=[tag] if tag else [], **sizes))
-        add_disk(xenapi, vm, f"{name} disk", 0)
+        add_disk(xenapi, vm, f"{name}-root", 0, gib=16 + 6 * gib)
         add_interface(xenapi, vm, xenapi.PIF.get_network(trunk), 0)
         if tag.startswith(("production", "infrastructure")):
             xenapi.VM.set_ha_restart_priority(vm, "restart")
@@ -107,6 +109,7 @@ def fill_with_typical(xenapi: Any) -> None:
     hourly = {"name_label": "hourly", "type": "snapshot", "frequency": "hourly", "enabled": True}
     xenapi.VMSS.create({**hourly, "retained_snapshots": "6", "schedule": {"min": "45"}})
     create_users(xenapi, ["anna", "ben"])
+    xenapi.pool.add_to_other_config(pool, "site-accounts", "branch-office")
 
 
 def fill_with_some(xenapi: Any) -> None:
@@ -166,11 +169,11 @@ def fill_with_thousands(xenapi: Any, count: int = 10_000) -> None:
     create_backup_records(xenapi, vms[:500])
 
 
-def add_disk(xenapi: Any, vm: str, name: str, device: int) -> None:
-    """Create a 1 GiB disk in the default SR, and attach it to a VM as `device`."""
+def add_disk(xenapi: Any, vm: str, name: str, device: int, gib: int = 1) -> None:
+    """Create a disk in the default SR, and attach it to a VM as `device`."""
     (pool,) = xenapi.pool.get_all_records().values()
     kind = {"type": "user", "sharable": False, "read_only": False, "other_config": {}}
-    size = {"name_label": name, "SR": pool["default_SR"], "virtual_size": str(GIB)}
+    size = {"name_label": name, "SR": pool["default_SR"], "virtual_size": str(gib * GIB)}
     disk = xenapi.VDI.create({**size, **kind})
     attachment = {"VM": vm, "VDI": disk, "userdevice": str(device), "empty": False}
     unused = {"other_config": {}, "qos_algorithm_type": "", "qos_algorithm_params": {}}
@@ -182,6 +185,14 @@ def add_interface(xenapi: Any, vm: str, network: str, device: int) -> None:
     record = {"device": str(device), "network": network, "VM": vm, "MAC": "", "MTU": "1500"}
     unused = {"other_config": {}, "qos_algorithm_type": "", "qos_algorithm_params": {}}
     xenapi.VIF.create({**record, **unused})
+
+
+def occupy_disks(xenapi: Any, directory: Path) -> None:
+    """Make the simulated disks of the pool below `directory` occupy space. They are empty otherwise."""
+    for disks in directory.rglob("*.disks"):
+        DirectoryMapping(disks)[USED_PERCENT_KEY] = b"60"
+    (pool,) = xenapi.pool.get_all()
+    xenapi.SR.scan(xenapi.pool.get_default_SR(pool))
 
 
 def create_users(xenapi: Any, names: list[str]) -> None:

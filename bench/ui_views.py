@@ -8,13 +8,14 @@ to firefox or webkit to use another; dark mode and the disconnected state are th
 """
 
 import argparse
+import re
 from collections.abc import Callable, Collection
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from bench.ui_pools import POOLS
+from bench.ui_pools import POOLS, occupy_disks
 from tests.support.browser import BROWSER, CHROMIUM, logged_in, running_browser
 from tests.support.pool import running_pool
 
@@ -29,24 +30,41 @@ SCREENS: Final = (
 RENDER_DELAY_MS: Final = 400
 FETCH_DELAY_MS: Final = 1_500
 DISCONNECT_TIMEOUT_MS: Final = 30_000
+VIEWS_LISTED_MAX: Final = 40
 IS_CHROMIUM: Final = BROWSER == CHROMIUM
 LAYOUT_CHECK_SCRIPT: Final = Path(__file__).with_name("ui_views.js")
 
-Step = Callable[[Any], None]
+# A step returns False if the view does not offer the element that it needs.
+Step = Callable[[Any], bool | None]
 
 
-def click(name: str, role: str = "button") -> Step:
+def click(name: str | re.Pattern[str], role: str = "button") -> Step:
     """Return a step that clicks the first element with this role and name, if enabled.
 
     `name` may be a substring of the element's accessible name.
     """
 
-    def step(page: Any) -> None:
+    def step(page: Any) -> bool:
         found = page.get_by_role(role, name=name).first
-        if found.count() and found.is_enabled():
+        if is_offered := bool(found.count() and found.is_enabled()):
             found.dispatch_event("click")
+        return is_offered
 
     return step
+
+
+def refuse_starts(page: Any) -> None:
+    """Make all attempts to start a VM fail, until `reset_view` is called."""
+
+    def answer(route: Any) -> None:
+        request = route.request.post_data_json
+        if request["method"] != "Async.VM.start":
+            route.continue_()
+            return
+        error = {"code": 1, "message": "NO_HOSTS_AVAILABLE", "data": []}
+        route.fulfill(json={"jsonrpc": "2.0", "id": request["id"], "error": error})
+
+    page.route("**/jsonrpc", answer)
 
 
 def wait_for_data(page: Any) -> None:
@@ -122,6 +140,7 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "vms-selected": ({"view": "vms"}, (click("Select all listed VMs", "checkbox"),)),
     "vms-tag": ({"view": "vms", "tag": "customer"}, ()),
     "vms-columns": ({"view": "vms"}, (click("Columns"),)),
+    "vms-error": ({"view": "vms"}, (refuse_starts, click(re.compile("^Start ")))),
     "vms-nothing": ({"view": "vms", **NO_MATCHES}, ()),
     "storage": ({"view": "storage"}, ()),
     "storage-ceph": ({"view": "storage"}, (click("Add storage"), select_option("Disks on Ceph"))),
@@ -138,10 +157,10 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "backups-why": ({"view": "backups"}, (expand_explanation, wait_for_data)),
     "backups-change": ({"view": "backups"}, (click("Edit"),)),
     "backups-add": ({"view": "backups"}, (click("Add schedule"),)),
-    "backups-restore": ({"view": "backups"}, (click("Restore "),)),
+    "backups-restore": ({"view": "backups"}, (click(re.compile("^Restore (?!point)")),)),
     "replicas": ({"view": "replicas"}, ()),
     "alerts": ({"view": "alerts"}, ()),
-    "tasks": ({"view": "tasks"}, ()),
+    "tasks": ({"view": "tasks"}, (wait_for_data,)),
     "jobs": ({"view": "tasks", "section": "jobs"}, ()),
     "activity": ({"view": "activity"}, (wait_for_data,)),
     "activity-calendar": ({"view": "activity"}, (click("Calendar"),)),
@@ -156,7 +175,8 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "users-directory": ({"view": "users"}, (click("Configure directory"),)),
     "pool-update": ({"view": "pool"}, (click("Preview migrations"), wait_for_data)),
     "pool-packages": ({"view": "pool"}, (click("Update all machines"),)),
-    "pool-ha": ({"view": "pool"}, (click("Configure"), click("Enable"))),
+    "pool-ha": ({"view": "pool"}, (click(re.compile("^(Configure|Enable)")),)),
+    "pool-ha-more": ({"view": "pool"}, (click("More"),)),
     "pool-shutdown": ({"view": "pool"}, (click("Shut down all machines"),)),
     "vm": ({"vm": "VM"}, ()),
     "vm-halted": ({"vm": "HALTED"}, ()),
@@ -176,27 +196,9 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "vm-snapshots": ({"vm": "VM", "tab": "snapshots"}, ()),
     "vm-history": ({"vm": "VM", "tab": "history"}, ()),
     "vm-to-pool": ({"vm": "VM"}, (click("Replicate to pool"),)),
-    "vm-clone": (
-        {"vm": "VM"},
-        (
-            click("More"),
-            click("Clone"),
-        ),
-    ),
-    "vm-power-off": (
-        {"vm": "VM"},
-        (
-            click("More"),
-            click("Power off"),
-        ),
-    ),
-    "vm-delete": (
-        {"vm": "VM"},
-        (
-            click("More"),
-            click("Delete"),
-        ),
-    ),
+    "vm-clone": ({"vm": "HALTED"}, (click("More"), click("Clone"))),
+    "vm-power-off": ({"vm": "VM"}, (click("More"), click("Power off"))),
+    "vm-delete": ({"vm": "HALTED"}, (click("More"), click("Delete"))),
     "host": ({"host": "HOST"}, ()),
     "host-failure": ({"host": "HOST"}, (click("Simulate failure"),)),
     "host-evacuate": ({"host": "HOST"}, (click("Evacuate…"),)),
@@ -212,7 +214,9 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "host-history": ({"host": "HOST", "tab": "history"}, ()),
     "sr": ({"sr": "SR", "view": "storage"}, ()),
     "sr-history": ({"sr": "SR", "view": "storage", "tab": "history"}, ()),
-    "sr-disconnect": ({"sr": "SR", "view": "storage"}, (click("Disconnect"),)),
+    "sr-disconnect": ({"sr": "SR", "view": "storage"}, (click("More"), click("Disconnect"))),
+    "sr-more": ({"sr": "SR", "view": "storage"}, (click("More"),)),
+    "sr-usage": ({"sr": "SR", "view": "storage", "tab": "usage"}, ()),
     "new-vm": ({}, (click("New VM"),)),
     "past": ({}, (click("History"), show_past_state)),
     "past-vm": ({"vm": "VM"}, (click("History"), show_past_state)),
@@ -230,7 +234,8 @@ def capture_views(
     """Save a screenshot of each view at each screen size, and print the layout problems.
 
     `objects` is the result of `sample_objects`. Only views whose names start with one of `prefixes`
-    are captured, and only at `widths` unless that is empty.
+    are captured, and only at `widths` unless that is empty. A view whose buttons the pool or the
+    screen size does not offer is reported instead.
     """
     findings: dict[str, list[str]] = {}
     for width, height, color_schemes in SCREENS:
@@ -246,9 +251,10 @@ def capture_views(
             page.evaluate("address => { location.hash = address }", address or "view=")
             page.evaluate("document.querySelector('main').scrollTo(0, 0)")
             page.wait_for_timeout(RENDER_DELAY_MS)
-            for step in steps:
-                step(page)
-                page.wait_for_timeout(RENDER_DELAY_MS)
+            if not all(run_step(page, step) for step in steps):
+                findings.setdefault("not offered", []).append(f"{name}-{width}")
+                reset_view(page)
+                continue
             for finding in page.evaluate(LAYOUT_CHECK_SCRIPT.read_text()):
                 findings.setdefault(finding, []).append(f"{name}-{width}")
             for color_scheme in color_schemes if IS_CHROMIUM else ("light",):
@@ -257,16 +263,25 @@ def capture_views(
                 page.screenshot(path=directory / f"{name}-{width}-{color_scheme}.png")
             reset_view(page)
     for finding, views in findings.items():
-        print(f"{finding} [{len(views)}: {', '.join(views[:3])}]")
+        print(f"{finding} [{len(views)}: {', '.join(views[:VIEWS_LISTED_MAX])}]")
+
+
+def run_step(page: Any, step: Step) -> bool:
+    """Run a step and wait for its effect. Return False if the view does not offer it."""
+    if step(page) is False:
+        return False
+    page.wait_for_timeout(RENDER_DELAY_MS)
+    return True
 
 
 def reset_view(page: Any) -> None:
     """Go online again, and close any dialog, selection or past state that a view opened."""
     if IS_CHROMIUM:
         page.context.set_offline(False)
+    page.unroute("**/jsonrpc")
     page.evaluate("document.querySelector('.rail-backdrop')?.click()")
     page.keyboard.press("Escape")
-    for name in ("Cancel", "Close", "Return to present", "Clear selection"):
+    for name in ("Cancel", "Close", "Return to present", "Clear selection", "Dismiss"):
         found = page.get_by_role("button", name=name, exact=True)
         if found.count():
             found.first.dispatch_event("click")
@@ -275,19 +290,19 @@ def reset_view(page: Any) -> None:
 def sample_objects(xenapi: Any) -> dict[str, str]:
     """Return the UUIDs of the objects to show, by placeholder.
 
-    "VM" is the VM with the most VBDs, "HALTED" a halted VM, "HOST" the host with the most VMs, and
+    "VM" is the VM with the most VBDs (preferably running), "HALTED" a halted VM, "HOST" the host with the most VMs, and
     "SR" the default SR. A UUID is "" if there is no such VM.
     """
     vms = [
-        (len(vm["VBDs"]), vm["uuid"], vm["power_state"])
+        (len(vm["VBDs"]), vm["power_state"], vm["uuid"])
         for vm in xenapi.VM.get_all_records().values()
         if not (vm["is_a_template"] or vm["is_a_snapshot"] or vm["is_control_domain"])
     ]
     hosts = xenapi.host.get_all_records().values()
     (pool,) = xenapi.pool.get_all_records().values()
     return {
-        "VM": max(vms, default=(0, ""))[1],
-        "HALTED": next((uuid for _, uuid, state in vms if state == "Halted"), ""),
+        "VM": max(vms, default=(0, "", ""))[2],
+        "HALTED": next((uuid for _, state, uuid in vms if state == "Halted"), ""),
         "HOST": max(hosts, key=lambda host: len(host["resident_VMs"]))["uuid"],
         "SR": xenapi.SR.get_uuid(pool["default_SR"]),
     }
@@ -309,6 +324,7 @@ def main() -> None:
             with TemporaryDirectory() as data, running_pool(Path(data), hosts=hosts) as pool:
                 with pool.session() as xenapi:
                     fill(xenapi)
+                    occupy_disks(xenapi, Path(data))
                     objects = sample_objects(xenapi)
                 with logged_in(
                     browser, pool.server, pool.user, pool.password, tolerated="Failed to load"

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from playwright.sync_api import sync_playwright
 
-from bench.ui_pools import fill_with_typical
+from bench.ui_pools import fill_with_typical, occupy_disks
 from tests.support.pool import running_pool
 
 DIRECTORY: Final = Path(__file__).parent
@@ -25,6 +25,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as directory, running_pool(Path(directory), hosts=3) as pool:
         with pool.session() as xenapi:
             fill_with_typical(xenapi)
+            occupy_disks(xenapi, Path(directory))
             (web2,) = xenapi.VM.get_by_name_label("web2")
             xenapi.VM.pool_migrate(web2, xenapi.host.get_by_name_label("host3")[0], {})
         with _open_web_ui(pool.server, pool.user, pool.password) as page:
@@ -69,7 +70,7 @@ def _take_screenshots(page: Any) -> None:
     page.emulate_media(color_scheme="light")
     page.get_by_role("link", name="web2").click()
     page.get_by_role("complementary").get_by_role("link", name="History").click()
-    page.locator(".event-list li").filter(has_text="web2 is Running").get_by_role(
+    page.locator(".event-list > li").filter(has_text="web2 is Running").get_by_role(
         "button"
     ).first.click()
     page.get_by_role("region", name="Timeline").get_by_role("status").wait_for()

@@ -44,6 +44,8 @@ from shared.xenapi.errors import (
 Faults = Callable[[str], Exception | None]
 MARKER: Final = "sr"
 SR_SIZE: Final = 1 << 40
+# The key of an optional entry: the percentage of its size that each disk occupies. The default is 0.
+USED_PERCENT_KEY: Final = "used-percent"
 # The size of an image that a hypervisor writes, and the prefix of the content that names it.
 SAVED_IMAGE_SIZE: Final = 1 << 20
 SAVED_IMAGE_PREFIX: Final = "written:"
@@ -549,14 +551,16 @@ class SimulatedStorage(AlwaysActive):
 
     def _observation(self, storage: StorageConfig, *names: str) -> StorageObservation:
         disks = [(name, self._read(storage, name)) for name in names]
+        percent = int(self._disks.get(USED_PERCENT_KEY, b"0"))
+        sizes = [self._read(storage, x).size for x in self._names(storage)] if percent else []
         return StorageObservation(
             physical_size=SR_SIZE,
-            physical_utilisation=0,
+            physical_utilisation=sum(size * percent // 100 for size in sizes),
             disks=tuple(
                 DiskObservation(
                     location=name,
                     virtual_size=disk.size,
-                    physical_utilisation=0,
+                    physical_utilisation=disk.size * percent // 100,
                     format=disk.format,
                     backing=disk.backing,
                 )
