@@ -1,1 +1,1 @@
-import"./chunk-TY7YMIVA.js";
+import"./chunk-3F3ZTJIP.js";

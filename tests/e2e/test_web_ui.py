@@ -418,7 +418,7 @@ def test_a_setting_of_the_pool_is_changed_by_its_name_and_a_wrong_one_refused(
     page.get_by_role("link", name="Pool", exact=True).click()
     settings = region(page, "Settings")
     settings.get_by_role("button", name="Edit settings").click()
-    field = settings.get_by_label("return-after-s")
+    field = settings.get_by_label("Failback delay (seconds)")
     field.fill("soon")
     settings.get_by_role("button", name="Save").click()
     page.get_by_role("dialog").get_by_text("it takes 0 to 604800 seconds").wait_for()
@@ -483,7 +483,7 @@ def test_failing_replication_to_a_second_site_is_shown(
     page.get_by_role("complementary").get_by_text("in pool rome: none yet").wait_for()
 
     page.get_by_role("link", name="Pool", exact=True).click()
-    region(page, "High availability").get_by_text("rome does not answer").wait_for()
+    region(page, "Replicas and backups").get_by_text("rome does not answer").wait_for()
 
 
 def test_a_colleague_gets_an_account(page: Any, xenapi: Any, simulated_pool: RunningPool) -> None:
@@ -524,12 +524,13 @@ def test_a_vm_is_protected_and_high_availability_turned_on(
     region(page, "High availability").get_by_role("button", name="Enable").click()
     page.get_by_role("dialog").get_by_role("button", name="Enable").click()
 
-    turn_off = region(page, "High availability").get_by_role("button", name="Disable")
-    turn_off.wait_for()
+    card = region(page, "High availability")
+    card.get_by_role("button", name="Configure").wait_for()
     assert xenapi.pool.get_ha_enabled(pool)
     failures = xenapi.pool.get_ha_host_failures_to_tolerate
     until(lambda: failures(pool) == "1", what="the pool tolerates one host failure")
-    turn_off.click()
+    card.get_by_role("button", name="More").click()
+    card.get_by_role("button", name="Disable").click()
     page.get_by_role("dialog").get_by_text("No running VM is protected").wait_for()
     page.get_by_role("dialog").get_by_role("button", name="Disable").click()
     until(lambda: not xenapi.pool.get_ha_enabled(pool), what="HA is disabled again")

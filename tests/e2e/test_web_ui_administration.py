@@ -292,7 +292,7 @@ def test_a_request_and_its_outcome_are_one_line(page: Any, xenapi: Any, make_vm:
     page.get_by_role("link", name="Activity", exact=True).click()
     deeds = region(page, "Audit log")
 
-    line = deeds.get_by_role("row").filter(has_text="ordered is Running on")
+    line = deeds.get_by_role("row").filter(has_text="Started ordered on")
 
     line.first.wait_for()
     assert "root" in line.first.inner_text()
@@ -355,6 +355,7 @@ def test_storage_in_the_machine_of_one_host_is_added(
     table_row(page, "Storage its installers").get_by_text("ISO library").wait_for()
     for name in ("its disks", "its installers"):
         page.get_by_role("link", name=name).press("Enter")
+        page.get_by_role("button", name="More").press("Enter")
         page.get_by_role("button", name="Disconnect").press("Enter")
         page.get_by_role("dialog").get_by_role("button", name="Disconnect").press("Enter")
         table_row(page, f"Storage {name}").wait_for(state="detached")
@@ -532,6 +533,7 @@ def test_high_availability_is_paused_and_resumed(
     xenapi.VM.start_on(vm, hosts["host1"], False, False)
     xenapi.pool.enable_ha([], {})
     page.get_by_role("link", name="Pool", exact=True).click()
+    region(page, "High availability").get_by_role("button", name="More").press("Enter")
     page.get_by_role("button", name="Pause for 1 hour…").press("Enter")
     page.get_by_role("dialog").get_by_text("guarded").wait_for()
     page.get_by_role("dialog").get_by_role("button", name="Pause").press("Enter")
@@ -541,6 +543,7 @@ def test_high_availability_is_paused_and_resumed(
     alerts.get_by_role("button", name="Resume HA").click()
 
     page.get_by_role("link", name="Pool", exact=True).click()
+    region(page, "High availability").get_by_role("button", name="More").press("Enter")
     page.get_by_role("button", name="Pause for 1 hour…").wait_for()
     xenapi.pool.disable_ha()
 

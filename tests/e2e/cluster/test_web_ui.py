@@ -51,9 +51,9 @@ def test_the_web_ui_continues_with_the_next_leader_and_shows_every_event_once(
         cluster.parts[first].kill()
 
         cluster.call_with_retry(lambda xenapi: xenapi.VM.pause(vm))
-        panel.get_by_text("watched is Paused").wait_for()
+        panel.get_by_text("Paused watched").wait_for()
         panel.get_by_role("button", name="Unpause").click()
-        panel.get_by_text("watched is Running again").wait_for()
+        panel.get_by_text("Unpaused watched").wait_for()
         assert page.get_by_role("searchbox").input_value() == "watch"
         assert page.url.startswith(server)
         rows = panel.locator("[data-sequences]").all()

@@ -82,7 +82,7 @@ def page(api: PoolApi) -> Iterator[Any]:
             browser, f"http://{LOOPBACK}:{server.port}", "root", "x", tolerated="404"
         ) as page,
     ):
-        page.get_by_text(f"{VMS} of {VMS} VMs running").wait_for()
+        page.get_by_text(f"{VMS:,} of {VMS:,} VMs running").wait_for()
         yield page
 
 

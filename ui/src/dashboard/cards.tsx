@@ -44,7 +44,7 @@ function BusiestVms() {
   const running = guests.value.filter((vm) => vm.power_state === "Running").map((vm) => ({ vm, value: isByLoad ? loadOfVm(vm.uuid) : memoryOf(vm) }));
   const top = running.sort((a, b) => (b.value ?? 0) - (a.value ?? 0)).slice(0, ROWS_MAX);
   return (
-    <Card title={isByLoad ? "Busiest VMs" : "Largest VMs"} icon="load" aside={<a href={linkTo({ view: "vms", sort: isByLoad ? "cpu" : "memory" })}>All VMs</a>}>
+    <Card title={isByLoad ? "Busiest VMs" : "Largest VMs"} icon="load" aside={<a href={linkTo({ view: "vms", order: `VMs.${isByLoad ? "CPU" : "Memory"}.descending` })}>All VMs</a>}>
       {top.length === 0 && <EmptyState icon="vm" title="No running VMs" />}
       <ol class="ranking">
         {top.map(({ vm, value }) => (

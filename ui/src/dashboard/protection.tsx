@@ -4,7 +4,7 @@ import type { ComponentChildren } from "preact";
 import { hasDetails, pastRecords } from "../api/live";
 import { isFullyLoaded, type Pool } from "../api/records";
 import { Card } from "../card";
-import { formatNames, guests, linkTo, parseTime, pluralize, pool } from "../pool/view";
+import { formatCount, formatNames, guests, linkTo, parseTime, pluralize, pool } from "../pool/view";
 import { Meter, SeverityIcon, type Tone } from "../severity";
 import { protectionOf, RECENT_BACKUP_HOURS } from "../vm/protection";
 import { fetchForecast } from "../host/forecast";
@@ -34,7 +34,7 @@ function Coverage() {
       <ul class="ranking">
         {Object.entries(KINDS).map(([kind, label]) => {
           const count = vms.filter((each) => each[kind as keyof typeof KINDS]).length;
-          return <li key={kind}><span>{label}</span><Meter fraction={count / (vms.length || 1)} tone="good" text={`${count} of ${vms.length}`} /></li>;
+          return <li key={kind}><span>{label}</span><Meter fraction={count / (vms.length || 1)} tone="good" text={`${formatCount(count)} of ${formatCount(vms.length)}`} /></li>;
         })}
       </ul>
       <ul class="facts">

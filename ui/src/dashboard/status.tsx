@@ -9,7 +9,7 @@ import { activeAlerts, severityOf } from "../pool/alert-state";
 import { AlertRow, groupAlerts, ProblemRow, RemedyButton } from "../pool/alerts";
 import type { Remedy } from "../pool/remedies";
 import { statusOf } from "../pool/unresponsive";
-import { guests, hasFailed, hosts, linkTo, pluralize, pool, stoppedVms } from "../pool/view";
+import { formatCount, guests, hasFailed, hosts, linkTo, pluralize, pool, stoppedVms } from "../pool/view";
 import { formatPercent, SEVERITIES, SeverityIcon, usageSeverity, type Severity } from "../severity";
 
 const SHOWN_MAX = 4;
@@ -67,7 +67,7 @@ export function Status({ masters }: { masters: Record<string, Master> }) {
         <SeverityIcon tone={tone} />
         <div class="grow">
           <h2 aria-live="polite">{isStale ? "The status is unknown" : headline}</h2>
-          <p class="detail">{pluralize(guests.value.length - stoppedVms.value.length, "VM")} running on {pluralize(available, "host")}, {stoppedVms.value.length} stopped</p>
+          <p class="detail">{pluralize(guests.value.length - stoppedVms.value.length, "VM")} running on {pluralize(available, "host")}, {formatCount(stoppedVms.value.length)} stopped</p>
         </div>
         {rows.length > SHOWN_MAX && <a class="button" href={linkTo({ view: "alerts" })}>View all alerts</a>}
       </div>

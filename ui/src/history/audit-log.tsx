@@ -4,46 +4,71 @@ import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { TextWithCode } from "../text-with-code";
 import { formatClockSeconds, formatDay, formatDayHeading } from "../time";
-import { fetchEventsAfter, fetchEventsBefore, LATEST_SEQUENCE, describeEvent, actorName, significantEvents, type Filter, type LogEvent } from "./log";
+import { fetchEventsAfter, fetchEventsBefore, LATEST_SEQUENCE, significantEvents, type Filter, type LogEvent } from "./log";
 import { isPermitted, permissionError } from "../api/role";
 import { reportFailure } from "../api/tasks";
+import { actorName, describeEvent, isSetting } from "./sentences";
 import { showMoment } from "./moment";
+import { formatCount } from "../pool/view";
 import { Badge } from "../severity";
 
 const PAGE_SIZE = 50;
+/** Many events are hidden or merged. Further pages are loaded until there are ENTRIES_MIN entries, up to a limit. */
+const ENTRIES_MIN = 25;
+const EARLIER_PAGE_SIZE = 250;
+const EARLIER_PAGES_MAX = 8;
 const RETRY_DELAY_MS = 1_000;
-/** Above these numbers of setting changes and of other events, an entry is collapsed. */
-const SETTINGS_SHOWN = 2;
-const OTHERS_SHOWN = 4;
 const GROUPING_WINDOW_MS = 30_000;
+
+interface Options {
+  /** Whether reads of the audit log are included. */
+  withReads?: boolean;
+  /** Returns whether the loaded events, oldest first, are sufficient. */
+  isEnough?: (events: LogEvent[]) => boolean;
+}
+
+const hasEntries = (count: number) => (events: LogEvent[]) => groupEvents(events.toReversed()).length >= count;
 
 /**
  * Watch the events that match the initial `filter`. Returns them newest first, or undefined until they are loaded, and a
- * function that loads earlier events if there are any.
+ * function that loads earlier events if there are any. Without permission, there are no events.
  */
-export function useAuditLog(filter: Filter) {
+export function useAuditLog(filter: Filter, { withReads, isEnough = hasEntries(ENTRIES_MIN) }: Options = {}) {
   const events = useSignal<LogEvent[] | null>(null);
   /** The sequence number of the oldest loaded event, or "" if there are no earlier events. */
   const oldest = useSignal("");
+  const isLoading = useSignal(false);
+  const { value: controller } = useSignal(new AbortController());
 
   useEffect(() => {
-    const controller = new AbortController();
+    if (!isPermitted("event.get_log")) return void (events.value = []);
     void watchEvents(filter, controller.signal, (page) => {
-      if (!events.peek()) rememberOldest(page);
-      events.value = [...(events.peek() ?? []), ...significantEvents(page)];
+      const isFirst = !events.peek();
+      events.value = [...(events.peek() ?? []), ...significantEvents(page, withReads)];
+      if (!isFirst) return;
+      oldest.value = page.length < PAGE_SIZE ? "" : page[0]!.sequence;
+      loadEarlier(isEnough).catch(() => undefined); // the button for more events remains
     });
     return () => controller.abort();
   }, []);
 
-  const rememberOldest = (page: LogEvent[]) => (oldest.value = page.length < PAGE_SIZE ? "" : page[0]!.sequence);
-
-  async function loadMore() {
-    const page = await fetchEventsBefore(oldest.peek(), PAGE_SIZE, filter);
-    rememberOldest(page);
-    events.value = [...significantEvents(page), ...(events.peek() ?? [])];
+  async function loadEarlier(isDone: (events: LogEvent[]) => boolean) {
+    if (isLoading.peek()) return;
+    isLoading.value = true;
+    try {
+      for (let count = 0; count < EARLIER_PAGES_MAX && oldest.peek() && !controller.signal.aborted && !isDone(events.peek()!); count++) {
+        const page = await fetchEventsBefore(oldest.peek(), EARLIER_PAGE_SIZE, filter);
+        oldest.value = page.length < EARLIER_PAGE_SIZE ? "" : page[0]!.sequence;
+        events.value = [...significantEvents(page, withReads), ...events.peek()!];
+      }
+    } finally {
+      isLoading.value = false;
+    }
   }
 
-  return { events: events.value?.toReversed(), onLoadMore: oldest.value ? () => void reportFailure("Load events", loadMore()) : undefined };
+  const loadMore = () => void reportFailure("Load events", loadEarlier(hasEntries(groupEvents(events.peek()!.toReversed()).length + ENTRIES_MIN)));
+  const isPending = isLoading.value && events.value?.length === 0;
+  return { events: isPending ? undefined : events.value?.toReversed(), onLoadMore: oldest.value ? loadMore : undefined };
 }
 
 /** The audit log of one object, as a compact list for its panel. */
@@ -103,7 +128,7 @@ export function EventList({ events }: { events: LogEvent[] }) {
             <MomentButton entry={entry} format={formatClockSeconds} />
             <span class="actor">{actorName(event)}</span>
             <span title={event.cause}>
-              {refusal && <Badge tone="warning">{refusal}</Badge>}
+              {refusal && <RefusalBadge refusal={refusal} />}
               <EventSummary events={events} />
             </span>
           </li>
@@ -115,38 +140,45 @@ export function EventList({ events }: { events: LogEvent[] }) {
 
 /** Describe events. Identical descriptions are merged and counted. */
 const describeEvents = (events: LogEvent[]): string[] =>
-  [...Map.groupBy(events, describeEvent)].map(([text, { length }]) => (length > 1 ? `${text}, ${length} times` : text));
+  [...Map.groupBy(events, describeEvent)].map(([text, { length }]) => (length > 1 ? `${text}, ${formatCount(length)} times` : text));
+
+export const RefusalBadge = ({ refusal }: { refusal: string }) => <Badge tone="warning">{refusal === "failure" ? "failed" : refusal}</Badge>;
 
 /**
- * The text of one audit log entry: the result of an action, with its steps collapsed beneath it. For an operation on a
- * VM, and for events without a result, it lists the effects instead. Long lists are collapsed.
+ * Return the events that summarize an entry, whose events are given oldest first. In order of preference, these are its
+ * results, the changes that started it, its effects, and the request that has had no effect yet.
  */
-export function EventSummary({ events: all }: { events: LogEvent[] }) {
-  const results = all.filter(({ part }) => part === "result");
-  const effects = all.filter((event) => !isRequest(event) && event.type !== "TaskSucceeded");
-  if (results.length > 0 && !(all.some(isRequest) && effects.length > 0)) {
-    const summary = [...new Set(results.map(describeEvent))].join("; ");
-    const steps = describeEvents(all.filter(({ part }) => part === "step").toReversed());
-    return steps.length === 0 ? <TextWithCode text={summary} /> : <details><summary>{summary}</summary>{steps.join("; ")}</details>;
-  }
-  const events = effects.length > 0 ? effects : all;
-  const settings = describeEvents(events.filter(isSetting));
-  const others = describeEvents(events.filter((event) => !isSetting(event)));
-  const shown = others.length > OTHERS_SHOWN ? others.slice(0, 1) : others;
-  const collapsed = [...others.slice(shown.length), ...settings];
-  if (others.length === shown.length && settings.length <= (others.length ? 0 : SETTINGS_SHOWN)) return <TextWithCode text={[...others, ...settings].join("; ")} />;
+function mainEvents(all: LogEvent[]): LogEvent[] {
+  const effects = all.filter((event) => !isRequest(event));
+  const candidates = [
+    all.filter(({ part }) => part === "result"),
+    effects.filter(({ part, category }) => part === "start" && category !== "system"),
+    effects.filter((event) => !isSetting(event)),
+    effects,
+  ];
+  return candidates.find(({ length }) => length > 0) ?? all;
+}
+
+/** The text of one audit log entry: one sentence, with the other events collapsed beneath it. */
+export function EventSummary({ events }: { events: LogEvent[] }) {
+  const all = events.toReversed();
+  const main = mainEvents(all);
+  const mainSet = new Set(main);
+  const [summary, ...others] = describeEvents(main);
+  // A result or an effect repeats the request.
+  const steps = describeEvents(all.filter((event) => !mainSet.has(event) && !isRequest(event)));
+  const collapsed = [...new Set([...others, ...steps])].filter((text) => text !== summary);
+  if (collapsed.length === 0) return <TextWithCode text={summary!} />;
   return (
-    <details>
-      <summary>{shown.join("; ") || `${settings.length} settings changed`}{others.length > shown.length && `; and ${others.length - shown.length} more`}</summary>
-      {collapsed.join("; ")}
+    <details class="steps">
+      <summary><TextWithCode text={summary!} /> <span class="detail">{formatCount(collapsed.length)} more</span></summary>
+      <ul>{collapsed.map((text) => <li key={text}><TextWithCode text={text} /></li>)}</ul>
     </details>
   );
 }
 
 /** Return whether an event is a request for an operation on a host. Its effects follow as events of that host. */
-const isRequest = ({ type }: LogEvent) => type === "OperationAccepted";
-
-const isSetting = (event: LogEvent) => ["FieldSet", "MapKeySet", "MapKeyRemoved"].includes(event.type);
+const isRequest = ({ type, outcome }: LogEvent) => type === "OperationAccepted" || outcome === "requested";
 
 /** Group the events of each action. Neighbours are merged if they belong to one command, or are repetitions or setting changes by one actor. */
 function groupEvents(events: LogEvent[]): LogEvent[][] {

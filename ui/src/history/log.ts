@@ -1,8 +1,7 @@
 // Reads the pool's event log with event.get_log: what happened, who did it and why.
 
 import { POLL_TIMEOUT_MS, LONG_POLL_S } from "../api/live";
-import { call, callWithDeadline, NULL_REF } from "../api/xenapi";
-import { hosts, nameOf } from "../pool/view";
+import { call, callWithDeadline } from "../api/xenapi";
 
 export interface LogEvent {
   sequence: string;
@@ -20,6 +19,10 @@ export interface LogEvent {
   /** The description with the names that the objects had at that time. */
   message?: string;
   actor_name?: string;
+  /** The actor who started the action to which the event belongs. */
+  initiator?: string;
+  object_name?: string;
+  category?: string;
   outcome?: string;
   /** Events with the same value belong to one thing that an actor did. */
   action?: string;
@@ -34,11 +37,11 @@ export const LATEST_SEQUENCE = String(2 ** 53);
 
 // Event types that are hidden in addition to those that the event log marks as bookkeeping. The steps and the end of an
 // operation are implied by its effects.
-const HIDDEN_TYPES = new Set(["TaskSucceeded", "TaskUpdated", "OperationAdvanced", "StorageOperationAdvanced", "VmGuestSeen", "VmLoadSeen", "HostDescribed", "SrMeasured", "VmBackupsSeen"]);
+const HIDDEN_TYPES = new Set(["TaskSucceeded", "TaskUpdated", "OperationAdvanced", "StorageOperationAdvanced", "VmGuestSeen", "VmLoadSeen", "HostDescribed", "SrMeasured", "VmBackupsSeen", "BackupsScanned"]);
 
-/** Return the last `limit` matching events before `sequence`, oldest first. Bookkeeping events are excluded. */
+/** Return the last `limit` matching events before `sequence`, oldest first. By default, bookkeeping events are excluded. */
 export async function fetchEventsBefore(sequence: string, limit: number, criteria: Filter = {}): Promise<LogEvent[]> {
-  const filter = { ...criteria, before: sequence, limit: String(limit), bookkeeping: "false" };
+  const filter = { bookkeeping: "false", ...criteria, before: sequence, limit: String(limit) };
   return call<LogEvent[]>("event.get_log", filter);
 }
 
@@ -49,8 +52,8 @@ export const fetchEventsOfType = (type: string, since: Date, limit: number) =>
 const neverAborted = new AbortController().signal;
 
 /**
- * Return up to `limit` matching events after `sequence`, excluding bookkeeping events. If there are
- * none, wait up to LONG_POLL_S for one; the result may be empty. Throws UnreachableError if
+ * Return up to `limit` matching events after `sequence`, by default excluding bookkeeping
+ * events. If there are none, wait up to LONG_POLL_S for one; the result may be empty. Throws UnreachableError if
  * `abortSignal` fires or the master does not respond within POLL_TIMEOUT_MS.
  */
 export async function fetchEventsAfter(
@@ -59,7 +62,7 @@ export async function fetchEventsAfter(
   criteria: Filter = {},
   abortSignal = neverAborted,
 ): Promise<LogEvent[]> {
-  const filter = { ...criteria, after: sequence, limit: String(limit), wait: String(LONG_POLL_S), bookkeeping: "false" };
+  const filter = { bookkeeping: "false", ...criteria, after: sequence, limit: String(limit), wait: String(LONG_POLL_S) };
   const deadline = AbortSignal.any([abortSignal, AbortSignal.timeout(POLL_TIMEOUT_MS)]);
   return callWithDeadline<LogEvent[]>(deadline, "event.get_log", filter);
 }
@@ -67,18 +70,9 @@ export async function fetchEventsAfter(
 /** Return whether an event concerns only disk chain internals: the creation of a base image, or a rebase. */
 const isChainInternal = ({ type, detail }: LogEvent) => type === "VdiRebased" || (type === "VdiCreated" && detail.includes('"managed":false'));
 
-/** Return the events that are shown to users: results, and all others except HIDDEN_TYPES and disk chain internals. */
-export const significantEvents = (events: LogEvent[]): LogEvent[] =>
-  events.filter((event) => event.part === "result" || (!HIDDEN_TYPES.has(event.type) && !isChainInternal(event)));
-
-/** Replace the references in a text by the current names of their objects. */
-const withNames = (text: string): string => text.replace(/OpaqueRef:[\w-]+/g, (ref) => (ref === NULL_REF ? "none" : nameOf(ref) || "an unnamed or deleted object"));
-
-/** Return an event's description without the incarnation number. A master of an older version sends no names. */
-export const describeEvent = (event: LogEvent): string => (event.message ?? withNames(event.text)).replace(/ \(incarnation \d+\)/, "");
-
-export function actorName({ actor, actor_name }: LogEvent): string {
-  if (actor.startsWith("master:")) return "the pool";
-  const name = actor.replace(/^\w+:/, "");
-  return actor_name ?? hosts.value.find(({ uuid }) => uuid === name)?.name_label ?? name;
-}
+/**
+ * Return the events that are shown to users: results, and all others except HIDDEN_TYPES and disk chain internals. Reads
+ * of the audit log are included only on request, because the web UI itself causes many of them.
+ */
+export const significantEvents = (events: LogEvent[], withReads = false): LogEvent[] =>
+  events.filter((event) => (event.type === "AuditLogRead" ? withReads : event.part === "result" || (!HIDDEN_TYPES.has(event.type) && !isChainInternal(event))));

@@ -7,9 +7,11 @@ import { pastRecords } from "../api/live";
 import { useQuery } from "../use-query";
 import { showDialog } from "../dialog";
 import { IconButton } from "../icon";
+import { pluralize } from "../pool/view";
 import { formatInstant } from "../time";
 import { changesSince } from "./changes-since";
-import { fetchEventsAfter, fetchEventsBefore, LATEST_SEQUENCE, describeEvent, actorName, significantEvents, type LogEvent } from "./log";
+import { fetchEventsAfter, fetchEventsBefore, LATEST_SEQUENCE, significantEvents, type LogEvent } from "./log";
+import { actorName, describeEvent } from "./sentences";
 import { returnToPresent, isTimelineOpen, lastEvent, showMoment, shownTime } from "./moment";
 
 const TIME_RANGES_S: Record<string, number> = { hour: 3_600, day: 86_400, week: 604_800, month: 2_592_000, year: 31_536_000 };
@@ -24,7 +26,7 @@ export function Timeline() {
   const milliseconds = TIME_RANGES_S[range.value]! * 1_000;
   const start = useMemo(() => Date.now() - milliseconds, [milliseconds]);
   const fractionOf = (time: number) => Math.max(0, Math.min(1, (time - start) / milliseconds));
-  const marks = useQuery(() => fetchEventsBefore(LATEST_SEQUENCE, MARKS_MAX, { since: new Date(start).toISOString() }).then(significantEvents), [start]);
+  const marks = useQuery(() => fetchEventsBefore(LATEST_SEQUENCE, MARKS_MAX, { since: new Date(start).toISOString() }).then((events) => significantEvents(events)), [start]);
 
   let timer = 0;
   function slide(step: number) {
@@ -78,10 +80,10 @@ function MomentSummary({ event }: { event: LogEvent }) {
   return (
     <>
       <p role="status">
-        <strong>{formatInstant(new Date(event.time))}</strong> {actorName(event)}: {describeEvent(event)}
+        <strong>{formatInstant(new Date(event.time))}</strong> {describeEvent(event)} <span class="detail">by {actorName(event)}</span>
       </p>
       <details>
-        <summary>{changes.length === 0 ? "No VMs have changed since then" : `${changes.length} ${changes.length === 1 ? "VM has" : "VMs have"} changed since then`}</summary>
+        <summary>{changes.length === 0 ? "No VMs have changed since then" : `${pluralize(changes.length, "VM")} ${changes.length === 1 ? "has" : "have"} changed since then`}</summary>
         <ul class="changes">
           {changes.map(({ name, change }) => <li key={name + change}><strong>{name}</strong> {change}</li>)}
         </ul>

@@ -3,9 +3,10 @@
 import "../main"; // see lazy.tsx
 import { call } from "../api/xenapi";
 import { EmptyState } from "../card";
-import { Options, type Option } from "../form";
-import { entriesOf, EventSummary, MomentButton, useAuditLog, type Entry } from "../history/audit-log";
-import { actorName, describeEvent, type Filter, type LogEvent } from "../history/log";
+import { Checkbox, Options, type Option } from "../form";
+import { entriesOf, EventSummary, MomentButton, RefusalBadge, useAuditLog, type Entry } from "../history/audit-log";
+import type { Filter, LogEvent } from "../history/log";
+import { actorName, describeEvent } from "../history/sentences";
 import { DateField } from "../pickers";
 import { Badge } from "../severity";
 import { Table, type Column } from "../table";
@@ -13,7 +14,7 @@ import { formatInstant } from "../time";
 import { useQuery } from "../use-query";
 import { route, updateRoute } from "./view";
 
-const CATEGORIES = { authentication: "Authentication", authorization: "Authorization", "data-access": "Data access", change: "Change", system: "System" };
+const CATEGORIES: Record<string, string> = { authentication: "Authentication", authorization: "Authorization", "data-access": "Data access", change: "Change", system: "System" };
 const OUTCOMES = { success: "Success", failure: "Failure", denied: "Denied", requested: "Requested" };
 
 /** Return the event log filter for a whole day (YYYY-MM-DD, in local time). Any other text does not restrict the events. */
@@ -23,33 +24,38 @@ function dayFilter(day: string): Filter {
 }
 
 export function Activity() {
-  const { actor = "", day = "", category = "", outcome = "" } = route.value;
+  const { actor = "", day = "", category = "", outcome = "", reads } = route.value;
+  const withReads = !!reads || category === "data-access";
   // Take the user names from the event log, because users in the masters' password files are not subjects of the pool.
   const events = useQuery(() => call<LogEvent[]>("event.get_log", { limit: "1000", bookkeeping: "false" }), []);
   const actors = [...new Set([actor, ...(events ?? []).map((event) => event.actor)])].filter((name) => name.startsWith("user:")).sort();
   return (
     <section class="stack" aria-label="Audit log">
-      <div class="toolbar">
+      <div class="toolbar filters">
         <h2>Audit log</h2>
+        <Checkbox checked={withReads} disabled={category === "data-access"} onChange={() => updateRoute({ reads: reads ? "" : "1" })}>Show log reads</Checkbox>
         <FilterSelect parameter="actor" label="user" options={[["", "All users"], ...actors.map((name): Option => [name, name.slice("user:".length)])]} />
         <FilterSelect parameter="category" label="category" options={[["", "All categories"], ...Object.entries(CATEGORIES)]} />
         <FilterSelect parameter="outcome" label="outcome" options={[["", "All outcomes"], ...Object.entries(OUTCOMES)]} />
         <DateField label="Filter by date" value={day} onPick={(day) => updateRoute({ day })} />
       </div>
-      <AuditTable key={`${actor} ${day} ${category} ${outcome}`} filter={{ ...(actor && { actor }), ...(category && { category }), ...(outcome && { outcome }), ...dayFilter(day) }} />
+      <AuditTable key={`${actor} ${day} ${category} ${outcome} ${withReads}`} withReads={withReads} filter={{ ...(actor && { actor }), ...(category && { category }), ...(outcome && { outcome }), ...dayFilter(day) }} />
     </section>
   );
 }
 
+const categoryOf = ({ event }: Entry) => CATEGORIES[event.category ?? ""] ?? "";
+
 const COLUMNS: Column<Entry>[] = [
-  { label: "Event", kind: "prose", cell: ({ events, event, refusal }) => <div title={event.cause}>{refusal && <Badge tone="warning">{refusal}</Badge>}<EventSummary events={events} /></div> },
+  { label: "Event", kind: "prose", cell: ({ events, event, refusal }) => <div title={event.cause}>{refusal && <RefusalBadge refusal={refusal} />}<EventSummary events={events} /></div> },
+  { label: "Category", needs: "wide", value: categoryOf, cell: (entry) => categoryOf(entry) && <Badge>{categoryOf(entry)}</Badge> },
   { label: "Actor", value: ({ event }) => actorName(event) },
   { label: "Time", kind: "numeric", value: ({ event }) => Number(event.sequence), cell: (entry) => <MomentButton entry={entry} format={formatInstant} /> },
 ];
 
 /** The entries that match `filter`. Sorting and the search apply to the entries that have been loaded. */
-function AuditTable({ filter }: { filter: Filter }) {
-  const { events, onLoadMore } = useAuditLog(filter);
+function AuditTable({ filter, withReads }: { filter: Filter; withReads: boolean }) {
+  const { events, onLoadMore } = useAuditLog(filter, { withReads });
   if (!events) return <p class="detail">Loading events…</p>;
   return (
     <Table

@@ -12,7 +12,7 @@ import { currentSection, SectionTabs } from "../tabs";
 import { formatMoment } from "../time";
 import { activeAlerts, allAlerts, severityOf } from "./alert-state";
 import { AlertActions, AlertText, groupAlerts, textOf } from "./alerts";
-import { parseTime } from "./view";
+import { formatCount, parseTime } from "./view";
 
 /** Alerts with identical text, newest first. They share a row. */
 type Group = Alert[];
@@ -39,7 +39,7 @@ const BULK_ACTIONS: BulkAction<Group>[] = [
 export function AlertsView() {
   const isActive = new Set(activeAlerts.value);
   const [active, resolved] = [groupAlerts(activeAlerts.value), groupAlerts(allAlerts.value.filter((alert) => !isActive.has(alert)))];
-  const sections = { "": `Active (${active.length})`, resolved: `Resolved (${resolved.length})` };
+  const sections = { "": `Active (${formatCount(active.length)})`, resolved: `Resolved (${formatCount(resolved.length)})` };
   const isResolved = currentSection(sections) === "resolved";
   return (
     <section class="stack" aria-label="Alerts">
@@ -70,5 +70,5 @@ export function AlertsView() {
 function DismissAll() {
   const alerts = allAlerts.value.map((alert) => alert.ref);
   if (alerts.length < 2 || pastRecords.value || !isPermitted("message.destroy_many")) return null;
-  return <button onClick={() => void runAndReport("Dismiss all alerts", "message.destroy_many", alerts)}>Dismiss all {alerts.length}</button>;
+  return <button onClick={() => void runAndReport("Dismiss all alerts", "message.destroy_many", alerts)}>Dismiss all {formatCount(alerts.length)}</button>;
 }

@@ -11,7 +11,7 @@ import { TextWithCode } from "../text-with-code";
 import { formatInstant, formatTimeOrDate } from "../time";
 import { severityOf } from "./alert-state";
 import { remedyFor, type Remedy } from "./remedies";
-import { parseTime } from "./view";
+import { formatCount, parseTime } from "./view";
 
 export const textOf = (alert: Alert): string => alert.body || alert.name;
 
@@ -32,7 +32,7 @@ export function ProblemRow({ tone, actions, children }: { tone: Tone; actions: C
 /** The first sentence of an alert, which says what happened. The advice and commands that follow it are collapsed. */
 export function AlertText({ text, count = 1 }: { text: string; count?: number }) {
   const [, summary = text, rest] = /^(.+?\.)\s+([A-Z`].*)$/s.exec(text) ?? [];
-  const line = <><TextWithCode text={summary} />{count > 1 && <span class="detail"> {count} times</span>}</>;
+  const line = <><TextWithCode text={summary} />{count > 1 && <span class="detail"> {formatCount(count)} times</span>}</>;
   if (!rest) return line;
   return (
     <details class="alert-text">

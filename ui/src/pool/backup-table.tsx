@@ -3,7 +3,7 @@
 import { computed, signal, useSignal } from "@preact/signals";
 import { pastRecords } from "../api/live";
 import type { Ref, Vm } from "../api/records";
-import { runAndReport, runTask } from "../api/tasks";
+import { reportFailure, runAndReport, runTask } from "../api/tasks";
 import { NULL_REF } from "../api/xenapi";
 import { EmptyState } from "../card";
 import { showDialog } from "../dialog";
@@ -204,6 +204,8 @@ function Actions({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) {
   const point = selectedPoint(uuid);
   const isLastOfItsSchedule = point && point.made === restorePointsOf(uuid).find(({ record }) => record === point.record)?.made;
   const isBrowsing = useSignal(false);
+  /** The input of a restore that has not succeeded, which the next attempt starts with. */
+  const lastInput = useSignal<{ text: string; choice: boolean }>();
   const isPast = !!pastRecords.value;
   const pin = point?.isPinned ? "Unpin" : "Pin";
 
@@ -213,10 +215,12 @@ function Actions({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) {
   }
 
   async function restore({ made, record }: RestorePoint) {
-    const text = { label: "Name of the new VM", value: vm ? `${name} restored` : name };
-    const choice = { label: "Disconnect the network interfaces", value: false };
+    const text = { label: "Name of the new VM", value: lastInput.value?.text ?? (vm ? `${name} restored` : name) };
+    const choice = { label: "Disconnect the network interfaces", value: lastInput.value?.choice ?? false };
     const input = await showDialog({ title: `Restore ${name}`, detail: `The backup of ${formatBackupTime(made)} is restored as ${vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not started.`, confirmLabel: "Restore", text, choice });
-    if (input) await runAndReport(`Restore ${name}`, "VM_backup.restore", record.ref, made, input.text, NULL_REF, NULL_REF, false, input.choice);
+    if (!input) return;
+    lastInput.value = input;
+    await reportFailure(`Restore ${name}`, runTask("VM_backup.restore", record.ref, made, input.text, NULL_REF, NULL_REF, false, input.choice).then(() => (lastInput.value = undefined)));
   }
 
   return (

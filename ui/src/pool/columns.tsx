@@ -13,15 +13,15 @@ interface Column {
   label: string;
   px: number;
   text: (vm: Vm) => string;
-  /** Returns the sort key. */
-  order: (vm: Vm) => string | number;
-  /** Whether the column is numeric: right-aligned and sorted in descending order. */
-  isNumeric?: boolean;
+  /** Returns the number by which a numeric column is sorted. Other columns are sorted by their text. */
+  amount?: (vm: Vm) => number;
   /** Whether the column is hidden by default if it is empty for all VMs. */
   isOptional?: boolean;
 }
 
+/** The minimum width of the name, including the checkbox in front of it. */
 const NAME_PX_MIN = 230;
+const CHECKBOX_PX = 32;
 const ACTION_PX = 125;
 /** Below this width, as on a phone, the Action column is hidden to leave space for the names. */
 const WITH_ACTION_PX_MIN = 600;
@@ -31,17 +31,17 @@ const NAME_CONTROLS_PX = 100;
 /** The name column's maximum share of the width, so that one long name does not displace the other columns. */
 const NAME_SHARE_MAX = 0.4;
 
-/** The columns, keyed by their names in the URL. If space is limited, earlier columns take precedence. */
+/** The columns, keyed by their names in the URL parameter "columns". If space is limited, earlier columns take precedence. */
 export const COLUMNS: Record<string, Column> = {
-  host: { label: "Host", px: 90, text: (vm) => nameOf(vm.resident_on), order: (vm) => nameOf(vm.resident_on) || "\uffff" },
-  cpu: { label: "CPU", px: 70, isNumeric: true, text: (vm) => formatLoad(loadOfVm(vm.uuid)), order: (vm) => -(loadOfVm(vm.uuid) ?? -1) },
-  memory: { label: "Memory", px: 90, isNumeric: true, text: (vm) => formatBytes(memoryOf(vm)), order: (vm) => -memoryOf(vm) },
-  address: { label: "IP address", px: 140, text: addressOf, order: (vm) => addressOf(vm) || "\uffff", isOptional: true },
-  tags: { label: "Tags", px: 160, text: (vm) => vm.tags.join(", "), order: (vm) => vm.tags.join() || "\uffff", isOptional: true },
-  uptime: { label: "Uptime", px: 80, isNumeric: true, text: (vm) => formatDuration(uptimeOf(vm)), order: (vm) => -uptimeOf(vm) },
-  disk: { label: "Disk", px: 80, isNumeric: true, text: (vm) => (totalDiskSize(vm) ? formatBytes(totalDiskSize(vm)) : ""), order: (vm) => -totalDiskSize(vm) },
-  backup: { label: "Backup", px: 140, text: ({ uuid }) => lastBackupDate(uuid) && `${lastBackupDate(uuid)} UTC`, order: ({ uuid }) => lastBackupDate(uuid), isOptional: true },
-  cpus: { label: "CPUs", px: 80, isNumeric: true, text: (vm) => String(vm.VCPUs_at_startup), order: (vm) => -vm.VCPUs_at_startup },
+  host: { label: "Host", px: 90, text: (vm) => nameOf(vm.resident_on) },
+  cpu: { label: "CPU", px: 70, text: (vm) => formatLoad(loadOfVm(vm.uuid)), amount: (vm) => loadOfVm(vm.uuid) ?? -1 },
+  memory: { label: "Memory", px: 90, text: (vm) => formatBytes(memoryOf(vm)), amount: memoryOf },
+  address: { label: "IP address", px: 140, text: addressOf, isOptional: true },
+  tags: { label: "Tags", px: 160, text: (vm) => vm.tags.join(", "), isOptional: true },
+  uptime: { label: "Uptime", px: 80, text: (vm) => formatDuration(uptimeOf(vm)), amount: uptimeOf },
+  disk: { label: "Disk", px: 80, text: (vm) => (totalDiskSize(vm) ? formatBytes(totalDiskSize(vm)) : ""), amount: totalDiskSize },
+  backup: { label: "Backup", px: 140, text: ({ uuid }) => lastBackupDate(uuid) && `${lastBackupDate(uuid)} UTC`, isOptional: true },
+  cpus: { label: "CPUs", px: 80, text: (vm) => String(vm.VCPUs_at_startup), amount: (vm) => vm.VCPUs_at_startup },
 };
 
 /**
@@ -66,7 +66,8 @@ const longestName = computed(() => Math.max(0, ...guests.value.map((vm) => vm.na
 const longestTags = computed(() => Math.max(0, ...guests.value.map((vm) => vm.tags.join(", ").length)));
 
 interface Layout {
-  columns: { id: string; px: number }[];
+  /** The widths of the visible columns, by ID. */
+  widths: Record<string, number>;
   namePx: number;
   hasAction: boolean;
 }
@@ -91,12 +92,12 @@ function layoutFor(width: number): Layout {
   const name = NAME_PX_MIN + allocate(namePx - NAME_PX_MIN);
   const tags = columns.find(({ id }) => id === "tags");
   if (tags) tags.px += allocate(CHARACTER_PX * longestTags.value + 30 - tags.px);
-  return { columns, namePx: name, hasAction };
+  return { widths: Object.fromEntries(columns.map(({ id, px }) => [id, px])), namePx: name - CHECKBOX_PX, hasAction };
 }
 
 export function ColumnPicker() {
   const requested = requestedColumns();
-  const hidden = requested.filter((requested) => !layout.value.columns.some(({ id }) => id === requested));
+  const hidden = requested.filter((id) => !layout.value.widths[id]);
   const toggle = (id: string) => updateRoute({ columns: (requested.includes(id) ? requested.filter((each) => each !== id) : [...requested, id]).join() });
   return (
     <Menu label="Columns">
@@ -106,24 +107,6 @@ export function ColumnPicker() {
       {hidden.length > 0 && <p class="detail">Not enough space for {hidden.map((id) => COLUMNS[id]!.label).join(", ")}</p>}
     </Menu>
   );
-}
-
-/** Return the ID of the sort column ("name" by default), and whether its order is reversed ("-" in the URL). */
-export function sortOrder(): { id: string; isReversed: boolean } {
-  const { sort = "" } = route.value;
-  return { id: sort.replace(/^-/, "") || "name", isReversed: sort.startsWith("-") };
-}
-
-export function sortVms(vms: Vm[]): Vm[] {
-  const { id, isReversed } = sortOrder();
-  const sorted = sortByColumn(vms, COLUMNS[id]);
-  return isReversed ? sorted.toReversed() : sorted;
-}
-
-function sortByColumn(vms: Vm[], column?: Column): Vm[] {
-  if (!column) return vms; // already sorted by name
-  const keyed = vms.map((vm) => [column.order(vm), vm] as const);
-  return keyed.sort(([a], [b]) => (a < b ? -1 : a > b ? 1 : 0)).map(([, vm]) => vm);
 }
 
 const formatLoad = (load: number | undefined) => (load === undefined ? "" : `${Math.round(100 * load)} %`);

@@ -18,30 +18,46 @@ type Setting = (typeof declared)[number];
 export const MAIL_SETTINGS = declared.filter(({ key }) => key.includes("mail"));
 const GENERAL_SETTINGS = declared.filter((setting) => !MAIL_SETTINGS.includes(setting));
 
-/** The titles of the settings. A setting without a title is labelled with its key alone. */
-const TITLES: Record<string, string> = {
-  "return-after-s": "Failback delay",
-  balance: "Load balancing",
-  "balance-above": "Overload threshold",
-  "guests-at-host-stop": "VMs at host shutdown",
-  "ha-storm-share": "Mass failure threshold",
-  "replication-every-s": "Replication interval",
-  "replication-rate-mib": "Replication rate",
-  "replication-keep-days": "Replica retention",
-  "replication-keep-lost-days": "Lost disk retention",
-  "site-replication-mbit": "Remote replication rate",
-  "backup-mbit": "Backup rate",
-  "backup-scrub-mbit": "Scrub rate",
-  "parallel-disks": "Concurrent disks",
-  "parallel-copies": "Concurrent VMs",
-  "site-replica-keep-hours": "Minimum retention",
-  "site-handover": "Switchover requests",
-  "maintenance-window": "Maintenance window",
-  "filesystem-full-percent": "File system alert",
-  "mail-sender": "Sender",
-  "mail-security": "Encryption",
-  "mail-summary-at": "Daily summary",
+/** The titles and units of the settings, by section. A setting that is missing here is shown under "Other", with its key. */
+const SECTIONS: Record<string, Record<string, [title: string, unit?: string]>> = {
+  "Placement and restarts": {
+    balance: ["Load balancing"],
+    "balance-above": ["Overload threshold"],
+    "return-after-s": ["Failback delay", "seconds"],
+    "guests-at-host-stop": ["VMs at host shutdown"],
+    "ha-storm-share": ["Mass failure threshold"],
+  },
+  "Replication to other hosts": {
+    "replication-every-s": ["Replication interval", "seconds"],
+    "replication-rate-mib": ["Replication rate", "MiB/s"],
+    "replication-keep-days": ["Replica retention", "days"],
+    "replication-keep-lost-days": ["Lost disk retention", "days"],
+  },
+  "Backups and other pools": {
+    "backup-mbit": ["Backup rate", "Mbit/s"],
+    "backup-scrub-mbit": ["Scrub rate", "Mbit/s"],
+    "parallel-disks": ["Concurrent disks"],
+    "parallel-copies": ["Concurrent VMs"],
+    "site-replication-mbit": ["Remote replication rate", "Mbit/s"],
+    "site-replica-keep-hours": ["Minimum retention", "hours"],
+    "site-handover": ["Switchover requests"],
+  },
+  Alerts: {
+    "filesystem-full-percent": ["File system alert", "%"],
+    "maintenance-window": ["Maintenance window"],
+    "mail-sender": ["Sender"],
+    "mail-security": ["Encryption"],
+    "mail-summary-at": ["Daily summary"],
+  },
 };
+const sectionOf = ({ key }: Setting) => Object.keys(SECTIONS).find((section) => key in SECTIONS[section]!) ?? "Other";
+const titleOf = (setting: Setting) => SECTIONS[sectionOf(setting)]?.[setting.key] ?? [setting.key];
+
+/** The settings that the card shows even if they have their default values. */
+const MAIN_KEYS = ["balance", "return-after-s", "guests-at-host-stop"];
+
+const CHOICE_LABELS: Record<string, string> = { auto: "Automatic", shutdown: "Shut down", starttls: "STARTTLS", tls: "TLS", offered: "STARTTLS if offered" };
+const labelOf = (choice: string) => CHOICE_LABELS[choice] ?? choice.charAt(0).toUpperCase() + choice.slice(1);
 
 const SUMMARY_AT = "mail-summary-at";
 
@@ -65,14 +81,16 @@ export async function saveSettings(values: FormValues, settings: Setting[]): Pro
   }
 }
 
-export function SettingField({ setting: { key, takes, choices, default: defaultValue, meaning } }: { setting: Setting }) {
+export function SettingField({ setting }: { setting: Setting }) {
+  const { key, takes, choices, default: defaultValue, meaning } = setting;
+  const [title, unit] = titleOf(setting);
   const value = shownValue(key);
   return (
     <label class="wide">
-      <span>{TITLES[key]} <code>{key}</code></span>
+      <span title={`Key for the CLI: ${key}`}>{title}{unit && ` (${unit})`}</span>
       {choices.length > 0 ? (
         <select name={key}>
-          <Options initial={value} of={[["", defaultValue || "default"], ...choices.filter((choice) => choice !== defaultValue || choice === value).map((choice): Option => [choice, choice])]} />
+          <Options initial={value} of={[["", labelOf(defaultValue || "default")], ...choices.filter((choice) => choice !== defaultValue || choice === value).map((choice): Option => [choice, labelOf(choice)])]} />
         </select>
       ) : (
         <input name={key} defaultValue={value} placeholder={defaultValue} title={takes} />
@@ -84,7 +102,11 @@ export function SettingField({ setting: { key, takes, choices, default: defaultV
 
 export function GeneralSettings() {
   const isBusy = useSignal(false);
-  const customized = GENERAL_SETTINGS.flatMap(({ key }) => (pool.value?.other_config[key] ? [[TITLES[key] ?? key, pool.value.other_config[key]]] : []));
+  const shown = GENERAL_SETTINGS.flatMap((setting) => {
+    const value = pool.value?.other_config[setting.key] || (MAIN_KEYS.includes(setting.key) ? setting.default : "");
+    const [title, unit = ""] = titleOf(setting);
+    return value ? [[title, setting.choices.length > 0 ? labelOf(value) : `${value} ${unit}`]] : [];
+  });
 
   async function submit(values: FormValues, close: () => void) {
     isBusy.value = true;
@@ -96,7 +118,12 @@ export function GeneralSettings() {
     <FormDialog label="Edit settings" method="pool.add_to_other_config" isWide>
       {(close, cancel) => (
         <Form onValues={(values) => submit(values, close)}>
-          <div class="fields setting-fields">{GENERAL_SETTINGS.map((setting) => <SettingField key={setting.key} setting={setting} />)}</div>
+          {[...Map.groupBy(GENERAL_SETTINGS, sectionOf)].map(([section, settings]) => (
+            <div key={section} class="form-section">
+              <h3>{section}</h3>
+              <div class="fields setting-fields">{settings.map((setting) => <SettingField key={setting.key} setting={setting} />)}</div>
+            </div>
+          ))}
           <div class="buttons">
             {cancel}
             <button class="primary" disabled={!!pastRecords.value || isBusy.value}>Save</button>
@@ -107,8 +134,8 @@ export function GeneralSettings() {
   );
   return (
     <Card title="Settings" icon="settings" aside={edit}>
-      <p class="detail">Replication, restart and placement settings.{customized.length === 0 && " All settings have their default values."}</p>
-      <PropertyList properties={Object.fromEntries(customized)} />
+      <PropertyList properties={Object.fromEntries(shown)} />
+      <p class="detail">All other settings have their default values.</p>
     </Card>
   );
 }

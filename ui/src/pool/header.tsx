@@ -13,7 +13,7 @@ import { activeAlerts, severityOf } from "./alert-state";
 import { groupAlerts } from "./alerts";
 import { currentView, isPaletteOpen, NAVIGATION } from "./navigation";
 import { query } from "./search";
-import { stoppedVms, updateRoute, pluralize, formatBytes, guests, hosts, isCreating, linkTo, pool } from "./view";
+import { formatCount, stoppedVms, updateRoute, pluralize, formatBytes, guests, hosts, isCreating, linkTo, pool } from "./view";
 
 const PALETTE_KEYS = /^(Mac|iP)/.test(navigator.platform) ? "⌘ K" : "Ctrl K";
 
@@ -125,7 +125,7 @@ function Summary() {
   return (
     <p class="summary">
       <span>{live.filter((host) => !host.is_unresponsive).length} of {pluralize(hosts.value.length, "host")} available</span>
-      <span>{guests.value.length - stoppedVms.value.length} of {pluralize(guests.value.length, "VM")} running</span>
+      <span>{formatCount(guests.value.length - stoppedVms.value.length)} of {pluralize(guests.value.length, "VM")} running</span>
       <span>{formatBytes(used)} of {formatBytes(total)} memory</span>
       {role.value !== "pool-admin" && <span>role: {role.value}{isScoped.value && " (scoped)"}</span>}
     </p>

@@ -12,11 +12,12 @@ import { showDialog } from "../dialog";
 import { Explanation } from "../history/explanation";
 import { EditForm, Select, type FormValues, type Option } from "../form";
 import { FormDialog } from "../form-dialog";
+import { Icon } from "../icon";
+import { Menu } from "../menu";
 import { NumberField } from "../number-field";
-import { DataProtectionSummary } from "../vm/replicas";
 import { formatMoment } from "../time";
 import { AffectedVms } from "./affected-vms";
-import { guests, hosts, pool, parseTime } from "./view";
+import { formatCount, guests, hosts, pool, parseTime } from "./view";
 import { Card } from "../card";
 import { Badge, Notice } from "../severity";
 
@@ -31,31 +32,39 @@ export function HighAvailability() {
   const isPast = !!pastRecords.value;
   const isPaused = parseTime(ha_paused_until).getTime() > Date.now();
   const unprotected = guests.value.filter((vm) => vm.ha_restart_priority !== "restart");
-  const timeout = timeoutOf(pool.value);
+  const facts = {
+    "Protected VMs": `${formatCount(guests.value.length - unprotected.length)} of ${formatCount(guests.value.length)}`,
+    ...(isEnabled && { Tolerates: failures(Number(tolerated)), Capacity: failures(Number(pool.value.ha_plan_exists_for)), Timeout: `${timeoutOf(pool.value)} s` }),
+  };
+  const problem = describeProblem(pool.value);
+  const badge = <Badge tone={isEnabled && !isPaused ? "good" : "warning"}>{!isEnabled ? "disabled" : isPaused ? "paused" : "enabled"}</Badge>;
 
   return (
-    <Card title="High availability" icon="protection" aside={<Badge tone={isEnabled ? "good" : "warning"}>{isEnabled ? "enabled" : "disabled"}</Badge>}>
-      <p>
-        {isEnabled ? "Protected VMs are restarted on another host if their host fails." : "When enabled, protected VMs are restarted on another host if their host fails."}{" "}
-        {guests.value.length - unprotected.length} of {guests.value.length} {guests.value.length === 1 ? "VM is" : "VMs are"} protected.
-      </p>
-      {isEnabled && <p class="detail">Host failures to tolerate: {tolerated}. The timeout is {timeout} s. VMs stay on their host during shorter outages and fail over only after a longer one.</p>}
-      <p class="detail">{describeState(pool.value)}</p>
+    <Card title="High availability" icon="protection" aside={<>{badge}<RequirePermission method="pool.enable_ha"><HaActions pool={pool.value} isPaused={isPaused} unprotected={unprotected} /></RequirePermission></>}>
+      <p class="detail">Restarts protected VMs on another host if their host fails.</p>
+      <dl class="key-facts">{Object.entries(facts).map(([name, value]) => <div key={name}><dt>{name}</dt><dd>{value}</dd></div>)}</dl>
+      {problem && <Notice tone={isEnabled ? "warning" : "info"}>{problem}</Notice>}
       {!isPast && hosts.value.length > 1 && <QuorumWarning failures={Math.max(1, tolerated)} />}
       <Explanation of={ref} stateKey={`${isEnabled} ${ha_overcommitted} ${ha_paused_until} ${hosts.value.map(({ live, enabled }) => live && enabled).join()}`} topics={["high_availability"]} />
-      <RequirePermission method="pool.enable_ha">
-        <div class="actions">
-          <FormDialog label={isEnabled ? "Configure" : "Enable"} title="High availability" isPrimary={!isEnabled} method="pool.enable_ha">{(close) => <HaForm pool={pool.value!} onDone={close} />}</FormDialog>
-          {isEnabled && <button disabled={isPast} onClick={() => reportFailure("Disable high availability", disableHa())}>Disable…</button>}
-          {isEnabled && isPaused && (
-            <button disabled={isPast} onClick={() => reportFailure("Resume high availability", call("pool.pause_ha", 0))}>Resume HA</button>
-          )}
-          {isEnabled && !isPaused && <button disabled={isPast} onClick={() => reportFailure("Pause high availability", pauseHa())}>Pause for 1 hour…</button>}
-          {unprotected.length > 0 && <button disabled={isPast} onClick={() => reportFailure("Protect all VMs", protectAll(unprotected))}>Protect all VMs</button>}
-        </div>
-      </RequirePermission>
-      <DataProtectionSummary />
     </Card>
+  );
+}
+
+/** The button that enables or configures high availability, and a menu with all other actions. */
+function HaActions({ pool, isPaused, unprotected }: { pool: Pool; isPaused: boolean; unprotected: Vm[] }) {
+  const isEnabled = pool.ha_enabled;
+  return (
+    <>
+      <FormDialog label={isEnabled ? "Configure" : "Enable"} title="High availability" isPrimary={!isEnabled} method="pool.enable_ha">{(close) => <HaForm pool={pool} onDone={close} />}</FormDialog>
+      {!pastRecords.value && (isEnabled || unprotected.length > 0) && (
+        <Menu label="More">
+          {unprotected.length > 0 && <button onClick={() => reportFailure("Protect all VMs", protectAll(unprotected))}><Icon name="protection" />Protect all VMs</button>}
+          {isEnabled && isPaused && <button onClick={() => reportFailure("Resume high availability", call("pool.pause_ha", 0))}><Icon name="start" />Resume HA</button>}
+          {isEnabled && !isPaused && <button onClick={() => reportFailure("Pause high availability", pauseHa())}><Icon name="pause" />Pause for 1 hour…</button>}
+          {isEnabled && <button class="danger" onClick={() => reportFailure("Disable high availability", disableHa())}><Icon name="power" />Disable…</button>}
+        </Menu>
+      )}
+    </>
   );
 }
 
@@ -140,11 +149,10 @@ function ProtectionWarning({ until }: { until: string }) {
 
 const failures = (count: number) => (count === 1 ? "1 host failure" : `${count} host failures`);
 
-function describeState({ ha_enabled, ha_plan_exists_for, ha_overcommitted, ha_paused_until }: Pool): string {
+/** Return why VMs would not fail over, or "". */
+function describeProblem({ ha_enabled, ha_overcommitted, ha_paused_until }: Pool): string {
   const paused = parseTime(ha_paused_until);
   if (paused.getTime() > Date.now()) return `High availability is paused until ${formatMoment(paused)}. No VM fails over until then.`;
   if (hosts.value.length < 2) return "Failover requires a second host.";
-  if (!ha_enabled) return "";
-  const capacity = `The pool has capacity for ${failures(ha_plan_exists_for)}`;
-  return ha_overcommitted ? `${capacity}, which is less than configured.` : `${capacity}.`;
+  return ha_enabled && ha_overcommitted ? "The pool has capacity for fewer host failures than configured." : "";
 }

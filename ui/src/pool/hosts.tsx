@@ -26,6 +26,7 @@ import {
   openVm,
   pool,
   type HostView,
+  formatCount,
 } from "./view";
 import { EmptyState, NoMatches } from "../card";
 import { Icon } from "../icon";
@@ -193,7 +194,7 @@ function VmTiles({ vms, searchTerm }: { vms: Vm[]; searchTerm: string }) {
       {vms.slice(0, count).map((vm) => <VmTile key={vm.ref} vm={vm} />)}
       {vms.length > count && (
         <li>
-          <a class="vm" href={linkTo({ view: "vms", search: `${query.value} ${searchTerm}`.trim() })}>{vms.length - count} more…</a>
+          <a class="vm" href={linkTo({ view: "vms", search: `${query.value} ${searchTerm}`.trim() })}>{formatCount(vms.length - count)} more…</a>
         </li>
       )}
     </ul>

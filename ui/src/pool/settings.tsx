@@ -19,6 +19,7 @@ import { HighAvailability } from "./high-availability";
 import { Shutdown } from "./shutdown";
 import { Software } from "./software";
 import { hosts, pool } from "./view";
+import { DataProtectionSummary } from "../vm/replicas";
 import { Card } from "../card";
 
 const POLL_INTERVAL_MS = 10_000;
@@ -31,6 +32,7 @@ export function PoolSettings() {
     <div class="card-grid">
       <div class="stack">
         <HighAvailability />
+        <DataProtectionSummary />
         <Software masters={masters} />
       </div>
       <div class="stack">

@@ -2,7 +2,7 @@
 
 import { computed } from "@preact/signals";
 import type { Vm } from "../api/records";
-import { compareNames, guests, linkTo, route } from "./view";
+import { formatCount, compareNames, guests, linkTo, route } from "./view";
 
 interface Branch {
   path: string;
@@ -52,7 +52,7 @@ export function Tags() {
     <details class="sidebar" open={matchMedia("(min-width: 70rem)").matches}>
       <summary>Tags{selected && `: ${selected}`}</summary>
       <nav aria-label="Tags">
-        <a href={linkTo({ tag: "" })} aria-current={selected ? undefined : "true"}>All VMs <span>{guests.value.length}</span></a>
+        <a href={linkTo({ tag: "" })} aria-current={selected ? undefined : "true"}>All VMs <span>{formatCount(guests.value.length)}</span></a>
         <Branches of={tree.value} selected={selected} isExpanded={count(tree.value) <= ALL_SHOWN_MAX} />
       </nav>
     </details>
@@ -66,7 +66,7 @@ function Branches({ of, selected, isExpanded }: { of: Branch; selected: string; 
       {[...of.branches.values()].sort((a, b) => compareNames(a.name, b.name)).map((branch) => (
         <li key={branch.path}>
           <a href={linkTo({ tag: branch.path })} aria-current={branch.path === selected ? "true" : undefined}>
-            {branch.name} <span>{branch.count}</span>
+            {branch.name} <span>{formatCount(branch.count)}</span>
           </a>
           {(isExpanded || `${selected}/`.startsWith(`${branch.path}/`)) && <Branches of={branch} selected={selected} isExpanded={isExpanded} />}
         </li>

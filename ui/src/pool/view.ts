@@ -107,23 +107,23 @@ export interface Route {
   // The following parameters, like `view`, persist during navigation.
   /** The tab of the main view. */
   section?: string;
-  /** The sort order of a table other than the VM table: "TABLE.COLUMN.DIRECTION". */
+  /** The sort order of a table: "TABLE.COLUMN.DIRECTION". */
   order?: string;
   /** The filters of the audit log. */
   actor?: string;
   category?: string;
   outcome?: string;
   day?: string;
+  reads?: string;
   search?: string;
   tag?: string;
-  sort?: string;
   columns?: string;
   moment?: string;
 }
 
 /** The parameters that belong to one view. A link to a view resets them. */
-const VIEW_PARAMETERS = ["section", "order", "actor", "category", "outcome", "day"] as const;
-const PERSISTENT_PARAMETERS = ["view", ...VIEW_PARAMETERS, "search", "tag", "sort", "columns", "moment"] as const;
+const VIEW_PARAMETERS = ["section", "order", "actor", "category", "outcome", "day", "reads"] as const;
+const PERSISTENT_PARAMETERS = ["view", ...VIEW_PARAMETERS, "search", "tag", "columns", "moment"] as const;
 
 export const route = signal(parseRoute());
 
@@ -211,8 +211,11 @@ export function activityOf(vm: Vm): string {
   return operation === "pool_migrate" && destination !== NULL_REF ? `${label} to ${nameOf(destination)}` : label;
 }
 
+/** Format a whole number with thousands separators. Intl.NumberFormat would delay the first view. */
+export const formatCount = (count: number): string => String(count).replace(/\B(?=(\d{3})+$)/g, ",");
+
 /** Format a count with a singular or plural noun, for example "2 VMs". */
-export const pluralize = (count: number, label: string): string => `${count} ${label}${count === 1 ? "" : "s"}`;
+export const pluralize = (count: number, label: string): string => `${formatCount(count)} ${label}${count === 1 ? "" : "s"}`;
 
 /**
  * Join the objects' names with commas. A list of more than `max` + 1 names is cut after `max` names
@@ -220,7 +223,7 @@ export const pluralize = (count: number, label: string): string => `${count} ${l
  */
 export function formatNames(objects: { name_label: string }[], max = 8): string {
   const names = objects.map((object) => object.name_label);
-  return names.length > max + 1 ? `${names.slice(0, max).join(", ")} and ${names.length - max} more` : names.join(", ");
+  return names.length > max + 1 ? `${names.slice(0, max).join(", ")} and ${formatCount(names.length - max)} more` : names.join(", ");
 }
 
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];

@@ -3,31 +3,25 @@
 // The URL contains the search, tag, sort order and columns, so that a view can be bookmarked and shared.
 
 import "../main"; // see lazy.tsx
-import { useSignal } from "@preact/signals";
-import { useEffect, useLayoutEffect, useMemo, useRef } from "preact/hooks";
+import { computed } from "@preact/signals";
+import { useEffect } from "preact/hooks";
 import { watchDetails, pastRecords } from "../api/live";
 import type { Vm } from "../api/records";
 import { isPermitted } from "../api/role";
 import { startActionFor, performAction, COMMON_ACTIONS } from "../vm/actions";
-import { isSelected, setSelected, BulkActions } from "../vm/bulk-actions";
+import { selectedRefs, BulkActions } from "../vm/bulk-actions";
 import { OperationButton } from "../vm/operation-button";
-import { ColumnPicker, COLUMNS, layout, sortOrder, sortVms, width } from "./columns";
+import { ColumnPicker, COLUMNS, layout, width } from "./columns";
 import { AddGroup, Groups } from "./groups";
 import { filterByTag, Tags } from "./tags";
 import { AddSchedule, Schedules } from "./schedules";
 import { Templates } from "./templates";
 import { filterBySearch } from "./search";
-import { activityOf, updateRoute, guests, hostProblemOf, linkTo, openVm } from "./view";
+import { activityOf, guests, hostProblemOf, linkTo, selectedVm } from "./view";
 import { EmptyState, NoMatches } from "../card";
-import { SortButton } from "../table";
+import { SortSelect, Table, type Column } from "../table";
 import { currentSection, SectionTabs } from "../tabs";
 import { PowerState } from "../vm/power-state";
-
-const ROW_PX = 40;
-/** The number of extra rows rendered above and below the viewport. */
-const MARGIN_ROWS = 10;
-/** Rows are updated only after scrolling this far. Rendering on every frame would cause visible lag. */
-const STEP_PX = 5 * ROW_PX;
 
 const SECTIONS = { "": "Inventory", groups: "Groups", schedules: "Snapshot schedules", templates: "Templates" };
 
@@ -41,10 +35,10 @@ export function VmsView() {
   const isEmpty = guests.value.length === 0;
   return (
     <>
-      <div class="toolbar">{tabs}{!isEmpty && <ColumnPicker />}</div>
+      <div class="toolbar">{tabs}{!isEmpty && <><ColumnPicker /><SortSelect table="VMs" columns={columns.value} /></>}</div>
       <div class="with-sidebar">
         <Tags />
-        {isEmpty ? <NoVms /> : <Table vms={sortVms(filterByTag(filterBySearch(guests.value)))} />}
+        {isEmpty ? <NoVms /> : <VmTable />}
       </div>
       <BulkActions />
     </>
@@ -62,101 +56,40 @@ function NoVms() {
   );
 }
 
-/** Return a column's sort direction if the table is sorted by it, and the handler that sorts by it or reverses the order. */
-function sortingOf(column: string) {
-  const { id, isReversed } = sortOrder();
-  const isDescending = !!COLUMNS[column]?.isNumeric !== isReversed;
-  return {
-    direction: id !== column ? undefined : isDescending ? ("descending" as const) : ("ascending" as const),
-    onClick: () => updateRoute({ sort: id === column && !isReversed ? `-${column}` : column }),
-  };
-}
+/** The layout as text, so that the columns keep their identity, and the rows are not rendered again, until it differs. */
+const layoutKey = computed(() => JSON.stringify(layout.value));
 
-function Table({ vms }: { vms: Vm[] }) {
-  const frame = useRef<HTMLDivElement>(null);
-  const top = useSignal(0);
-  const height = useSignal(0);
-  const { columns, namePx } = layout.value;
-  const hasAction = layout.value.hasAction && !pastRecords.value && isPermitted("VM.start");
-  const columnIds = columns.map(({ id }) => id);
-  const ids = useMemo(() => columnIds, [columnIds.join()]); // a stable array avoids re-rendering the rows
+const columns = computed((): Column<Vm>[] => {
+  const { widths, namePx } = JSON.parse(layoutKey.value) as typeof layout.value;
+  return [
+    { label: "Name", px: namePx, value: (vm) => vm.name_label, cell: (vm) => <div><PowerState vm={vm} /><Name vm={vm} /><span class="activity">{activityOf(vm) || hostProblemOf(vm)}</span></div> },
+    ...Object.entries(COLUMNS).map(([id, { label, text, amount }]): Column<Vm> => ({ label, px: widths[id], isHidden: !widths[id], kind: amount && "numeric", value: amount ?? text, cell: text })),
+  ];
+});
 
-  useLayoutEffect(() => {
-    const measure = () => {
-      width.value = frame.current!.clientWidth;
-      height.value = frame.current!.clientHeight;
-    };
-    const observer = new ResizeObserver(measure);
-    measure();
-    observer.observe(frame.current!);
-    return () => observer.disconnect();
-  }, []);
-
-  // After a search, there may be fewer rows than the scroll position implies.
-  const first = Math.max(0, Math.min(Math.floor(top.value / ROW_PX), vms.length) - MARGIN_ROWS);
-  const lastVisible = Math.ceil((top.value + height.value) / ROW_PX);
-  const last = height.value ? Math.min(vms.length, lastVisible + MARGIN_ROWS) : first;
+function VmTable() {
   return (
-    <div class="card table vm-table" ref={frame} tabIndex={0} role="region" aria-label="VMs" onScroll={(event) => (top.value = STEP_PX * Math.floor(event.currentTarget.scrollTop / STEP_PX))}>
-      <table aria-rowcount={vms.length + 1}>
-        <thead>
-          <tr>
-            <th scope="col" style={{ width: `${namePx}px` }} aria-sort={sortingOf("name").direction}>
-              <input
-                type="checkbox"
-                aria-label="Select all listed VMs"
-                checked={vms.length > 0 && vms.every(isSelected)}
-                onChange={(event) => setSelected(vms, event.currentTarget.checked)}
-              />
-              <SortButton label="Name" {...sortingOf("name")} />
-            </th>
-            {columns.map(({ id, px }) => (
-              <th key={id} scope="col" class={cellClass(id)} style={{ width: `${px}px` }} aria-sort={sortingOf(id).direction}>
-                <SortButton label={COLUMNS[id]!.label} {...sortingOf(id)} />
-              </th>
-            ))}
-            {hasAction && <th scope="col" class="action"><span class="visually-hidden">Action</span></th>}
-          </tr>
-        </thead>
-        <tbody>
-          <tr aria-hidden="true" style={{ height: `${first * ROW_PX}px` }} />
-          {vms.slice(first, last).map((vm, index) => <Row key={vm.ref} vm={vm} number={first + index + 2} columns={ids} hasAction={hasAction} />)}
-          <tr aria-hidden="true" style={{ height: `${(vms.length - last) * ROW_PX}px` }} />
-        </tbody>
-      </table>
-      {vms.length === 0 && <NoMatches />}
-    </div>
+    <Table
+      label="VMs"
+      class="vm-table"
+      rows={filterByTag(guests.value)}
+      columns={columns.value}
+      keyOf={(vm) => vm.ref}
+      nameOf={(vm) => vm.name_label}
+      search={filterBySearch}
+      isPresorted
+      current={selectedVm.value?.ref}
+      actions={layout.value.hasAction && !pastRecords.value && isPermitted("VM.start") ? renderPowerButton : undefined}
+      selection={{ keys: selectedRefs, allLabel: "Select all listed VMs" }}
+      virtualWidth={width}
+      empty={<NoMatches />}
+    />
   );
 }
 
-const cellClass = (id: string) => (COLUMNS[id]!.isNumeric ? "numeric" : undefined);
-
-function Row({ vm, number, columns, hasAction }: { vm: Vm; number: number; columns: string[]; hasAction: boolean }) {
+function renderPowerButton(vm: Vm) {
   const action = vm.power_state === "Running" ? COMMON_ACTIONS[0]! : startActionFor(vm);
-  const name = vm.name_label;
-  return (
-    <tr aria-rowindex={number} aria-current={vm.uuid === openVm.value}>
-      <th scope="row">
-        <div>
-          <input type="checkbox" aria-label={`Select ${name}`} checked={isSelected(vm)} onChange={(event) => setSelected([vm], event.currentTarget.checked)} />
-          <PowerState vm={vm} />
-          <Name vm={vm} />
-          <span class="activity">{activityOf(vm) || hostProblemOf(vm)}</span>
-        </div>
-      </th>
-      {columns.map((id) => {
-        const text = COLUMNS[id]!.text(vm);
-        return <td key={id} class={cellClass(id)} title={text}>{text}</td>;
-      })}
-      {hasAction && (
-        <td class="action">
-          <OperationButton vm={vm} operation={action.operation} label={`${action.label} ${name}`} onClick={() => void performAction(vm, action)}>
-            {action.label}
-          </OperationButton>
-        </td>
-      )}
-    </tr>
-  );
+  return <OperationButton vm={vm} operation={action.operation} label={`${action.label} ${vm.name_label}`} onClick={() => void performAction(vm, action)}>{action.label}</OperationButton>;
 }
 
 /**

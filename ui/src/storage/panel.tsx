@@ -10,13 +10,15 @@ import { RequirePermission } from "../require-permission";
 import { useQuery } from "../use-query";
 import { showDialog } from "../dialog";
 import { AuditLog } from "../history/audit-log";
+import { Icon } from "../icon";
+import { Menu } from "../menu";
 import { Panel, type Tab } from "../panel";
-import { byName, formatBytes, navigate, hosts, linkTo, formatNames, route, pool } from "../pool/view";
+import { byName, formatBytes, navigate, hosts, linkTo, formatNames, route, pool, type HostView } from "../pool/view";
 import { rename } from "../rename";
 import { attachedVms } from "./disk";
 import { isIsoLibrary, pbdsOf } from "./sr-options";
 import { DiskTable } from "./disk-table";
-import { Badge, Bar } from "../severity";
+import { Badge, Bar, Meter } from "../severity";
 
 /** The maximum number of rows. */
 const SHOWN_MAX = 200;
@@ -31,30 +33,29 @@ const TABS: Record<string, Tab<{ sr: Sr }>> = {
 const LUN_TABS: typeof TABS = { ...TABS, paths: { label: "Paths", Content: Paths } };
 
 export function SrPanel({ sr }: { sr: Sr }) {
-  const kind = `${sr.shared ? "Shared" : "Local"}, type ${sr.type}`;
+  const kind = `${sr.shared ? "Shared" : "Local"}, type ${sr.type}${sr.ref === pool.value?.default_SR ? ", default storage" : ""}`;
   const isOnLun = pbdsOf(sr.ref).some((pbd) => pbd.device_config.SCSIid);
   return <Panel name={sr.name_label} icon="storage" status={kind} actions={<Actions sr={sr} />} tabs={isOnLun ? LUN_TABS : TABS} of={{ sr }} at={{ sr: sr.uuid }} />;
 }
 
+/** One button, which connects the first disconnected host or else rescans the SR, and a menu with all other actions. */
 function Actions({ sr }: { sr: Sr }) {
-  const isDefault = sr.ref === pool.value?.default_SR;
+  const [first, ...others] = disconnectedHosts(sr);
+  const connectButton = (host: HostView, style?: string) => <button key={host.ref} class={style} onClick={() => reportFailure(`Connect ${host.name_label}`, connect(sr, host.ref))}><Icon name="host" />Connect {host.name_label}</button>;
+  const rescanButton = <button onClick={() => void runAndReport(`Rescan ${sr.name_label}`, "SR.scan", sr.ref)}><Icon name="reboot" />Rescan</button>;
   return (
     <RequirePermission method="SR.forget">
-      <button onClick={() => void runAndReport(`Rescan ${sr.name_label}`, "SR.scan", sr.ref)}>Rescan</button>
-      {!isIsoLibrary(sr) && (
-        <button
-          disabled={isDefault}
-          title={isDefault ? "This is already the default storage." : ""}
-          onClick={() => void callAndReport(`Set ${sr.name_label} as default`, "pool.set_default_SR", pool.value?.ref, sr.ref)}
-        >
-          Set as default
-        </button>
-      )}
-      {disconnectedHosts(sr).map((host) => (
-        <button key={host.ref} onClick={() => reportFailure(`Connect ${host.name_label}`, connect(sr, host.ref))}>Connect {host.name_label}</button>
-      ))}
-      <button onClick={() => void rename("SR", sr)}>Rename</button>
-      <button class="danger" onClick={() => reportFailure(`Disconnect ${sr.name_label}`, forget(sr))}>Disconnect</button>
+      {first ? connectButton(first, "primary") : rescanButton}
+      <Menu label="More">
+        {others.map((host) => connectButton(host))}
+        {first && rescanButton}
+        {!isIsoLibrary(sr) && sr.ref !== pool.value?.default_SR && (
+          <button onClick={() => void callAndReport(`Set ${sr.name_label} as default`, "pool.set_default_SR", pool.value?.ref, sr.ref)}><Icon name="check" />Set as default</button>
+        )}
+        <button onClick={() => void rename("SR", sr)}><Icon name="edit" />Rename</button>
+        <hr />
+        <button class="danger" onClick={() => reportFailure(`Disconnect ${sr.name_label}`, forget(sr))}><Icon name="close" />Disconnect</button>
+      </Menu>
     </RequirePermission>
   );
 }
@@ -152,6 +153,9 @@ type UsageEntry = { VM: Ref; name_label: string; disks: string; snapshots: strin
 const WEEK_MS = 7 * 24 * 3_600_000;
 const total = (each?: UsageEntry) => Number(each?.disks ?? 0) + Number(each?.snapshots ?? 0);
 
+/** A size, with a bar for its share of the used space of an SR. */
+const Share = ({ bytes, of }: { bytes: number; of: Sr }) => <Meter fraction={bytes / (of.physical_utilisation || 1)} tone="info" text={formatBytes(bytes)} />;
+
 /**
  * The space used per VM, largest first, with the change over the last week. It also lists
  * unattached disks and the space for snapshots, in at most SHOWN_MAX rows. The figures are current
@@ -168,7 +172,7 @@ function Usage({ sr }: { sr: Sr }) {
   return (
     <>
       <UsageBar sr={sr} />
-      <ul class="devices">
+      <ul class="devices usage">
         {used.slice(0, SHOWN_MAX).map((each) => {
           const vm = records.vm.value.get(each.VM);
           const snapshots = Number(each.snapshots);
@@ -185,11 +189,11 @@ function Usage({ sr }: { sr: Sr }) {
                 {vm ? <a href={linkTo({ vm: vm.uuid })}>{each.name_label}</a> : each.name_label}{" "}
                 <span class="detail">{details.filter(Boolean).join(", ")}</span>
               </span>
-              <span>{formatBytes(total(each))}</span>
+              <Share bytes={total(each)} of={sr} />
             </li>
           );
         })}
-        {remainder > 0 && <li><span>Other <span class="detail">{used.length > SHOWN_MAX && "further VMs, "}metadata, and files that the pool does not manage</span></span><span>{formatBytes(remainder)}</span></li>}
+        {remainder > 0 && <li><span>Other <span class="detail">{used.length > SHOWN_MAX && "further VMs, "}metadata, and files that the pool does not manage</span></span><Share bytes={remainder} of={sr} /></li>}
         {(used.length > 0 || remainder > 0) && <li><strong>Total</strong><strong>{formatBytes(sr.physical_utilisation - Math.min(0, remainder))}</strong></li>}
       </ul>
       {used.length === 0 && remainder <= 0 && <p class="detail">No space is in use.</p>}

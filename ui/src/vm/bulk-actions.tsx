@@ -10,7 +10,7 @@ import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { ActionList, optionsOf } from "../form";
 import { AffectedVms } from "../pool/affected-vms";
-import { pluralize, guests, hosts, formatNames } from "../pool/view";
+import { formatCount, pluralize, guests, hosts, formatNames } from "../pool/view";
 import { COMMON_ACTIONS, FORCED_ACTIONS, MENU_ACTIONS, START_ACTIONS, type Action } from "./actions";
 import { deleteVm } from "./changes";
 import { Menu } from "../menu";
@@ -19,18 +19,10 @@ import { Menu } from "../menu";
 const CONCURRENCY = 10;
 const FAILURES_SHOWN = 10;
 
-const selectedRefs = signal<ReadonlySet<Ref>>(new Set());
+export const selectedRefs = signal<ReadonlySet<Ref>>(new Set());
 
 /** The selected VMs that still exist. */
-export const selectedVms = computed(() => guests.value.filter((vm) => selectedRefs.value.has(vm.ref)));
-
-export const isSelected = (vm: Vm): boolean => selectedRefs.value.has(vm.ref);
-
-export function setSelected(vms: Vm[], isChecked: boolean): void {
-  const next = new Set(selectedRefs.value);
-  for (const vm of vms) isChecked ? next.add(vm.ref) : next.delete(vm.ref);
-  selectedRefs.value = next;
-}
+const selectedVms = computed(() => guests.value.filter((vm) => selectedRefs.value.has(vm.ref)));
 
 interface BulkResult {
   title: string;
@@ -100,7 +92,7 @@ export function BulkActions() {
       const eligible = eligibleVms(action.operation);
       return eligible.length > 0 && (
         <button key={action.label} class={action.isDestructive ? "danger" : ""} onClick={() => void performBulkAction(action, eligible)}>
-          {action.label} {eligible.length < vms.length && eligible.length}
+          {action.label} {eligible.length < vms.length && <span class="count">{formatCount(eligible.length)}</span>}
         </button>
       );
     });
@@ -110,18 +102,18 @@ export function BulkActions() {
     isPermitted("VM.snapshot") && <button key="snapshot" onClick={() => void snapshot(eligibleVms("snapshot"))}>Snapshot</button>,
     isPermitted("VM.set_ha_restart_priority") && unprotected.length > 0 && <button key="protect" title="Restart these VMs on another host if their host fails" onClick={() => void protect(unprotected)}>Protect</button>,
     ...renderButtons(FORCED_ACTIONS),
-    deletable.length > 0 && <button key="delete" class="danger" onClick={() => void remove(deletable)}>Delete {deletable.length < vms.length && deletable.length}</button>,
+    deletable.length > 0 && <button key="delete" class="danger" onClick={() => void remove(deletable)}>Delete {deletable.length < vms.length && <span class="count">{formatCount(deletable.length)}</span>}</button>,
   ];
   return (
     <section class="card selection" aria-label="Selected VMs">
       {vms.length > 0 && !pastRecords.value && (
         <div class="actions">
-          <strong>{vms.length} selected</strong>
+          <strong>{formatCount(vms.length)} selected</strong>
           {renderButtons([...START_ACTIONS, COMMON_ACTIONS[0]!])}
           <Migrate vms={eligibleVms("pool_migrate")} />
           {isPermitted("VM.add_tags") && <button onClick={() => void tag(vms)}>Tag</button>}
           {menuItems.some(Boolean) && <Menu label="More">{menuItems}</Menu>}
-          <button class="quiet" onClick={() => setSelected(vms, false)}>Clear selection</button>
+          <button class="quiet" onClick={() => (selectedRefs.value = new Set())}>Clear selection</button>
         </div>
       )}
       {outcome.value && <Result outcome={outcome.value} />}
@@ -141,7 +133,7 @@ function Result({ outcome: { title, total, finished, failures } }: { outcome: Bu
   return (
     <>
       <p role="status" class="row">
-        <span class="grow">{title}: {finished - failures.length} of {total} done{failures.length > 0 && `, ${failures.length} failed`}</span>
+        <span class="grow">{title}: {formatCount(finished - failures.length)} of {formatCount(total)} done{failures.length > 0 && `, ${formatCount(failures.length)} failed`}</span>
         {isFinished && <button onClick={() => (outcome.value = null)}>Close</button>}
       </p>
       <ul>

@@ -6,6 +6,7 @@ import { pastRecords, records } from "../api/live";
 import type { Vm } from "../api/records";
 import { reportFailure, runTask } from "../api/tasks";
 import { callAt, ApiError } from "../api/xenapi";
+import { Card } from "../card";
 import { showDialog } from "../dialog";
 import { pluralize, formatBytes, formatDuration, linkTo, route } from "../pool/view";
 import { formatClock, formatInstant } from "../time";
@@ -161,8 +162,7 @@ export function DataProtectionSummary() {
   const unprotectedCount = all.value.filter((status) => !status.place).length;
   if (entries.length === 0) return null;
   return (
-    <>
-      <h3>Replicas and backups</h3>
+    <Card title="Replicas and backups" icon="backup">
       <VmList of={unhealthy} />
       {healthy.length > 0 && (
         <details>
@@ -171,7 +171,7 @@ export function DataProtectionSummary() {
         </details>
       )}
       {unprotectedCount > 0 && <p class="detail">{pluralize(unprotectedCount, "VM")} {unprotectedCount === 1 ? "has" : "have"} no replica or backup.</p>}
-    </>
+    </Card>
   );
 }
 

@@ -41,7 +41,7 @@ export function SiteReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void
         <select name="site">{destinations.map((name) => <option key={name} value={name}>{name}</option>)}</select>
       </label>
       <NumberField label="Interval in minutes" name="every" value={Number(original.every ?? 15 * MINUTE_S) / MINUTE_S} min={0} />
-      <div class="fields">
+      <div class="fields narrow">
         <NumberField label="Keep last" name="last" value={last} min={1} step="1" />
         <NumberField label="Keep daily" name="daily" value={daily} min={0} step="1" />
         <NumberField label="Keep weekly" name="weekly" value={weekly} min={0} step="1" />

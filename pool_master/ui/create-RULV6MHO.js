@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-DVAOHF2M.js";import"./chunk-I33YUX4A.js";import"./chunk-XIO4Y6PR.js";import"./chunk-R3YVACVC.js";import"./chunk-Q6IC56YW.js";import"./chunk-TY7YMIVA.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-AI5N27ZA.js";import"./chunk-Y6Y4TTCE.js";import"./chunk-N4RHFUE5.js";import"./chunk-A6EEL3EH.js";import"./chunk-VCEYC2QX.js";import"./chunk-TY7YMIVA.js";export{a as UsersView,b as issueToken};
