@@ -110,7 +110,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
     from host_agent.shell.libvirt.migration_checks import MigrationChecker  # noqa: PLC0415
     from host_agent.shell.libvirt.settings import LibvirtSettings  # noqa: PLC0415
     from host_agent.shell.libvirt.taps import list_taps  # noqa: PLC0415
-    from host_agent.shell.storage.drivers import machine_storage  # noqa: PLC0415
+    from host_agent.shell.storage.drivers import machine_storage, remove_obsolete_pools  # noqa: PLC0415
 
     settings = LibvirtSettings(
         uri=uri,
@@ -145,6 +145,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
             vtpm_volumes.start,
             hypervisor.vtpms.run,
             *[maintain_forwarding_rules] * (uri == SYSTEM_URI),
+            *[partial(remove_obsolete_pools, hypervisor)] * (uri == SYSTEM_URI),
         ),
         frame_filter=_frame_filter(config, partial(hypervisor.on_libvirt, list_taps)),
         power=machine_power(config.power_command),
