@@ -27,6 +27,7 @@ from host_agent.shell.storage.router import StorageRouter
 from shared.protocol.disk_images import ImageError, Qcow2Header, read_qcow2_header
 from shared.protocol.sr_types import SrDriver
 from shared.protocol.storage import StorageConfig
+from shared.xenapi.errors import SrBackendFailure
 
 EXTENT_BYTES: Final = 4 << 20
 GROUP_BYTES: Final = 16 << 30
@@ -79,6 +80,8 @@ class LoopLvm:
 
     async def activate(self, group: Group, names: Sequence[str]) -> None:
         for name in names:
+            if name not in self.volumes:
+                raise SrBackendFailure("5", "", f"lvchange: the volume {name} does not exist")
             if name not in self.devices:
                 self.devices[name] = _run("losetup", "--find", "--show", self.directory / name)
                 group.path(name).parent.mkdir(exist_ok=True)

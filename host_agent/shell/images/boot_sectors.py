@@ -84,5 +84,5 @@ def _first_sector_offset(file: BinaryIO) -> int | None:
     if entry & _IS_COMPRESSED:
         raise ValueError("compressed")
     if entry & _IS_ZERO:
-        return os.fstat(file.fileno()).st_size  # A read at the end of the file returns no data.
+        return file.seek(0, os.SEEK_END)  # A read at the end of the file returns no data.
     return entry & _OFFSET_MASK or None

@@ -77,14 +77,17 @@ def safe_backing_name(header: Qcow2Header) -> str | None:
     return None if header.has_data_file or (below and not is_image) else below
 
 
-def resolve_chain(image: Path, image_format: str, layers: Sequence[str] = ()) -> list[Path]:
+def resolve_chain(
+    image: Path, image_format: str, layers: Sequence[str] = (), *, deleted: Sequence[str] = ()
+) -> list[Path]:
     """Return the paths of a disk's image and all its backing files, from the top down.
 
     `layers` names the backing files that the pool knows; those that have since been merged and
     deleted are omitted. Below the last of them, the chain continues according to the headers. The
     pool may not know those images yet, for example if a host failed during a clone.
 
-    A raw image is never parsed, and always ends the chain.
+    The images in `deleted` count as missing, even if their paths still exist. A raw image is never
+    parsed, and always ends the chain.
 
     Raises:
         UnsafeImage: An image is not a regular file or refers to a file outside its SR, or the chain
@@ -97,7 +100,7 @@ def resolve_chain(image: Path, image_format: str, layers: Sequence[str] = ()) ->
         open_image(image).close()
         return [image]
     chain = remaining_images(
-        [image, *(image.with_name(validate_image_name(name)) for name in layers)]
+        [image, *(image.with_name(validate_image_name(name)) for name in layers)], deleted
     )
     for each in chain:
         below = "" if each.suffix == f".{RAW}" else _require_safe_backing_name(each)
@@ -118,7 +121,7 @@ def _require_safe_backing_name(image: Path) -> str:
     return below
 
 
-def remaining_images(images: Sequence[Path]) -> list[Path]:
+def remaining_images(images: Sequence[Path], deleted: Sequence[str] = ()) -> list[Path]:
     """Return a disk chain without the images that have been merged and deleted.
 
     `images` is the chain as the pool last knew it, from the top down. The top image is always
@@ -130,7 +133,7 @@ def remaining_images(images: Sequence[Path]) -> list[Path]:
     """
     remaining = list(images[:1])
     for number, image in enumerate(images[1:], 2):
-        if image.exists():
+        if image.exists() and image.name not in deleted:
             remaining.append(image)
         elif read_header(remaining[-1]).below not in {"", *(x.name for x in images[number:])}:
             raise FileNotFoundError(errno.ENOENT, "an image of the disk is missing", str(image))

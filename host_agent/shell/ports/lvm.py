@@ -160,8 +160,13 @@ class Lvm(Protocol):
 class VolumeImages(Protocol):
     """Reads and writes the images in active volumes. An image's format is its name's suffix."""
 
-    async def options(self, path: Path, layers: Sequence[str]) -> ImageOptions:
-        """Validate a disk chain, and return the options that open it (`Storage.image_options`)."""
+    async def options(
+        self, path: Path, layers: Sequence[str], *, deleted: Sequence[str] = ()
+    ) -> ImageOptions:
+        """Validate a disk chain, and return the options that open it (`Storage.image_options`).
+
+        The volumes in `deleted` count as missing, although they are active while they are discarded.
+        """
         ...
 
     async def create(self, path: Path, size: int, *, base: str = "") -> None:

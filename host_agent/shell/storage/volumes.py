@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
 from msgspec import structs
@@ -44,6 +43,7 @@ from host_agent.shell.ports.storage import (
     vdi_missing_error,
 )
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies
+from host_agent.shell.storage.without_files import WithoutFiles
 from shared.protocol.space_reserve import reserve_bytes
 from shared.protocol.sr_locations import RBD_PREFIX, rbd_access, sr_location
 from shared.protocol.storage import (
@@ -73,7 +73,7 @@ class LibvirtCalls(Protocol):
         ...
 
 
-class PoolStorage(AlwaysActive):
+class PoolStorage(AlwaysActive, WithoutFiles):
     """The `Storage` implementation for SRs in the storage pools of this host's libvirt.
 
     `image_of` resolves the source of a copy, which may be in an SR of another type.
@@ -355,22 +355,6 @@ class PoolStorage(AlwaysActive):
     async def finish_merge(self, storage: StorageConfig, merge: MergeImages) -> StorageObservation:
         """Raise SrOperationNotSupported, because volumes have no disk chains."""
         raise SrOperationNotSupported(storage.sr_uuid)
-
-    async def reserve(self, storage: StorageConfig, location: str) -> Path:
-        """Raise SrOperationNotSupported, because hypervisors save guest memory only to files."""
-        raise SrOperationNotSupported(storage.sr_uuid)
-
-    async def commit_reserved(self, storage: StorageConfig, location: str) -> StorageObservation:
-        """Raise SrOperationNotSupported, as `reserve` does."""
-        raise SrOperationNotSupported(storage.sr_uuid)
-
-    async def find(self, storage: StorageConfig, location: str) -> Path | None:
-        """Return None, because volumes never hold images that other processes have written."""
-        return None
-
-    async def staging_directory(self, storage: StorageConfig) -> Path | None:
-        """Return None, because a storage pool has no directory."""
-        return None
 
 
 def _marker_name(storage: StorageConfig) -> str:

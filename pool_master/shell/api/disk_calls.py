@@ -147,7 +147,8 @@ async def export_by_nbd(hosts: HostQueries, host: Host, export: ExportByNbd) -> 
         CannotContactHost: the host does not respond.
         XenApiError: the disk cannot be exported.
     """
-    response: NbdResponse = await hosts.query(host, export, NbdResponse)  # type: ignore[arg-type]
+    # A host must first activate the volumes of a disk on LVM.
+    response: NbdResponse = await hosts.query(host, export, NbdResponse, READ_TIMEOUT_S)  # type: ignore[arg-type]
     if isinstance(response, NbdRefused):
         raise ReportedError(*response.error_info)
     assert isinstance(response, NbdExported), "an export request has only these two responses"

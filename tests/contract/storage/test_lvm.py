@@ -5,11 +5,13 @@ import os
 import subprocess
 import uuid
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from host_agent.shell.commands.live_copies import copy_live
 from host_agent.shell.commands.merges import assert_no_other_users
 from host_agent.shell.images.qemu_img import file_options
 from host_agent.shell.lease.storage_heartbeat import VolumeHeartbeatStore
@@ -17,9 +19,22 @@ from host_agent.shell.ports.lvm import Volume
 from host_agent.shell.ports.storage import Cancelled, CommandControl, MergeWrite
 from host_agent.shell.storage.lvm.vtpms import LvmVtpms
 from host_agent.shell.transfers.disks import DiskTransfers
-from shared.protocol.storage import ExportDisk, ImportDisk, MergeImages, StorageConfig
+from host_agent.shell.transfers.nbd_exports import nbd_exports
+from shared.process.certificates import ensure_certificate
+from shared.process.tls import TlsSettings
+from shared.protocol.nbd import ExportByNbd, NbdExported
+from shared.protocol.storage import (
+    BaseDisk,
+    DiskConfig,
+    ExportDisk,
+    ImportDisk,
+    MergeImages,
+    StorageConfig,
+)
 from shared.protocol.transfer import (
+    ChangedBlocks,
     EndTransfer,
+    ReadChangedBlocks,
     ReadTransfer,
     TransferBytes,
     TransferOpened,
@@ -35,7 +50,10 @@ from shared.xenapi.errors import (
     VdiMissing,
     XenApiError,
 )
+from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
 from tests.contract.storage.test_exported_images import Bench
+from tests.contract.storage.test_live_copies import copies
+from tests.contract.storage.test_nbd_server import read
 from tests.contract.storage.test_offline_merges import READS, WRITES
 from tests.contract.storage.test_storage_contract import (
     calm,
@@ -268,6 +286,56 @@ async def test_a_chain_is_exported_in_every_format(host: GroupHost, tmp_path: Pa
 
 
 @pytest.mark.nightly
+async def test_the_changes_between_snapshots_are_listed_and_read_over_nbd(
+    host: GroupHost, tmp_path: Path
+) -> None:
+    await leave_old_data(host, 64 * MIB)
+    low = await host.create()
+    await host.io(low, "write -P 1 0 128k")
+    high = await host.create(base=low, replaces_base=True)
+    await host.io(high, "write -P 2 64k 64k", "write -P 3 512k 4k")
+    old, new = [await host.create(base=x, is_read_only=True) for x in (low, high)]
+    base = BaseDisk(storage=host.sr, location=old, format="qcow2", uuid=old, layers=(low,))
+    disk = ExportDisk(storage=host.sr, location=new, format="qcow2", size=16 * MIB)
+    disk = replace(disk, layers=(high, low))
+
+    request = ReadChangedBlocks(export=replace(disk, base=base, common=low))
+    changed = await DiskTransfers(host.storage, tmp_path).handle(request)
+    assert changed == ChangedBlocks(size=32, data=b"\x40\x80" + bytes(30))
+
+    files = ensure_certificate(tmp_path, ["127.0.0.1"])
+    tls = TlsSettings(certificate=str(files.certificate), key=str(files.key))
+    with nbd_exports(host.storage, listen="127.0.0.1", port=0, tls=tls, accepts_plain=True) as nbd:
+        exported = await nbd.handle(ExportByNbd(disk=disk, session="session"))
+        assert isinstance(exported, NbdExported)
+        assert host.claims() == {}
+        assert await read(exported.port, exported.name, tmp_path / "copy") == ""
+        while host.claims():  # The end of the connection deactivates the volumes.
+            await asyncio.to_thread(run, "true")
+    expected = (b"\1" * (64 << 10) + b"\2" * (64 << 10)).ljust(512 << 10, b"\0") + b"\3" * 4096
+    assert (tmp_path / "copy").read_bytes() == expected.ljust(16 * MIB, b"\0")
+
+
+@pytest.mark.nightly
+@pytest.mark.libvirt
+@FORMATS
+async def test_the_volume_of_a_running_guest_is_copied(host: GroupHost, image_format: str) -> None:
+    await leave_old_data(host, 64 * MIB)
+    name = await host.create(image_format)
+    await host.io(name, "write -P 7 1M 1M")
+    disk = DiskConfig(device="vda", source=str(host.path(name)), format=image_format)
+    guest, copy = config(disks=(disk,)), host.spec(image_format, source=name)
+    async with running_hypervisor(EMBEDDED) as hypervisor:
+        async with host.storage.activate(host.sr, {name: True}):
+            await hypervisor.start(guest, paused=True)
+        await copy_live(host.storage, hypervisor, copies(guest, copy), calm())
+        with pytest.raises(VdiInUse):
+            await host.storage.delete(host.sr, name)
+        await hypervisor.destroy(guest.vm_uuid, 1)
+    await host.io(copy.name, "read -P 0 0 1M", "read -P 7 1M 1M", "read -P 0 2M 14M")
+
+
+@pytest.mark.nightly
 async def test_an_open_volume_is_not_deleted_shrunk_or_given_to_a_second_writer(
     host: GroupHost,
 ) -> None:
@@ -351,6 +419,40 @@ async def test_a_scan_does_not_discard_a_disk_that_has_replaced_a_draft(host: Gr
 
     assert await names_in(host.storage, host.sr) == [name]
     await host.io(name, "read -P 7 0 1M")
+
+
+@on_shared_groups
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_a_reader_omits_a_merged_image_that_is_deleted_before_its_claim(
+    host: GroupHost, is_removed: bool
+) -> None:
+    base, group = await host.create(), await host.groups.group(host.sr)
+    merged, top = await host.create(base=base), await host.create(base=base)
+
+    async def delete() -> None:
+        await host.lvm.set_tag(group, [merged], "vmpool.draft", is_set=True)
+        if is_removed:
+            await host.lvm.remove(group, merged)
+
+    host.coordinator.before_grant = delete
+    async with host.storage.activate(host.sr, dict.fromkeys((top, merged, base), False)):
+        assert host.claims() == {top: False, base: False}
+        # A volume is active while it is being discarded.
+        async with host.groups.hold(host.sr, {} if is_removed else {merged: True}):
+            options = await host.storage.image_options(host.sr, top, "qcow2", (merged, base))
+    assert [x.name for x in options.files] == [top, base]
+
+
+@on_shared_groups
+async def test_a_volume_is_not_discarded_under_a_reader_of_the_same_host(host: GroupHost) -> None:
+    name = await host.create("raw")
+    await host.io(name, "write -P 7 0 1M")
+    async with AsyncExitStack() as reader:
+        hold = host.groups.hold(host.sr, {name: False})
+        host.coordinator.before_grant = lambda: reader.enter_async_context(hold)
+        await host.storage.delete(host.sr, name)
+        assert "failed" not in run("qemu-io", "-rf", "raw", "-c", "read -P 7 0 1M", host.path(name))
+    assert (await names_in(host.storage, host.sr), await host.sizes()) == ([], {})
 
 
 async def test_a_damaged_image_hides_no_other_and_is_never_shrunk(host: GroupHost) -> None:
@@ -452,6 +554,38 @@ async def test_the_volumes_of_earlier_releases_keep_working(host: GroupHost) -> 
     assert host.path(draft.name).read_bytes() == bytes(4 * MIB)
     assert not host.path("root").exists()
     assert sorted(await host.sizes()) == sorted([disk, draft.name, "root"])
+
+
+@only_on(LOCAL)
+async def test_a_volume_that_cannot_be_activated_hides_no_other(host: GroupHost) -> None:
+    blocked, healthy = sorted([await host.create(), await host.create()])
+    group = host.sr.device_config["vg"]
+    run("vgchange", "--activate", "n", group)
+    mapping = "-".join(name.replace("-", "--") for name in (group, blocked))
+    run("dmsetup", "create", "--notable", mapping)
+    try:
+        seen = await host.storage.scan(host.sr)
+        assert ([x.location for x in seen.disks], seen.skipped) == ([healthy], (blocked,))
+        await host.io(healthy, "write 0 1M")
+        with pytest.raises(SrBackendFailure, match="lvchange"):
+            await host.io(blocked, "read 0 1M")
+    finally:
+        run("dmsetup", "remove", mapping)
+
+
+@only_on(LOCAL)
+async def test_the_machines_archive_of_metadata_is_not_pruned(host: GroupHost) -> None:
+    group, archive = host.sr.device_config["vg"], Path("/etc/lvm/archive")
+    versions = {archive / f"{group}_{number:05}-1.vg" for number in range(1_000, 1_110)}
+    for version in versions:
+        version.touch()
+        os.utime(version, (0, version.stat().st_mtime - 86_400))
+    try:
+        await host.create()
+        assert set(archive.glob(f"{group}_*")) == versions  # noqa: ASYNC240
+    finally:
+        for version in versions:
+            version.unlink(missing_ok=True)
 
 
 @on_shared_groups

@@ -339,9 +339,11 @@ class MemoryVolumeImages:
     def __init__(self, host: Initiator) -> None:
         self._host, self._disks = host, host.san.disks
 
-    async def options(self, path: Path, layers: Sequence[str]) -> ImageOptions:
+    async def options(
+        self, path: Path, layers: Sequence[str], *, deleted: Sequence[str] = ()
+    ) -> ImageOptions:
         """Return the options with which `MemoryImages` opens the disk."""
-        del layers
+        del layers, deleted
         await self._run(self._chain(_key_of(path)), lambda: None)
         return ImageOptions(options={IMAGE_KEY: _key_of(path)})
 

@@ -38,6 +38,8 @@ STATE_DIRECTORY: Final = Path("/run/vmpool/lvm")
 _METADATA_SIZE: Final = "32m"
 # By default LVM retains 30 days of metadata versions, and replication creates several per minute.
 _COMMON_SETTINGS: Final = "backup/retain_days=0 backup/retain_min=100 devices/issue_discards=0"
+# A local group may also be the machine's. That limit must not prune the machine's own versions.
+_LOCAL_SETTINGS: Final = f'{_COMMON_SETTINGS} backup/archive_dir="/etc/lvm/archive/vmpool"'
 _REPORTS: Final = {
     "vg": "vg_size,vg_free,vg_extent_size",
     "pv": "pv_size,dev_size,pe_start",
@@ -216,7 +218,7 @@ class LvmCommands:
     def _lvm(self, group: Group, command: str, *arguments: str) -> tuple[str, ...]:
         """Return the command line of an LVM command."""
         if not group.lun:
-            return ("lvm", command, "--config", _COMMON_SETTINGS, *arguments)
+            return ("lvm", command, "--config", _LOCAL_SETTINGS, *arguments)
         settings = (
             f'{_COMMON_SETTINGS} devices/filter=["a|.*|"] devices/global_filter=["a|.*|"] '
             f'activation/volume_list=["{group.name}"] activation/read_only_volume_list=[] '

@@ -44,6 +44,7 @@ from host_agent.shell.storage.lvm.volume_groups import (
     require_volume,
     round_up,
 )
+from host_agent.shell.storage.without_files import WithoutFiles
 from shared.protocol.disk_images import Qcow2Header
 from shared.protocol.names import is_image_name
 from shared.protocol.sr_types import QCOW2, RAW
@@ -63,7 +64,7 @@ _CLEANUP_TIMEOUT_S: Final = 30.0
 log = structlog.get_logger(__name__)
 
 
-class LvmStorage:
+class LvmStorage(WithoutFiles):
     """The `Storage` implementation for SRs in LVM volume groups.
 
     `image_of` resolves the source of a copy, which the caller of `create_disks` has activated.
@@ -159,8 +160,38 @@ class LvmStorage:
     async def _hold_chains(
         self, storage: StorageConfig, volumes: Mapping[str, bool]
     ) -> AsyncIterator[tuple[GroupMetadata, dict[str, Qcow2Header]]]:
-        """Hold the images and their backing files, and yield the metadata and their headers."""
+        """Hold the images and their backing files, and yield the metadata and their headers.
+
+        A merged image can be deleted until the claim is granted. Its volume is then discarded or
+        gone, so the chains are resolved again.
+        """
         metadata = await self._groups.read(storage)
+        while True:  # Each repetition needs another deleted image.
+            wanted, headers = await self._resolve_chains(storage, metadata, volumes)
+            # An interrupted resize must be completed before anything reads the added extents.
+            found = (metadata.volumes[name] for name in wanted)
+            unzeroed = [x.name for x in found if initialized_size(x) < x.size]
+            async with AsyncExitStack() as holds:
+                failure = None
+                try:
+                    hold = self._groups.hold(storage, wanted | dict.fromkeys(unzeroed, True))
+                    await holds.enter_async_context(hold)
+                except SrBackendFailure as error:
+                    failure = error
+                metadata = await self._groups.read(storage)
+                if not wanted.keys() <= complete_volumes(metadata).keys():
+                    continue
+                if failure is not None:
+                    raise failure
+                for name in unzeroed:
+                    await self._groups.extend(storage, name, 0, zeroes=True)
+                yield metadata, headers
+                return
+
+    async def _resolve_chains(
+        self, storage: StorageConfig, metadata: GroupMetadata, volumes: Mapping[str, bool]
+    ) -> tuple[dict[str, bool], dict[str, Qcow2Header]]:
+        """Return the existing `volumes` together with their backing files, and their headers."""
         existing, wanted = complete_volumes(metadata), dict[str, bool]()
         for name, writes in volumes.items():
             if validate_image_name(name) in existing or writes:
@@ -174,12 +205,7 @@ class LvmStorage:
             wanted |= dict.fromkeys(unread, False)
             if not unread:
                 break
-        # An interrupted resize must be completed before anything reads the added extents.
-        unzeroed = [x for x in wanted if initialized_size(existing[x]) < existing[x].size]
-        async with self._groups.hold(storage, wanted | dict.fromkeys(unzeroed, True)):
-            for name in unzeroed:
-                await self._groups.extend(storage, name, 0, zeroes=True)
-            yield metadata, headers
+        return wanted, headers
 
     async def deactivate_idle(self) -> bool:
         """Deactivate the unused volumes of all connected LUNs, and return whether any remains."""
@@ -373,8 +399,10 @@ class LvmStorage:
         layers: tuple[str, ...] = (),
     ) -> ImageOptions:
         """Return the options with which QEMU opens an activated disk."""
-        require_volume(await self._groups.read(storage), storage, validate_image_name(location))
-        return await self._images.options(_path(storage, location), layers)
+        metadata = await self._groups.read(storage)
+        require_volume(metadata, storage, validate_image_name(location))
+        path = _path(storage, location)
+        return await self._images.options(path, layers, deleted=draft_images(metadata))
 
     async def empty(self, disk: DiskSpec, control: CommandControl) -> ImageOptions:
         """Make an activated disk read as zeros, and return the options with which to write it."""
@@ -431,24 +459,6 @@ class LvmStorage:
         async with self._hold_chains(storage, _merge_access(merge)):
             await self._images.finish_merge(Path(storage.location), merge)
         return await self._observe(storage, [merge.above, merge.target])
-
-    # --- files, which a volume group does not have
-
-    async def reserve(self, storage: StorageConfig, location: str) -> Path:
-        """Raise SrOperationNotSupported, because hypervisors save guest memory only to files."""
-        raise SrOperationNotSupported(storage.sr_uuid)
-
-    async def commit_reserved(self, storage: StorageConfig, location: str) -> StorageObservation:
-        """Raise SrOperationNotSupported, as `reserve` does."""
-        raise SrOperationNotSupported(storage.sr_uuid)
-
-    async def find(self, storage: StorageConfig, location: str) -> Path | None:
-        """Return None, because volumes never hold memory images."""
-        return None
-
-    async def staging_directory(self, storage: StorageConfig) -> Path | None:
-        """Return None, because a volume group has no directory for files."""
-        return None
 
 
 def _merge_access(merge: MergeImages) -> dict[str, bool]:

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -28,9 +29,12 @@ _HAS_LEAKS: Final = 3
 class QemuVolumeImages:
     """The real implementation of `VolumeImages`."""
 
-    async def options(self, path: Path, layers: Sequence[str]) -> ImageOptions:
+    async def options(
+        self, path: Path, layers: Sequence[str], *, deleted: Sequence[str] = ()
+    ) -> ImageOptions:
         """Return the options that open a validated chain, without locking if `layers` is given."""
-        chain = await anyio.to_thread.run_sync(resolve_chain, path, path.suffix[1:], layers)
+        resolve = partial(resolve_chain, path, path.suffix[1:], layers, deleted=deleted)
+        chain = await anyio.to_thread.run_sync(resolve)
         return chain_options(chain, disable_locking=bool(layers))
 
     async def create(self, path: Path, size: int, *, base: str = "") -> None:

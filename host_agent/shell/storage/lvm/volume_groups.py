@@ -86,7 +86,10 @@ class VolumeGroups:
             active = await self._active(storage)
             complete = complete_volumes(metadata)
             if inactive := [x for x in complete if is_image_name(x) and x not in active]:
-                await self.lvm.activate(group, inactive)
+                try:
+                    await self.lvm.activate(group, inactive)
+                except SrBackendFailure as error:  # LVM has activated the other volumes.
+                    log.warning("volume.not_activated", sr=storage.sr_uuid, why=str(error))
         return metadata
 
     # --- activation
@@ -327,6 +330,9 @@ class VolumeGroups:
                 # Until the claim was granted, another host could replace the draft with a disk.
                 metadata = await self.read(storage)
                 if name in metadata.volumes.keys() - complete_volumes(metadata).keys():
+                    # A reader on this host may have found the volume just before it became a draft.
+                    if self._holds[storage.sr_uuid, name, False]:
+                        raise VdiInUse(name, "destroy")
                     await self.lvm.discard(group.path(name), metadata.volumes[name].size)
         async with coordinator.metadata_change(storage, frees=(name,)):
             metadata = await self.read(storage)
