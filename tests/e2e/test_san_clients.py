@@ -6,11 +6,13 @@ import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
+from uuid import uuid4
 
 import pytest
 from defusedxml.ElementTree import fromstring
+from msgspec.structs import replace
 
-from shared.protocol.luns import Lun, LunContent
+from shared.protocol.luns import Lun, LunContent, Reservation
 from tests.support.browser import logged_in, needs_browser, open_form, open_view, table_row
 from tests.support.cli import json_output, vmpool
 from tests.support.pool import refusal, until
@@ -123,6 +125,40 @@ def test_the_command_names_a_host_that_cannot_connect_and_reattaches(pool: PoolW
     assert "add --attach" in create(pool, *lun, code=1)
     attached = json.loads(create(pool, *lun, "--attach", "--json"))
     assert (attached["uuid"], attached["failed_hosts"]) == (uuid, {})
+
+
+@pytest.mark.nightly
+def test_the_keys_of_another_pool_are_cleared_only_on_request(pool: PoolWithSan) -> None:
+    keys = Reservation(keys=(0xABC,), is_held=True)
+    lun = replace(EMPTY, content=LunContent.SR, sr_uuid=str(uuid4()), reservation=keys)
+    with changing(pool.san_file) as san:
+        san.luns[lun.scsi_id] = lun
+    options = ("--hba", "--lun", lun.scsi_id, "--attach")
+    assert "--clear-keys" in create(pool, *options, code=1)
+    assert create(pool, *options, "--clear-keys").endswith("Attached the SR san.")
+    with changing(pool.san_file) as san:
+        remaining = san.luns[lun.scsi_id].reservation.keys
+    assert (len(remaining), 0xABC in remaining) == (2, False)
+
+
+@pytest.mark.nightly
+def test_the_commands_warn_of_a_lun_without_reservations(pool: PoolWithSan) -> None:
+    with changing(pool.san_file) as san:
+        san.luns[EMPTY.scsi_id] = replace(EMPTY, reservation=Reservation(is_supported=False))
+    assert "no persistent reservations" in create(pool, "--hba", "--lun", EMPTY.scsi_id)
+    plan = " ".join(vmpool(pool, "ha", "plan").stdout.split())
+    assert "The LUN of the SR san has no persistent reservations" in plan
+    assert json_output(pool, "ha", "plan")["srs_without_reservations"] == ["san"]
+
+
+@pytest.mark.nightly
+def test_the_command_creates_an_nfs_sr_in_a_mounted_share(
+    pool: PoolWithSan, tmp_path: Path
+) -> None:
+    assert "does not exist" in create(pool, "--nfs", f"{tmp_path}/missing", code=1)
+    created = json.loads(create(pool, "--nfs", str(tmp_path), "--json"))
+    with pool.session() as api:
+        assert (api.SR.get_type(created["ref"]), created["failed_hosts"]) == ("nfs", {})
 
 
 @needs_browser

@@ -1,9 +1,10 @@
 """A local pool whose simulated hosts see a SAN that a file describes.
 
-It serves the tests of the clients and the master. The hosts store disks as in any simulated SR. Run
-as a module, this is `vmpool up` with such hosts.
+It serves the tests of the clients and the master. The hosts get their keys from the leader, but
+store disks as in any simulated SR. Run as a module, this is `vmpool up` with such hosts.
 """
 
+import fcntl
 import os
 import subprocess
 import sys
@@ -21,8 +22,10 @@ import tests.support.forked  # noqa: F401 - makes `vmpool up` fork its programs
 from host_agent import __main__ as agent_main
 from host_agent.config import AgentConfig
 from host_agent.shell.hypervisors import Backends, choose_backends
+from host_agent.shell.ports.lvm import ActiveVolume
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.reports import lun_watch
+from host_agent.shell.storage.pool_coordinator import PoolCoordinator
 from shared.process.files import write_atomically
 from shared.process.programs import die_with_parent
 from shared.protocol.luns import (
@@ -34,6 +37,7 @@ from shared.protocol.luns import (
     LunPath,
     LunsFound,
     ProbeLuns,
+    Reservation,
     check_new_lun,
 )
 from shared.protocol.sr_locations import CHAP_PASSWORD, SCSI_ID
@@ -62,9 +66,11 @@ class San(Struct):
 @contextmanager
 def changing(file: Path) -> Iterator[San]:
     """Yield the SAN's state, and store it afterwards."""
-    san = _read(file)
-    yield san
-    write_atomically(file, msgspec.json.encode(san))
+    with file.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        san = _read(file)
+        yield san
+        write_atomically(file, msgspec.json.encode(san))
 
 
 def _read(file: Path) -> San:
@@ -93,12 +99,13 @@ class PoolWithSan(RunningPool):
 
 
 class _ScriptedLuns:
-    """The part of `Luns` that an agent calls without an LVM driver."""
+    """The parts of `Luns` and `Lvm` that an agent calls without an LVM driver."""
 
     def __init__(self, host: str, storage: Storage) -> None:
         self._host, self._file = host, Path(os.environ[_FILE_VARIABLE])
         self._connected: dict[str, StorageConfig] = {}
-        self._attach = storage.attach
+        self._attach, self._detach = storage.attach, storage.detach
+        self.coordinator = PoolCoordinator(cast("Any", self), cast("Any", self))
 
     def capabilities(self) -> tuple[str, ...]:
         return HBA_CAPABILITY, ISCSI_CAPABILITY
@@ -115,6 +122,34 @@ class _ScriptedLuns:
 
     async def restore_paths(self, _storage: StorageConfig) -> None:
         pass
+
+    async def is_changing(self, _group_name: str) -> bool:
+        return False
+
+    async def list_active(self) -> list[ActiveVolume]:
+        return []
+
+    async def reservation(self, storage: StorageConfig) -> Reservation:
+        return _read(self._file).luns[storage.device_config[SCSI_ID]].reservation
+
+    async def register(self, storage: StorageConfig, key: int) -> None:
+        self._set_key(storage, key, is_set=True)
+
+    async def register_paths(self, _storage: StorageConfig, _key: int) -> bool:
+        return True
+
+    async def unregister(self, storage: StorageConfig, key: int) -> None:
+        self._set_key(storage, key, is_set=False)
+
+    async def preempt(self, storage: StorageConfig, _own: int, victim: int) -> None:
+        self._set_key(storage, victim, is_set=False)
+
+    def _set_key(self, storage: StorageConfig, key: int, *, is_set: bool) -> None:
+        with changing(self._file) as san:
+            lun = san.luns[storage.device_config[SCSI_ID]]
+            keys = tuple(x for x in lun.reservation.keys if x != key) + (key,) * is_set
+            reservation = Reservation(keys=keys, is_held=bool(keys))
+            san.luns[lun.scsi_id] = msgspec.structs.replace(lun, reservation=reservation)
 
     async def probe(self, request: ProbeLuns) -> LunsFound:
         address = request.address
@@ -138,8 +173,16 @@ class _ScriptedLuns:
                     san.luns[lun.scsi_id] = msgspec.structs.replace(
                         lun, content=LunContent.SR, description="an SR", sr_uuid=storage.sr_uuid
                     )
+            await self.coordinator.join(storage)
             self._connected[storage.sr_uuid] = storage
+            is_new = True  # The simulated storage knows nothing of an SR that a test has described.
         return await self._attach(storage, is_new=is_new)
+
+    async def detach(self, storage: StorageConfig, *, is_final: bool) -> None:
+        """Replace `Storage.detach`."""
+        if self._connected.pop(storage.sr_uuid, None):
+            await self.coordinator.leave(storage)
+        await self._detach(storage, is_final=is_final)
 
     def _log_in(self, password: str, *, is_iscsi: bool) -> dict[str, Lun]:
         san = _read(self._file)
@@ -154,8 +197,8 @@ def _backends_with_san(config: AgentConfig) -> Backends:
     backends = choose_backends(config)
     (host,) = parse_qs(urlsplit(config.hypervisor_uri).query)["host"]
     luns = _ScriptedLuns(host, backends.storage)
-    vars(backends.storage).update(attach=luns.attach)
-    return replace(backends, luns=cast("Any", luns))
+    vars(backends.storage).update(attach=luns.attach, detach=luns.detach)
+    return replace(backends, luns=cast("Any", luns), coordinator=luns.coordinator)
 
 
 if __name__ == "__main__":

@@ -213,8 +213,13 @@ def _attach(client: PoolClient, terminal: Terminal, request: _Request, found: Re
         run_command_task(
             client, terminal, "PBD.plug", pbds[request.host], label=f"Attaching {name}"
         )
-    except ApiError:
+    except ApiError as error:
         client.call("SR.forget", sr)
+        if CLEAR_KEYS in explain(error):
+            raise OperationError(
+                "the LUN has the reservation keys of another pool or cluster: make sure that its "
+                "hosts no longer use the LUN, and add --clear-keys"
+            ) from error
         raise
     run_command_task(client, terminal, "SR.scan", sr, label=f"Scanning {name}")
     return sr
