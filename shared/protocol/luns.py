@@ -101,11 +101,13 @@ class Reservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
         is_supported: The LUN supports reservations of type 7 that survive a power loss (APTPL).
         keys: The registered keys, in ascending order and without duplicates.
         is_held: A reservation of type 7 exists, so only hosts with a key can write.
+        is_registering: A command of this host that registers a key had not ended before the reading.
     """
 
     is_supported: bool = True
     keys: tuple[int, ...] = ()
     is_held: bool = False
+    is_registering: bool = False
 
 
 class Lun(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -408,6 +408,31 @@ async def test_a_key_that_is_gone_after_a_failed_preemption_is_no_proof(world: W
 
 
 @in_world
+async def test_a_delayed_registration_does_not_undo_the_fencing_of_its_host(world: World) -> None:
+    machine = world.machines[1]
+    is_sent, arrives = asyncio.Event(), asyncio.Event()
+
+    async def delay(_storage: StorageConfig, key: int) -> None:
+        is_sent.set()
+        await arrives.wait()
+        world.keys[1] = key
+
+    await machine.coordinator.claim(STORAGE, {"a": True})
+    vars(machine)["register"] = delay
+    del world.keys[1]
+    await is_sent.wait()
+    world.users["a"] = machine
+    machine._send_write("a", hangs=True)
+    await machine.isolate()
+    with suppress(XenApiError):
+        await world.machines[2].write("a")
+    arrives.set()
+    machine.has_paths = True
+    await asyncio.sleep(1.0)
+    assert world.damage == []
+
+
+@in_world
 async def test_a_host_that_detaches_the_sr_gives_up_its_key(world: World) -> None:
     await world.machines[1].coordinator.leave(STORAGE)
     assert (sorted(world.keys), len(world.pool.sr_access[SR_UUID])) == ([2, 3], 2)

@@ -1,4 +1,4 @@
-"""Finds SCSI disks and multipath devices in sysfs and in udev's database, without I/O on them."""
+"""Finds SCSI disks and multipath devices in sysfs and in udev's database, and checks them."""
 
 import errno
 import os
@@ -8,13 +8,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from host_agent.shell.luns.programs import UDEV_TIMEOUT_S, poll, run, write_attributes
+from host_agent.shell.luns.programs import UDEV_TIMEOUT_S, poll, run, run_checked, write_attributes
+from shared.xenapi.errors import SrBackendFailure
 
 _BLOCK: Final = Path("/sys/block")
 _UDEV_DATA: Final = Path("/run/udev/data")
 _SECTOR_SIZE: Final = 512
 _MULTIPATH_UUID: Final = "mpath-"
 _LOCAL_BUSES: Final = ("ata", "usb")
+# The first characters of the SCSI ids that are an EUI-64 or an NAA name in hexadecimal.
+_BINARY_ID_TYPES: Final = ("2", "3")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -147,6 +150,24 @@ async def refresh_identities(disks: Iterable[Disk]) -> None:
     if changed := [x for x in running if read_attribute(x.attribute("wwid"))[4:] != x.scsi_id[1:]]:
         devices = (disk.device for disk in changed)
         await run("udevadm", "trigger", "--action=change", "--settle", *devices)
+
+
+async def verify_identity(disk: Disk) -> None:
+    """Ask the array which LUN a path leads to, and remove the path if that is another one.
+
+    Programs format the other types of SCSI ids differently, so those are not verified.
+
+    Raises:
+        SrBackendFailure: The path does not respond, or has been removed.
+    """
+    if not disk.scsi_id.startswith(_BINARY_ID_TYPES):
+        return
+    output = await run_checked("sg_inq", "--export", "--page=0x83", disk.device)
+    names = re.findall(r"^SCSI_IDENT_LUN_\w+=(.*)$", output, re.MULTILINE)
+    if names and disk.scsi_id[1:].lower() not in " ".join(names).lower():
+        await write_attributes([disk.attribute("delete")], "1")
+        why = f"the array has assigned the number of the LUN {disk.scsi_id} to another LUN"
+        raise SrBackendFailure("", "", why)
 
 
 def hba_adapters() -> set[str]:

@@ -194,7 +194,8 @@ class MachineLuns:
             found.append(LunPath(name=name, is_up=disk.is_running and disk.number in active))
         expected = self._known_paths.setdefault(storage.sr_uuid, set())
         if connection.address.portals:
-            missing = set(connection.targets) - {session.target for session in sessions.values()}
+            usable = {session.target for session in sessions.values() if found}
+            missing = set(connection.targets) - usable
             expected = {*connection.silent_portals, *(target.portal for target in missing)}
         else:
             expected.update(path.name for path in found)
@@ -206,8 +207,12 @@ class MachineLuns:
         async with self._session_lock:
             connection = await _find_disks(self._connection_of(storage))
             self._store(connection)
-            if multipath_device(connection.address.scsi_id) is None:
-                await multipath.create_device(connection.address.scsi_id)
+            scsi_id = connection.address.scsi_id
+            if not disks_of(scsi_id):  # The LUN may be back at a number that another one has had.
+                address = replace(connection.address, scsi_id="")
+                await refresh_identities(_visible_disks(address, connection.targets))
+            if disks_of(scsi_id) and multipath_device(scsi_id) is None:
+                await multipath.create_device(scsi_id)
 
     async def reservation(self, storage: StorageConfig) -> Reservation:
         """Read the keys and the reservation from the LUN."""

@@ -2,6 +2,9 @@
 
 Each LUN gets a configuration file of its own, which applies only to its SCSI id. A LUN with one
 path gets a multipath device too, so that the limit on queueing applies to it.
+
+The exception is `recheck_wwid`, which multipathd accepts only for a whole model of array. It makes
+multipathd check that a path which returns from a failure still leads to the same LUN.
 """
 
 import re
@@ -39,6 +42,13 @@ multipaths {{
         wwid "{scsi_id}"
         no_path_retry {retries}
         skip_kpartx yes
+    }}
+}}
+devices {{
+    device {{
+        vendor "^{vendor}"
+        product "^{product}"
+        recheck_wwid yes
     }}
 }}
 """
@@ -92,6 +102,8 @@ async def create_device(scsi_id: str) -> MultipathDevice:
         pattern=re.sub(r"[.+]", r"[\g<0>]", scsi_id),
         scsi_id=scsi_id,
         retries=_NO_PATH_RETRY,
+        vendor=_attribute_pattern(scsi_id, "vendor"),
+        product=_attribute_pattern(scsi_id, "model"),
     )
     _CONFIGURATION.mkdir(parents=True, exist_ok=True)
     write_atomically(file, settings.encode(), fsync=True)
@@ -169,6 +181,12 @@ async def _multipathd(*command: str) -> None:
             "multipathd.service is running"
         )
         raise LunError(LunFault.MULTIPATH_DAEMON, reason)
+
+
+def _attribute_pattern(scsi_id: str, name: str) -> str:
+    """Return a regular expression for a LUN's SCSI attribute that is safe in a quoted string."""
+    values = (read_attribute(disk.attribute(name)) for disk in disks_of(scsi_id))
+    return re.sub(r"[^A-Za-z0-9_-]", ".", next(values, ""))
 
 
 def _file_of(scsi_id: str) -> Path:

@@ -13,15 +13,19 @@ A preemption removes all registrations of a key, and the LUN lists a key once fo
 If the key is listed more often than this host has unconfirmed registrations, no preemption has
 occurred. Otherwise the registration is withdrawn before the paths are enabled. A file marks each
 unconfirmed path, so that the next agent withdraws the registration if this one is killed.
+
+The array may assign a path's LUN number to another LUN. A path is therefore asked for its identity
+when keys are read or registered through it, and is removed from the kernel if that has changed.
 """
 
 import asyncio
+import fcntl
 import re
 from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Final
 
-from host_agent.shell.luns.devices import Disk, disks_of, multipath_device
+from host_agent.shell.luns.devices import Disk, disks_of, multipath_device, verify_identity
 from host_agent.shell.luns.multipath import set_path_enabled
 from host_agent.shell.luns.programs import SAN_TIMEOUT_S, failure_reason, run, run_directory
 from host_agent.shell.ports.luns import KeyNotRegistered
@@ -57,7 +61,9 @@ class LunReservations:
 
     async def read(self) -> Reservation:
         """Return the keys and the reservation."""
+        is_registering = _is_locked(_lock_file_of(self._scsi_id))
         listing = await self._on_any_path("--in", "--read-keys", accepted=_UNSUPPORTED)
+        await verify_identity(self._running_disks()[0])
         if listing.returncode:
             return Reservation(is_supported=False)
         if self._is_supported is None:
@@ -66,7 +72,12 @@ class LunReservations:
             self._is_supported = "(PTPL_C): 1" in found.stdout and not lacks_type
         keys = tuple(sorted(set(_keys_in(listing))))
         is_held = bool(keys) and await self._reservation_type() == _TYPE_NAME
-        return Reservation(is_supported=self._is_supported, keys=keys, is_held=is_held)
+        return Reservation(
+            is_supported=self._is_supported,
+            keys=keys,
+            is_held=is_held,
+            is_registering=is_registering,
+        )
 
     async def register(self, key: int) -> None:
         """Register `key` on all working paths, and reserve the LUN unless another type is held."""
@@ -237,10 +248,28 @@ class LunReservations:
 
 async def _register(disk: Disk, key: int) -> Result:
     """Set the key of one path, or remove it if `key` is 0."""
+    try:
+        await verify_identity(disk)
+    except SrBackendFailure as error:
+        return CompletedProcess((), 1, "", error.parameters[-1])
+    # The kernel releases this lock when the command has ended, even if its process was killed.
+    lock = ("flock", "--shared", "--no-fork", str(_lock_file_of(disk.scsi_id)))
     # The last registration decides whether all keys survive a power loss.
-    return await _sg_persist(
-        disk, "--out", "--register-ignore", "--param-aptpl", f"--param-sark={key:x}"
-    )
+    options = ("--out", "--register-ignore", "--param-aptpl", f"--param-sark={key:x}")
+    return await _sg_persist(disk, *options, prefix=lock)
+
+
+def _lock_file_of(scsi_id: str) -> Path:
+    return run_directory() / f"{scsi_id}.lock"
+
+
+def _is_locked(path: Path) -> bool:
+    with path.open("ab") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
 
 
 async def _reserve(disk: Disk, key: int) -> Result:
@@ -258,9 +287,11 @@ async def _check_registration(disk: Disk, key: int) -> Result:
     return await _sg_persist(disk, "--out", "--register", "--param-aptpl", *keys)
 
 
-async def _sg_persist(disk: Disk, *options: str, timeout_s: float = SAN_TIMEOUT_S) -> Result:
+async def _sg_persist(
+    disk: Disk, *options: str, prefix: tuple[str, ...] = (), timeout_s: float = SAN_TIMEOUT_S
+) -> Result:
     # Closing a disk that was open for writing would make udev examine the disk again.
-    argv = ("sg_persist", "--no-inquiry", "--readonly", *options, disk.device)
+    argv = (*prefix, "sg_persist", "--no-inquiry", "--readonly", *options, disk.device)
     for _ in range(_ATTEMPTS_MAX - 1):
         if (result := await run(*argv, timeout_s=timeout_s)).returncode != _UNIT_ATTENTION:
             return result

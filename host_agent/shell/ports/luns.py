@@ -90,7 +90,8 @@ class Luns(Protocol):
     async def register(self, storage: StorageConfig, key: int) -> None:
         """Register `key` on all working paths, replacing any earlier key, and reserve the LUN.
 
-        Only the leader's command permits this call, because it ends the fencing of this host.
+        Only the leader's command permits this call, because it ends the fencing of this host. A
+        command may outlive the call and the agent, in which case `reservation` reports that.
         """
         ...
 

@@ -19,12 +19,18 @@ def _(pool: Pool, event: aev.SrKeyIssued, _recorded: RecordedEvent) -> Touched:
     if _find(pool, event) is None:
         new = SrAccess(sr_uuid=event.sr_uuid, host=event.host, boot_id=event.boot_id)
         _store(pool, event.sr_uuid, (*pool.sr_access.get(event.sr_uuid, ()), new))
-    _update(pool, event, lambda _: {"key": event.key, "state": KeyState.VALID})
+    changes = {"key": event.key, "state": KeyState.VALID, "is_registering": bool(event.key)}
+    _update(pool, event, lambda _: changes)
     touched = clear_host_alerts(pool, event.host, HOST_FENCED, event.sr_uuid)
     sr = pool.srs.get(SrRef(pool.uuids.get(("SR", event.sr_uuid), "")))
     if sr is not None and sr.lacks_reservations == bool(event.key):
         touched += pool.put(with_changes(sr, lacks_reservations=not event.key))
     return touched
+
+
+@applies_placement_neutral
+def _(pool: Pool, event: aev.SrRegistrationEnded, _recorded: RecordedEvent) -> Touched:
+    return _update(pool, event, lambda _: {"is_registering": False})
 
 
 @applies

@@ -6,7 +6,7 @@ from typing import Any, Final
 from pool_master.core.apply.alerts import AlertSpec, MaybeAlert
 from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log.storage_events import SrCreated
-from pool_master.core.rules.sr_access import lacks_reservations
+from pool_master.core.rules.sr_access import access_of, lacks_reservations
 from pool_master.core.state.pool import Pool
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import SrRef
@@ -22,18 +22,24 @@ def _fencing_alert(pool: Pool, event: aev.SrKeyRevoked) -> MaybeAlert:
     if host is None or not host.machine.is_same_boot(event.boot_id):
         return None
     name, sr = host.name_label, _sr_name(pool, event.sr_uuid)
-    if event.key:
+    access = access_of(pool, event.sr_uuid, event.host)
+    is_preempted = access is not None and access.is_preemptible
+    if is_preempted:
         text = (
             f"{name} is fenced from the SR {sr}, because it was declared dead and {event.reason}. "
             "Any guests that it still runs on this SR are paused, and resume when it is back."
         )
     else:
-        text = (
-            f"{name} may still write to the SR {sr}, and {event.reason}. The LUN has no persistent "
-            f"reservations. Make sure that the machine is powered off, then run `vmpool host "
-            f"declare-dead {name} --reason WHY`."
+        cause = (
+            "The host failed while it was registering its reservation key"
+            if event.key
+            else "The LUN has no persistent reservations"
         )
-    priority = 3 if event.key else 2
+        text = (
+            f"{name} may still write to the SR {sr}, and {event.reason}. {cause}. Make sure that "
+            f"the machine is powered off, then run `vmpool host declare-dead {name} --reason WHY`."
+        )
+    priority = 3 if is_preempted else 2
     alert = AlertSpec(HOST_FENCED, priority, MessageClass.HOST, host.uuid, text, event.sr_uuid)
     return alert._replace(is_deduplicated=True)
 

@@ -16,7 +16,7 @@ running again.
 from pool_master.core.ha.bindings import is_bound
 from pool_master.core.log.events import Event
 from pool_master.core.log.ha_events import FenceDeviceFailed, FenceDeviceVerified
-from pool_master.core.rules.sr_access import accesses_without_key
+from pool_master.core.rules.sr_access import unpreemptible_accesses
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import KeyState
@@ -80,7 +80,7 @@ def needs_power_cut(pool: Pool, host: Host) -> bool:
     for a host that has not reported since a restore of the pool.
 
     While HA is active, the power is also cut if an operation waits for the host's fencing from a
-    LUN without persistent reservations.
+    LUN, and no preemption can achieve that.
     """
     if pool.record.is_ha_active and _blocks_storage(pool, host):
         return True
@@ -94,6 +94,6 @@ def needs_power_cut(pool: Pool, host: Host) -> bool:
 
 
 def _blocks_storage(pool: Pool, host: Host) -> bool:
-    """Return whether a dead host must be fenced from a LUN that has no persistent reservations."""
-    records = accesses_without_key(pool, host.ref)
+    """Return whether a dead host must be fenced from a LUN by other means than a preemption."""
+    records = unpreemptible_accesses(pool, host.ref)
     return pool.is_lost(host.ref) and any(x.state is KeyState.REVOKED for x in records)

@@ -12,7 +12,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.host_operations import UNREACHABLE, enable_error, live_error
 from pool_master.core.rules.placement import memory_available
-from pool_master.core.rules.sr_access import accesses_without_key
+from pool_master.core.rules.sr_access import unpreemptible_accesses
 from pool_master.core.schema.datamodel import (
     INT,
     STRING,
@@ -114,7 +114,7 @@ def host_not_dead_error(pool: Pool, host: HostRef) -> HostIsLive | None:
     # Removing an awaited host could end the restart storm protection, although no operator has
     # confirmed that the host is off.
     is_awaited = host in awaited_hosts(pool)
-    may_write = any(x.can_do_harm for x in accesses_without_key(pool, host))
+    may_write = any(x.can_do_harm for x in unpreemptible_accesses(pool, host))
     return HostIsLive(host, UNREACHABLE) if is_awaited or may_write else None
 
 

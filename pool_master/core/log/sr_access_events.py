@@ -21,6 +21,14 @@ class SrKeyIssued(Event, frozen=True, kw_only=True):
     was_lost: bool = False
 
 
+class SrRegistrationEnded(Event, frozen=True, kw_only=True):
+    """No command that registers the host's key is in flight, so a preemption of the key is final."""
+
+    host: HostRef
+    sr_uuid: str
+    boot_id: str = ""
+
+
 class SrKeyRevoked(Event, frozen=True, kw_only=True):
     """The host must be fenced from the SR. It can write until `SrHostFenced` follows."""
 
@@ -84,7 +92,8 @@ class SrMetadataUnlocked(Event, frozen=True, kw_only=True):
 
 
 AccessChange = (
-    SrKeyRevoked
+    SrRegistrationEnded
+    | SrKeyRevoked
     | SrHostFenced
     | VolumesActivated
     | VolumesDeactivated

@@ -96,13 +96,13 @@ def lacks_reservations(pool: Pool, sr_uuid: str) -> bool:
     return any(not access.key for access in pool.sr_access.get(sr_uuid, ()))
 
 
-def accesses_without_key(pool: Pool, host: HostRef) -> list[SrAccess]:
-    """Return the host's records on LUNs without reservations from which it is not yet fenced.
+def unpreemptible_accesses(pool: Pool, host: HostRef) -> list[SrAccess]:
+    """Return the host's unfenced records whose fencing needs a fence agent or an operator.
 
-    Only a fence agent or an operator can fence the host from these SRs.
+    The LUN of such a record has no reservations, or the host is still registering its key.
     """
     records = (x for each in pool.sr_access.values() for x in each if x.host == host)
-    return [x for x in records if not x.key and x.state is not KeyState.FENCED]
+    return [x for x in records if not x.is_preemptible and x.state is not KeyState.FENCED]
 
 
 def stale_volumes(

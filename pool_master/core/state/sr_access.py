@@ -25,6 +25,7 @@ class SrAccess(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         key: the host's reservation key, or 0 if the LUN has no persistent reservations.
+        is_registering: the command that registers the key may not have reached the LUN yet.
         volumes: the volumes that the host may have mapped, each with whether it may write to it.
         holds_lock: the host has the SR's metadata lock.
         frees: the volumes that the host removes or resizes under that lock.
@@ -35,9 +36,15 @@ class SrAccess(Struct, frozen=True, kw_only=True, omit_defaults=True):
     boot_id: str = ""
     key: int = 0
     state: KeyState = KeyState.VALID
+    is_registering: bool = False
     volumes: dict[str, bool] = {}
     holds_lock: bool = False
     frees: tuple[str, ...] = ()
+
+    @property
+    def is_preemptible(self) -> bool:
+        """Whether a preemption fences the host. A registration in flight would undo it."""
+        return bool(self.key) and not self.is_registering
 
     @property
     def can_do_harm(self) -> bool:

@@ -10,13 +10,14 @@ it may belong to a live host whose record was lost in a restore of the log.
 
 from typing import Final, NamedTuple
 
-from pool_master.core.rules.sr_access import access_of
+from pool_master.core.rules.sr_access import access_of, is_current_boot
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import KeyState
 from pool_master.core.state.storage import Pbd
 from shared.protocol.codec import EPOCH
 from shared.protocol.luns import Reservation
-from shared.xenapi.refs import HostRef, PbdRef, derive
+from shared.xenapi.enums import StorageOperation
+from shared.xenapi.refs import HostRef, PbdRef, SrRef, derive
 
 _SERIAL_BITS: Final = 32
 # Keys stay below 2**63, so that clients can read them as signed numbers.
@@ -49,9 +50,10 @@ def keys_of_host(pool: Pool, sr_uuid: str, host: HostRef, lun: Reservation) -> l
     return [key for key in lun.keys if key >> _SERIAL_BITS == number]
 
 
-def keys_in_state(pool: Pool, sr_uuid: str, state: KeyState) -> tuple[int, ...]:
-    """Return the keys of an SR that the log records with this state."""
-    return tuple(x.key for x in pool.sr_access.get(sr_uuid, ()) if x.key and x.state is state)
+def revoked_keys(pool: Pool, sr_uuid: str) -> tuple[int, ...]:
+    """Return the revoked keys of an SR whose preemption would be final."""
+    records = pool.sr_access.get(sr_uuid, ())
+    return tuple(x.key for x in records if x.is_preemptible and x.state is KeyState.REVOKED)
 
 
 def belongs_to_others(pool: Pool, sr_uuid: str, lun: Reservation) -> bool:
@@ -81,9 +83,12 @@ def check_keys(pool: Pool, sr_uuid: str, lun: Reservation) -> KeyCheck:
     if not lun.is_supported:
         return KeyCheck((), False, tuple(x for x in unknown if not _is_off(pool, x)))
     spared = {x: keys_of_host(pool, sr_uuid, x, lun) for x in unknown if not pool.is_lost(x)}
-    valid = frozenset(keys_in_state(pool, sr_uuid, KeyState.VALID)).union(*spared.values())
-    preempt = tuple(key for key in lun.keys if key not in valid)
-    revoked = keys_in_state(pool, sr_uuid, KeyState.REVOKED)
+    records = pool.sr_access.get(sr_uuid, ())
+    # A preemption during a registration could later be mistaken for a final one.
+    kept = frozenset(x.key for x in records if x.state is KeyState.VALID or x.is_registering)
+    kept = kept.union(*spared.values())
+    preempt = tuple(key for key in lun.keys if key not in kept)
+    revoked = revoked_keys(pool, sr_uuid)
     has_strays = any(key not in revoked for key in preempt)
     return KeyCheck(preempt, has_strays, tuple(host for host, keys in spared.items() if keys))
 
@@ -94,9 +99,23 @@ def must_keep_key(pool: Pool, sr_uuid: str, host: HostRef, lun: Reservation) -> 
     The reservation ends with its last key, and a fenced host could then write again.
     """
     own = access_of(pool, sr_uuid, host)
-    valid = keys_in_state(pool, sr_uuid, KeyState.VALID)
+    records = pool.sr_access.get(sr_uuid, ())
+    valid = frozenset(x.key for x in records if x.state is KeyState.VALID)
     is_last = own is not None and [key for key in lun.keys if key in valid] == [own.key]
-    return is_last and any(x.state is not KeyState.VALID for x in pool.sr_access[sr_uuid])
+    is_needed = any(x.state is not KeyState.VALID for x in records)
+    return is_last and is_needed and not is_being_destroyed(pool, sr_uuid)
+
+
+def is_being_destroyed(pool: Pool, sr_uuid: str) -> bool:
+    """Return whether SR.destroy is running, which proves that no other host can write to the LUN."""
+    sr = pool.srs.get(SrRef(pool.uuids.get(("SR", sr_uuid), "")))
+    return sr is not None and StorageOperation.DESTROY in sr.current_operations.values()
+
+
+def connected_hosts(pool: Pool, sr_uuid: str) -> list[HostRef]:
+    """Return the hosts that have not left the SR, have not booted since, and may have power."""
+    records = pool.sr_access.get(sr_uuid, ())
+    return [x.host for x in records if is_current_boot(pool, x) and not _is_off(pool, x.host)]
 
 
 def _is_off(pool: Pool, host: HostRef) -> bool:

@@ -34,6 +34,7 @@ from pool_master.core.storage.operations import (
     record_sr_size,
     task_succeeded,
 )
+from pool_master.core.storage.reservation_keys import connected_hosts
 from pool_master.core.storage.suspend_images import delete_unused_memory_images, is_unwritten
 from shared.protocol.luns import LUN_ERRORS
 from shared.protocol.messages import HostAction
@@ -43,6 +44,7 @@ from shared.protocol.storage import DetachStorage, ScanStorage, StorageObservati
 from shared.xenapi.enums import MessageClass, Role, StorageOperation
 from shared.xenapi.errors import (
     HostOffline,
+    SrBusy,
 )
 from shared.xenapi.refs import (
     PbdRef,
@@ -144,16 +146,24 @@ def forget(pool: Pool, sr: Sr) -> list[ev.Event]:
     return [sev.SrForgotten(sr=sr.ref)]
 
 
-@call(operation, role=Role.POOL_OPERATOR)
+@call(operation, role=Role.POOL_OPERATOR, errors=("SR_BACKEND_FAILURE",))
 def destroy(pool: Pool, context: Context, sr: Sr) -> list[ev.Event]:
     """Destroy the SR, both in the pool and on the storage.
 
     The SR must have no disks, and all PBDs must be unplugged. XenAPI reference 5.2; a host that has
-    a PBD for the SR executes the operation.
+    a PBD for the SR executes the operation. On a shared LUN, the other hosts must have disconnected
+    or be confirmed to be off, because their writes could damage the LUN's next content.
     """
     guard_sr(pool, sr, StorageOperation.DESTROY)
     pbds = [pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", sr.ref)]
-    host = reachable_hosts(pool, (pbd.host for pbd in pbds))[0]
+    hosts, connected = reachable_hosts(pool, (x.host for x in pbds)), connected_hosts(pool, sr.uuid)
+    host = next((x for x in hosts if x in connected), hosts[0])
+    if other := next((x for x in connected if x != host), None):
+        name = pool.hosts[other].name_label
+        raise SrBusy(
+            f"{name} may still write to the LUN of the SR {sr.name_label}. If the host is live, plug "
+            f"and unplug its PBD. Otherwise, switch it off and run `vmpool host declare-dead {name}`"
+        )
     return [accept_storage(context, StorageTask.FORGET, host=host, sr=sr.ref)]
 
 

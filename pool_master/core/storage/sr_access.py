@@ -14,6 +14,8 @@ Safety:
   grant. The caller discards a request that a newer one has overtaken.
 - A fenced host keeps its record until another host needs a volume or the lock. That grant removes
   the entry, and the fenced host gets no key while it has a mapping that is not in its record (I43).
+- A key is not preempted until its registration has ended, because a delayed registration would undo
+  the preemption. The host reports that end. For a dead host, it takes a proof that the host is off.
 - A restore of the log deletes all records. A host whose key is still on the LUN was never fenced,
   so its state is adopted. Nothing is granted until all other keys are adopted or preempted.
 """
@@ -70,10 +72,15 @@ def decide_sr_request(
 def decide_fenced_without_key(pool: Pool, host: HostRef, evidence: str) -> list[ev.Event]:
     """Return the events that fence a host that is confirmed to be off from LUNs without keys.
 
-    On other LUNs the key is still preempted, which also protects against a wrong confirmation.
+    On other LUNs the confirmation only ends a registration. The key is still preempted, which also
+    protects against a wrong confirmation.
     """
-    records = rules.accesses_without_key(pool, host)
-    return [_event(aev.SrHostFenced, access, evidence=evidence) for access in records]
+    return [
+        _event(aev.SrRegistrationEnded, access)
+        if access.key
+        else _event(aev.SrHostFenced, access, evidence=evidence)
+        for access in rules.unpreemptible_accesses(pool, host)
+    ]
 
 
 def _event(kind: type[AnyEvent], access: SrAccess, **fields: object) -> AnyEvent:
@@ -139,7 +146,7 @@ class _Decision:
             access=access,
             key=own.key,
             preempt=keys.check_keys(self._pool, self._sr_uuid, lun).preempt,
-            revoked=keys.keys_in_state(self._pool, self._sr_uuid, KeyState.REVOKED),
+            revoked=keys.revoked_keys(self._pool, self._sr_uuid),
             claims=claims,
             lock=lock,
         )
@@ -155,13 +162,20 @@ class _Decision:
     # --- the requester's own state
 
     def _record_state(self) -> None:
-        """Record the volumes and the lock that the host has released.
+        """Record the volumes and the lock that the host has released, and its key's registration.
 
         A mapping that the log does not know is recorded too, unless the host's key is revoked.
         """
-        own, active = self._own, self._request.active
+        own, active, lun = self._own, self._request.active, self._request.lun
         if own is None:
             return
+        if (
+            own.is_registering
+            and lun is not None
+            and own.key in lun.keys
+            and not lun.is_registering
+        ):
+            self._draft.add(_event(aev.SrRegistrationEnded, own))
         if released := tuple(name for name in own.volumes if name not in active):
             self._draft.add(_event(aev.VolumesDeactivated, own, volumes=released))
         found = {name: writes for name, writes in active.items() if name not in own.volumes}
@@ -215,9 +229,10 @@ class _Decision:
             )
             return self._refuse(why, is_final=True)
         if own is not None and own.state is KeyState.VALID:
-            was_lost = lun.is_supported and 0 != request.key == own.key and own.key not in lun.keys
-            if was_lost or lun.is_supported != bool(own.key):
-                self._issue(self._new_key(lun), was_lost=was_lost)
+            # A key whose registration has ended is never registered again.
+            is_gone = lun.is_supported and own.is_preemptible and own.key not in lun.keys
+            if is_gone or lun.is_supported != bool(own.key):
+                self._issue(self._new_key(lun), was_lost=is_gone and request.key == own.key)
         else:
             stale = rules.stale_volumes(pool, self._host, own, request.active)
             if stale or request.holds_lock:
@@ -227,6 +242,8 @@ class _Decision:
         for access in self._records:
             if access.host == self._host and not rules.is_current_boot(pool, access):
                 self._revoke(access, "the host has booted again")
+            elif rules.is_dead(pool, access) and keys.is_being_destroyed(pool, self._sr_uuid):
+                self._revoke(access, "the SR is being destroyed")
         return None
 
     def _new_key(self, lun: Reservation) -> int:
@@ -267,6 +284,8 @@ class _Decision:
     def _revoke(self, access: SrAccess, reason: str) -> None:
         """Order the fencing of a dead host. Without keys, a new boot is proof enough."""
         is_current = rules.is_current_boot(self._pool, access)
+        if access.is_registering and not is_current:
+            self._draft.add(_event(aev.SrRegistrationEnded, access))
         if access.state is not KeyState.FENCED and not (access.key or is_current):
             self._draft.add(_event(aev.SrHostFenced, access, evidence="the host has booted again"))
         elif access.state is KeyState.VALID:
@@ -299,9 +318,14 @@ class _Decision:
         if conflict.is_needed:
             return f"a guest or an operation on {name} uses the volume"
         if self._needs_operator(conflict):
+            cause = (
+                "because it failed while it was registering its reservation key"
+                if conflict.holder.key
+                else "which has no persistent reservations"
+            )
             return (
-                f"{name} may still write to the LUN, which has no persistent reservations. Switch "
-                f"the host off, then run `vmpool host declare-dead {name}`"
+                f"{name} may still write to the LUN, {cause}. Switch the host off, then run "
+                f"`vmpool host declare-dead {name}`"
             )
         if holder.state is not KeyState.VALID or rules.is_dead(self._pool, holder):
             return f"the reservation key of {name} has not been preempted yet"
@@ -312,7 +336,7 @@ class _Decision:
     def _needs_operator(self, conflict: rules.Conflict) -> bool:
         holder = conflict.holder
         is_lost = self._pool.is_lost(holder.host) and rules.is_current_boot(self._pool, holder)
-        return is_lost and not (holder.key or conflict.is_needed)
+        return is_lost and not (holder.is_preemptible or conflict.is_needed)
 
     # --- grants
 

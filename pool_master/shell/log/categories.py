@@ -62,7 +62,7 @@ _TYPES_BY_CATEGORY: Final = {
         VmRestartEnded VmRestartGivenUp AlertRaised TaskUpdated StorageOperationAdvanced
         BackupsScanned BackupStoreIdentified VmBackupsSeen VmBackupsScrubbed
         SrMeasured SrPromised VdiMeasured VdiChainMeasured VdiRebased
-        SrKeyIssued SrKeyRevoked SrHostFenced SrHostLeft
+        SrKeyIssued SrRegistrationEnded SrKeyRevoked SrHostFenced SrHostLeft
         FailoverForecastMade FailoverForecastFailed HostLoadChanged
     """,
 }

@@ -417,6 +417,64 @@ async def test_a_new_path_does_not_undo_a_concurrent_preemption(
     assert first.writable_paths() == 0
 
 
+async def test_a_registration_is_reported_until_its_command_has_ended(
+    hosts: tuple[Host, ...],
+) -> None:
+    host = hosts[0]
+    await host.luns.connect(SR)
+    host.before_registration("touch /run/waiting; until rm /run/go; do sleep 1; done 2>/dev/null")
+    registration = asyncio.ensure_future(host.luns.register(SR, KEY_1))
+    await asyncio.to_thread(host.machine.check, "until rm /run/waiting; do sleep 0.5; done")
+    host.start_agent()
+    with pytest.raises((EOFError, OSError)):
+        await registration
+    assert (await host.luns.reservation(SR)).is_registering
+    host.machine.check("touch /run/go")
+
+    async def has_ended() -> bool:
+        return not (await host.luns.reservation(SR)).is_registering
+
+    await eventually(has_ended)
+
+
+@pytest.mark.parametrize("has_outage", [True, False])
+async def test_a_lun_that_gets_the_number_of_the_srs_lun_is_not_used(
+    san: San, hosts: tuple[Host, ...], *, has_outage: bool
+) -> None:
+    host = hosts[0]
+    access = f"{PORTAL_GROUP}/acls/{initiator_name(host.machine)}"
+
+    def map_luns(*numbers: int) -> None:
+        links = (f"ln -s {PORTAL_GROUP}/lun/lun_{x} lun_{n}/lun" for n, x in enumerate(numbers))
+        san.target.check("\n".join((f"cd {access}; rm lun_[01]/lun", *links)))
+
+    async def is_unmapped() -> bool:
+        return not host.machine.check(f"ls /sys/block/$(basename $(realpath {DEVICE}))/slaves")
+
+    async def is_restored() -> bool:
+        await host.luns.restore_paths(SR)
+        return [path.is_up for path in await host.luns.paths(SR)] == [True, True]
+
+    await host.luns.connect(SR)
+    # As a volume does, this keeps multipathd from removing the device together with its paths.
+    host.machine.check(f"dmsetup create volume --table '0 8 linear {DEVICE} 0'")
+    if has_outage:
+        host.machine.set_connected(*STORAGE_NETWORKS, is_connected=False)
+        await host.wait_for_paths(False, False)
+    map_luns(1, 0)
+    try:
+        host.machine.set_connected(*STORAGE_NETWORKS, is_connected=True)
+        if not has_outage:
+            with pytest.raises(XenApiError, match="to another LUN"):
+                await host.luns.register(SR, KEY_1)
+        await eventually(is_unmapped)
+        assert "No SPC-3" in san.target.check(f"cat {LIO}/core/iblock_0/lun1/pr/res_holder")
+    finally:
+        map_luns(0, 1)
+        await eventually(is_restored)
+        host.machine.check("dmsetup remove --retry volume")
+
+
 async def test_writes_survive_one_failed_path_and_fail_without_any(hosts: tuple[Host, ...]) -> None:
     host = hosts[0]
     await host.join(KEY_1)

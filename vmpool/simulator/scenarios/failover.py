@@ -17,7 +17,7 @@ from pool_master.core.recovery.downtime_causes import CauseKey, RestartQueue, ca
 from pool_master.core.recovery.timeline import FailoverTimeline, failover_timeline
 from pool_master.core.rules.disks import vbds_of_vm
 from pool_master.core.rules.placement import hosts_if_memory_freed, possible_hosts
-from pool_master.core.rules.sr_access import accesses_without_key
+from pool_master.core.rules.sr_access import unpreemptible_accesses
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from shared.protocol.codec import datetime_from_us, datetime_to_us
@@ -152,7 +152,9 @@ class FailoverObserver:
         """Return the VMs whose restarts wait for a dead host on a LUN without reservations."""
         pool = self._checks.pool
         dead = (x.ref for x in pool.hosts.values() if pool.is_lost(x.ref))
-        held = {name for ref in dead for x in accesses_without_key(pool, ref) for name in x.volumes}
+        held = {
+            name for ref in dead for x in unpreemptible_accesses(pool, ref) for name in x.volumes
+        }
         disks = {vdi.ref for vdi in pool.vdis.values() if vdi.location in held} if held else set()
         return frozenset(
             restart.vm

@@ -13,6 +13,7 @@ from pool_master.core.reconciler.host_death import decide_host_dead
 from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.sr_access import access_of
 from pool_master.core.state.sr_access import KeyState
+from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.sr_access import decide_sr_request
 from shared.protocol.luns import Reservation
 from shared.protocol.machine import MachineIdentity
@@ -320,6 +321,39 @@ def test_nothing_is_granted_while_a_preempted_key_is_back_on_the_lun() -> None:
     assert 1 not in san.keys
 
 
+def fail_during_registration() -> tuple[San, int]:
+    """Return a pool whose host 1 has died with a volume, and the key that it may still register."""
+    san = San()
+    san.claim(1)
+    del san.keys[1]
+    key = san.ask(1).key
+    san.given(lost(1), ev.HaEnabled(pool=POOL))
+    return san, key
+
+
+@pytest.mark.parametrize("proof", ["confirmation", "boot", "report"])
+def test_a_key_is_preempted_only_after_its_registration_has_ended(proof: str) -> None:
+    san, key = fail_during_registration()
+    assert "while it was registering" in san.claim(2).error[3]
+    assert needs_power_cut(san.pool, san.pool.hosts[host_ref(1)])
+    assert any("declare-dead host-1" in alert.body for alert in san.pool.alerts.values())
+    san.keys[1] = key  # The command has arrived on one of the paths.
+    keys = tuple(san.keys.values())
+    san.ask(1, lun=Reservation(keys=keys, is_held=True, is_registering=True))
+    response = san.ask(2)
+    assert (response.revoked, response.preempt, response.access) == ((), (), GRANTED)
+
+    if proof == "confirmation":
+        san.given(*decide_host_dead(san.pool, host_ref(1), "it is off"))
+    elif proof == "boot":
+        san.given(booted(1, "second"))
+    else:
+        san.ask(1)
+    assert san.claim(2).error
+    san.obey(2)
+    assert (san.claim(2), 1 in san.keys) == (GRANTED, False)
+
+
 def test_a_key_that_the_lun_has_lost_is_replaced() -> None:
     san = San()
     san.claim(1)
@@ -429,6 +463,21 @@ def test_the_last_host_leaves_its_key_on_the_lun_while_another_is_fenced() -> No
     assert san.state(3) is None
     san.release(2)
     assert san.ask(2, is_leaving=True).key == san.keys[2]
+
+
+def test_an_sr_is_destroyed_only_when_no_other_host_can_write_and_then_leaves_no_key() -> None:
+    san = San()
+    san.given(lost(1), *(sev.VdiDestroyed(vdi=x) for x in list(san.pool.vdis)))
+    san.given(*(sev.PbdDetached(pbd=pbd_ref(number)) for number in (1, 2, 3)))
+    del san.keys[2]
+    san.ask(2, is_leaving=True)
+    assert "declare-dead host-1" in str(san.example.when_called("SR.destroy", SR).refusal)
+
+    san.given(*decide_host_dead(san.pool, host_ref(1), "it is off"))
+    san.example.when_called("SR.destroy", SR).then_apply()
+    assert [x.host for x in san.pool.in_flight(StorageOperationRecord).values()] == [host_ref(3)]
+    san.obey(3)
+    assert (list(san.keys), san.ask(3, is_leaving=True).key) == ([3], 0)
 
 
 # --- LUNs without persistent reservations
