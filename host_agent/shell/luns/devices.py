@@ -16,8 +16,8 @@ _UDEV_DATA: Final = Path("/run/udev/data")
 _SECTOR_SIZE: Final = 512
 _MULTIPATH_UUID: Final = "mpath-"
 _LOCAL_BUSES: Final = ("ata", "usb")
-# The first characters of the SCSI ids that are an EUI-64 or an NAA name in hexadecimal.
-_BINARY_ID_TYPES: Final = ("2", "3")
+# A SCSI id that is an EUI-64 or an NAA name: a digit for the type, and the name in hexadecimal.
+_BINARY_ID: Final = re.compile(r"[23][0-9a-f]{16,32}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,11 +160,11 @@ async def verify_identity(disk: Disk) -> None:
     Raises:
         SrBackendFailure: The path does not respond, or has been removed.
     """
-    if not disk.scsi_id.startswith(_BINARY_ID_TYPES):
+    if not _BINARY_ID.fullmatch(disk.scsi_id):
         return
     output = await run_checked("sg_inq", "--export", "--page=0x83", disk.device)
     names = re.findall(r"^SCSI_IDENT_LUN_\w+=(.*)$", output, re.MULTILINE)
-    if names and disk.scsi_id[1:].lower() not in " ".join(names).lower():
+    if names and disk.scsi_id[1:] not in " ".join(names).lower():
         await write_attributes([disk.attribute("delete")], "1")
         why = f"the array has assigned the number of the LUN {disk.scsi_id} to another LUN"
         raise SrBackendFailure("", "", why)

@@ -26,7 +26,7 @@ from subprocess import CompletedProcess
 from typing import Final
 
 from host_agent.shell.luns.devices import Disk, disks_of, multipath_device, verify_identity
-from host_agent.shell.luns.multipath import set_path_enabled
+from host_agent.shell.luns.multipath import is_configured, set_path_enabled
 from host_agent.shell.luns.programs import SAN_TIMEOUT_S, failure_reason, run, run_directory
 from host_agent.shell.ports.luns import KeyNotRegistered
 from shared.protocol.luns import Reservation
@@ -63,7 +63,8 @@ class LunReservations:
         """Return the keys and the reservation."""
         is_registering = _is_locked(_lock_file_of(self._scsi_id))
         listing = await self._on_any_path("--in", "--read-keys", accepted=_UNSUPPORTED)
-        await verify_identity(self._running_disks()[0])
+        if is_configured(self._scsi_id):  # A probe must not remove the machine's own disks.
+            await verify_identity(self._running_disks()[0])
         if listing.returncode:
             return Reservation(is_supported=False)
         if self._is_supported is None:
@@ -142,6 +143,7 @@ class LunReservations:
     async def _register_new_path(self, disk: Disk, key: int) -> None:
         if not await self._is_confirmed(key):
             return
+        await verify_identity(disk)
         self._marker_of(disk).touch()
         self._may_be_disabled = True
         try:
