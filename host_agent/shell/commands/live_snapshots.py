@@ -4,9 +4,11 @@ The change to the guest is made only once, however often a command is repeated. 
 of a snapshot are created, or none. merges.py describes why merges are safe.
 """
 
-from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
+import anyio
+import structlog
 from msgspec.structs import replace
 
 from host_agent.shell.commands.bulk_jobs import reserve_memory_image
@@ -25,7 +27,13 @@ from shared.protocol.storage import (
     SnapshotLiveDisks,
     StorageObservation,
 )
-from shared.xenapi.errors import VmBadPowerState, XenApiError
+from shared.xenapi.errors import SrBackendFailure, SrBusy, VmBadPowerState, XenApiError
+
+# The retries outlast the failover of a storage controller, which may take 180 s.
+SWITCH_TIMEOUT_S: Final = 300.0
+SWITCH_RETRY_DELAY_S: Final = 5.0
+
+log = structlog.get_logger(__name__)
 
 
 async def snapshot_live(
@@ -55,11 +63,43 @@ async def snapshot_live(
         raise
     except (XenApiError, OSError) as error:
         # The event log already records the overlays as the guest's disks. If the guest kept writing
-        # to the old images, every merge would fail until its next start.
+        # to the old images, every merge and migration would fail until its next start.
         if action.overlays and not isinstance(error, HypervisorUnavailable):
-            with suppress(XenApiError, OSError):
-                await _use_overlays(storage, hypervisor, action)
+            await _complete_switch(storage, hypervisor, action, control)
         raise
+
+
+async def _complete_switch(
+    storage: Storage, hypervisor: Hypervisor, action: SnapshotLiveDisks, control: CommandControl
+) -> None:
+    """Switch the guest to its overlays after a failed snapshot. A failure is only logged.
+
+    Volumes cannot be activated while a SAN has no path, so the switch to volumes is retried until
+    SWITCH_TIMEOUT_S has passed, the command is cancelled, or the guest has stopped.
+    """
+    deadline = anyio.current_time() + SWITCH_TIMEOUT_S
+    has_volumes = any(disk.storage is not None for disk in action.overlays)
+    while True:
+        try:
+            return await _use_overlays(storage, hypervisor, action)
+        except (XenApiError, OSError) as error:
+            is_outage = has_volumes and _is_storage_outage(error)
+            is_over = control.is_cancelled() or anyio.current_time() >= deadline
+            if is_over or not (is_outage and await _has_process(hypervisor, action)):
+                log.warning("snapshot.guest_not_switched", vm=action.vm_uuid, why=str(error))
+                return None
+        await anyio.sleep(SWITCH_RETRY_DELAY_S)
+
+
+def _is_storage_outage(error: XenApiError | OSError) -> bool:
+    if isinstance(error, XenApiError):
+        return error.wire_code in {SrBackendFailure.code, SrBusy.code}
+    return not isinstance(error, HypervisorUnavailable)
+
+
+async def _has_process(hypervisor: Hypervisor, action: SnapshotLiveDisks) -> bool:
+    seen = await hypervisor.observe(action.vm_uuid)
+    return seen is not None and seen.incarnation == action.incarnation and seen.domid >= 0
 
 
 async def _use_overlays(
