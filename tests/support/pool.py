@@ -57,7 +57,13 @@ T = TypeVar("T")
 Process = ForkedProcess | subprocess.Popen[bytes]
 
 
-def until(condition: Callable[[], T], *, what: str, timeout_s: float = WAIT_TIMEOUT_S) -> T:
+def until(
+    condition: Callable[[], T],
+    *,
+    what: str,
+    timeout_s: float = WAIT_TIMEOUT_S,
+    interval_max_s: float = POLL_INTERVAL_MAX_S,
+) -> T:
     """Poll `condition` until it returns a true value, and return that value.
 
     The polling interval grows with the time waited, so that polling does not starve the pool.
@@ -72,7 +78,7 @@ def until(condition: Callable[[], T], *, what: str, timeout_s: float = WAIT_TIME
     while not (found := condition()):
         waited_s = time.monotonic() - started_at
         assert waited_s < timeout_s, f"timed out after {timeout_s:.0f} s waiting until {what}"
-        time.sleep(min(POLL_INTERVAL_MAX_S, max(POLL_INTERVAL_MIN_S, waited_s / 20)))
+        time.sleep(min(interval_max_s, max(POLL_INTERVAL_MIN_S, waited_s / 20)))
     return found
 
 

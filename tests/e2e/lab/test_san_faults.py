@@ -8,7 +8,7 @@ import random
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
@@ -17,10 +17,11 @@ import XenAPI
 
 from deploy.lab.preflight import lab_unavailable_reason
 from pool_master.core.storage.coalescing import LABEL as MERGE_LABEL
+from shared.protocol.sr_access import HEARTBEAT_VOLUME
 from tests.support.linux.machine import LinuxMachine
 from tests.support.linux.network import STORAGE_NETWORKS, Network
-from tests.support.linux.san_pool import WAIT_TIMEOUT_S, CheckingGuest, SanPool, running_san_pool
-from tests.support.pool import until
+from tests.support.linux.san import scsi_id
+from tests.support.linux.san_pool import CheckingGuest, SanPool, running_san_pool, wait_until
 
 pytestmark = [
     pytest.mark.lab,
@@ -29,9 +30,11 @@ pytestmark = [
     pytest.mark.skipif(bool(lab_unavailable_reason()), reason="needs root and namespaces"),
 ]
 ROUNDS: Final = 30
-# On a busy test machine, these hosts can be unresponsive for a minute.
-HA_TIMEOUT_S: Final = 120
+HA_TIMEOUT_S: Final = 30
 PATH_OUTAGE_S: Final = (20.0, 180.0)
+_ATTEMPTS_MAX: Final = 8
+_TASK_POLL_INTERVAL_S: Final = 0.1
+_LEASE_POLL_INTERVAL_S: Final = 1.0
 
 
 class Fault(StrEnum):
@@ -58,23 +61,19 @@ _LOST_NETWORKS: Final = {
     Fault.PATHS: STORAGE_NETWORKS,
     Fault.POWER: (),
 }
-# The longest delay between the start of an activity and the fault.
-_ACTIVITY_S: Final = {
-    Activity.NOTHING: 0.0,
-    Activity.SNAPSHOT: 8.0,
-    Activity.MERGE: 8.0,
-    Activity.MIGRATION: 35.0,
-}
+# The assumed duration of each activity, until it has been measured.
+_ACTIVITY_S: Final = {Activity.SNAPSHOT: 40.0, Activity.MERGE: 30.0, Activity.MIGRATION: 60.0}
 
 
 @dataclass(frozen=True, kw_only=True)
 class Stage:
-    """A pool with high availability, and two running guests on its SAN."""
+    """A pool with high availability, one protected guest, and an unprotected guest for each host."""
 
     pool: SanPool
     sr: str
     protected: CheckingGuest
-    unprotected: CheckingGuest
+    unprotected: dict[LinuxMachine, CheckingGuest]
+    durations_s: dict[Activity, float] = field(default_factory=_ACTIVITY_S.copy)
 
     def host_of(self, guest: CheckingGuest) -> LinuxMachine | None:
         host = self.pool.call("VM.get_resident_on", guest.vm)
@@ -83,29 +82,28 @@ class Stage:
     def other_than(self, host: LinuxMachine) -> LinuxMachine:
         return next(x for x in self.pool.san.hosts if x is not host)
 
-    def gather_guests(self) -> LinuxMachine:
-        """Run both guests on the protected guest's host, and return that host."""
-        host, vm = self.host_of(self.protected), self.unprotected.vm
-        assert host is not None
-        if (current := self.host_of(self.unprotected)) is None:
-            self.pool.call("VM.start_on", vm, self.pool.host_ref(host), False, False)
-        elif current is not host:
-            self.pool.call("VM.pool_migrate", vm, self.pool.host_ref(host), {"live": "true"})
-        self.unprotected.wait_until_writing()
-        return host
+    def start_unprotected(self, host: LinuxMachine) -> None:
+        """Start the unprotected guest of a host, unless it runs."""
+        guest = self.unprotected[host]
+        if self.host_of(guest) is None:
+            self.pool.call("VM.start_on", guest.vm, self.pool.host_ref(host), False, False)
+            guest.wait_until_writing()
 
-    def begin(self, activity: Activity, host: LinuxMachine) -> None:
-        """Start an operation on the protected VM, which runs on `host`."""
+    def problems(self) -> list[str]:
+        guests = (self.protected, *self.unprotected.values())
+        return [problem for guest in guests for problem in guest.problems()]
+
+    def begin(self, activity: Activity, host: LinuxMachine) -> str:
+        """Start an operation on the protected VM, which runs on `host`, and return its task."""
         call, vm = self.pool.call, self.protected.vm
         if activity is Activity.SNAPSHOT:
-            call("Async.VM.snapshot", vm, "interrupted")
-        elif activity is Activity.MIGRATION:
+            return str(call("Async.VM.snapshot", vm, "interrupted"))
+        if activity is Activity.MIGRATION:
             destination = self.pool.host_ref(self.other_than(host))
-            call("Async.VM.pool_migrate", vm, destination, {"live": "true"})
-        elif activity is Activity.MERGE:
-            call("VM.snapshot", vm, "merged")
-            self.delete_snapshots()
-            until(self.is_merging, what="a merge has started", timeout_s=WAIT_TIMEOUT_S)
+            return str(call("Async.VM.pool_migrate", vm, destination, {"live": "true"}))
+        call("VM.snapshot", vm, "merged")
+        self.delete_snapshots()
+        return wait_until(lambda: self.pending_tasks().get(MERGE_LABEL, ""), "a merge has started")
 
     def delete_snapshots(self) -> None:
         call = self.pool.call
@@ -116,26 +114,48 @@ class Stage:
                 with suppress(XenAPI.Failure):  # It may have been deleted with the snapshot.
                     call("VDI.destroy", disk)
 
-    def pending_tasks(self) -> list[str]:
-        tasks = self.pool.call("task.get_all_records").values()
-        return [task["name_label"] for task in tasks if task["status"] == "pending"]
+    def pending_tasks(self) -> dict[str, str]:
+        """Return the reference of a pending task for each name."""
+        tasks = self.pool.call("task.get_all_records").items()
+        return {task["name_label"]: ref for ref, task in tasks if task["status"] == "pending"}
 
-    def is_merging(self) -> bool:
-        return any(name == MERGE_LABEL for name in self.pending_tasks())
+    def reach(self, activity: Activity, rng: random.Random) -> LinuxMachine:
+        """Return the protected guest's host at a random moment of the activity.
+
+        An activity that ends before that moment is repeated, with a moment within its duration.
+        """
+        for _ in range(_ATTEMPTS_MAX):
+            host = self.host_of(self.protected)
+            assert host is not None
+            self.start_unprotected(host)
+            if activity is Activity.NOTHING:
+                return host
+            task, started_at = self.begin(activity, host), time.monotonic()
+            moment = started_at + rng.uniform(0.0, self.durations_s[activity])
+            while self.pool.call("task.get_status", task) == "pending":
+                if time.monotonic() >= moment:
+                    return host
+                time.sleep(_TASK_POLL_INTERVAL_S)
+            assert self.pool.call("task.get_error_info", task) == []
+            self.durations_s[activity] = time.monotonic() - started_at
+        raise AssertionError(f"each {activity} has ended before its fault")
 
     def inject(self, fault: Fault, host: LinuxMachine, *, path_outage_s: float) -> None:
         """Inject a fault, wait until the pool has reacted to it, and end it."""
-        host.set_connected(*_LOST_NETWORKS[fault], is_connected=False)
         if fault is Fault.POWER:
             host.power_off()
+        host.set_connected(*_LOST_NETWORKS[fault], is_connected=False)
+        ends_at = time.monotonic() + path_outage_s
+        self.start_unprotected(self.other_than(host))
         if fault is Fault.PATHS:
-            time.sleep(path_outage_s)
-            assert self.pool.is_live(host), "a hanging SAN has cost the host its lease"
+            while time.monotonic() < ends_at:
+                assert self.pool.is_live(host), "a hanging SAN has cost the host its lease"
+                time.sleep(_LEASE_POLL_INTERVAL_S)
         else:
-            until(
+            wait_until(lambda: not self.pool.is_live(host), "the host is no longer live")
+            wait_until(
                 lambda: self.host_of(self.protected) is self.other_than(host),
-                what="the protected guest runs on the other host",
-                timeout_s=WAIT_TIMEOUT_S,
+                "the protected guest runs on the other host",
             )
             self.protected.wait_until_writing()
         # The writes that the host has queued reach the SAN now.
@@ -145,33 +165,64 @@ class Stage:
 
     def wait_for_recovery(self, host: LinuxMachine) -> None:
         pool = self.pool
-        until(lambda: pool.is_live(host), what="the host is back", timeout_s=WAIT_TIMEOUT_S)
+        wait_until(lambda: pool.is_live(host), "the host is back")
         pool.wait_until_attached(self.sr)
-        until(lambda: not self.pending_tasks(), what="all tasks end", timeout_s=WAIT_TIMEOUT_S)
+        wait_until(lambda: not self.pending_tasks(), "all tasks end")
         pool.call("host.enable", pool.host_ref(host))
-        self.protected.wait_until_writing()
+        self.wait_until_running(self.protected)
 
-    def run_round(self, fault: Fault, activity: Activity, rng: random.Random) -> None:
-        """Inject one fault into the host of both guests, and check the guests afterwards."""
-        host = self.gather_guests()
-        started_at = self.start_time(self.unprotected)
-        self.begin(activity, host)
-        time.sleep(rng.uniform(0.0, _ACTIVITY_S[activity]))
-        self.inject(fault, host, path_outage_s=rng.uniform(*PATH_OUTAGE_S))
+    def wait_until_running(self, guest: CheckingGuest) -> None:
+        """Wait until the guest writes, the pool knows that, and only its host has its process."""
+        pool = self.pool
+        guest.wait_until_writing()
+        wait_until(
+            lambda: pool.call("VM.get_power_state", guest.vm) == "Running",
+            "the pool has recorded that the guest runs",
+        )
+        wait_until(
+            lambda: (
+                [x for x in pool.san.hosts if pool.runs_process_of(x, guest)]
+                == [self.host_of(guest)]
+            ),
+            "only the guest's host has its process",
+        )
+
+    def run_round(self, number: int, fault: Fault, activity: Activity) -> None:
+        """Inject one fault into the protected guest's host, and check the guests afterwards."""
+        rng = random.Random(number)
+        host = self.reach(activity, rng)
+        survivors = [
+            guest
+            for machine, guest in self.unprotected.items()
+            if self.host_of(guest) is not None and (fault, machine) != (Fault.POWER, host)
+        ]
+        survivors += [self.protected] if fault is Fault.PATHS else []
+        boot_counts = [guest.boot_count() for guest in survivors]
+        # The first outage of the paths is the longest.
+        outage_s = PATH_OUTAGE_S[1] if number < len(Fault) else rng.uniform(*PATH_OUTAGE_S)
+        self.inject(fault, host, path_outage_s=outage_s)
         self.wait_for_recovery(host)
-        if fault is not Fault.POWER:
-            self.unprotected.wait_until_writing()
-            until(
-                lambda: self.pool.call("VM.get_power_state", self.unprotected.vm) == "Running",
-                what="the pool has recorded that the paused guest resumed",
-                timeout_s=WAIT_TIMEOUT_S,
-            )
-            assert self.start_time(self.unprotected) == started_at, "the guest was restarted"
-        assert self.protected.problems() + self.unprotected.problems() == []
+        for guest, boot_count in zip(survivors, boot_counts, strict=True):
+            self.wait_until_running(guest)
+            assert guest.boot_count() == boot_count, f"the guest {guest.uuid} was restarted"
+        assert self.problems() == []
 
-    def start_time(self, guest: CheckingGuest) -> str:
-        metrics = self.pool.call("VM.get_metrics", guest.vm)
-        return str(self.pool.call("VM_metrics.get_start_time", metrics))
+    def collect_garbage(self) -> None:
+        """Delete all snapshots, and wait until each guest has one image and no other is left."""
+        pool, guests = self.pool, (self.protected, *self.unprotected.values())
+        self.delete_snapshots()
+        pool.call("SR.scan", self.sr)
+        lvs = f"lvs --devices /dev/mapper/{scsi_id(0)} --noheadings -o lv_name"
+
+        def is_clean() -> bool:
+            if set(pool.call("SR.get_VDIs", self.sr)) != {guest.vdi for guest in guests}:
+                return False
+            disks = {pool.call("VDI.get_location", guest.vdi) for guest in guests}
+            return set(pool.san.hosts[0].check(lvs).split()) == {*disks, HEARTBEAT_VOLUME}
+
+        wait_until(is_clean, "all other images have been merged or removed")
+        self.wait_until_running(self.protected)
+        assert self.problems() == []
 
 
 def create_stage(pool: SanPool) -> Stage:
@@ -181,7 +232,7 @@ def create_stage(pool: SanPool) -> Stage:
     pool.call("pool.enable_ha", [sr], {"timeout": str(HA_TIMEOUT_S)})
     pool.call("VM.start", protected.vm, False, False)
     protected.wait_until_writing()
-    unprotected = pool.create_guest("unprotected", sr)
+    unprotected = {host: pool.create_guest(f"on {host.name}", sr) for host in pool.san.hosts}
     return Stage(pool=pool, sr=sr, protected=protected, unprotected=unprotected)
 
 
@@ -202,4 +253,9 @@ def rounds() -> list[tuple[int, Fault, Activity]]:
 def test_no_block_is_wrong_and_guests_continue(
     stage: Stage, number: int, fault: Fault, activity: Activity
 ) -> None:
-    stage.run_round(fault, activity, random.Random(number))
+    stage.run_round(number, fault, activity)
+
+
+@pytest.mark.nightly
+def test_the_interrupted_operations_leave_no_volume(stage: Stage) -> None:
+    stage.collect_garbage()

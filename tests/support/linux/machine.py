@@ -155,7 +155,7 @@ class LinuxMachine:
             # Each process of the machine is a process of the test machine. In a PID namespace,
             # they all end with the kernel.
             self._kernel = subprocess.Popen(
-                ["unshare", "--pid", "--kill-child", *argv],
+                [*self._cpu_affinity(), "unshare", "--pid", "--kill-child", *argv],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -215,6 +215,14 @@ class LinuxMachine:
         result = self.run(f"set -e\n{script}", timeout_s=timeout_s)
         assert result.code == 0, f"{self.name}: {script}\n{result.output}"
         return result.output
+
+    def _cpu_affinity(self) -> tuple[str, ...]:
+        """Return a command prefix that runs the kernel and all its processes on one CPU.
+
+        Each system call switches to the kernel's process and back, which is slow between CPUs.
+        """
+        cpus = sorted(os.sched_getaffinity(0))
+        return ("taskset", "--cpu-list", str(cpus[self.number % len(cpus)]))
 
     def _cable(self, network: Network) -> str:
         return f"m{self.number}n{network}"

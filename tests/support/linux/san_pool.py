@@ -4,23 +4,25 @@ The hosts have the files and default settings of an installed pool, and no share
 only master and its nats-server run on the test machine, where they are ten times faster.
 """
 
+import json
 import re
 import subprocess
 import xmlrpc.client
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 from shlex import join
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import XenAPI
 
 from deploy.lab.guest import build_guest
 from deploy.lab.host_files import write_host_files
+from host_agent.core.domains.xml import domain_name
 from shared.process.programs import die_with_parent
 from tests.support.linux.machine import LinuxMachine
 from tests.support.linux.network import Network
@@ -44,19 +46,31 @@ from vmpool.machine.config.one_machine import (
 )
 from vmpool.machine.config.plan import Machine
 
+T = TypeVar("T")
+
 SERVER: Final = "http://127.0.0.1:8080"
 PASSWORD: Final = "password-of-the-pool"
 WAIT_TIMEOUT_S: Final = 900.0
 DISK_SIZE: Final = 64 << 20
+_POLL_INTERVAL_MAX_S: Final = 0.5
+# A busy host misses the default heartbeats, and the pool would then delay its merges for minutes.
+_HEARTBEAT_S: Final = 3.0
 _MASTER: Final = "master"
 _RING_BLOCKS: Final = 16
 
 # The loop stands in for systemd, which restarts the agent.
 _HOST_SERVICES: Final = """\
 mkdir -p /var/lib/vmpool/storage /var/lib/vmpool/iso
-libvirtd --daemon
+libvirtd --daemon --listen
 setsid sh -c 'while :; do {agent}; sleep 1; done' >>{log} 2>&1 &
 """
+
+
+def wait_until(condition: Callable[[], T], what: str) -> T:
+    """Poll `condition` until it is true, rarely enough to leave the CPU to the hosts."""
+    return until(
+        condition, what=what, timeout_s=WAIT_TIMEOUT_S, interval_max_s=_POLL_INTERVAL_MAX_S
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,6 +86,10 @@ class CheckingGuest:
         """Return the numbers of all completed writes on all hosts, in ascending order."""
         return sorted(map(int, re.findall(r"^record (\d+)\n", self._output(), re.M)))
 
+    def boot_count(self) -> int:
+        """Return how often the guest has booted."""
+        return len(re.findall(r"^tick 1 ", self._output(), re.M))
+
     def problems(self) -> list[str]:
         """Describe each wrong block and I/O error that the guest saw, and each repeated record.
 
@@ -84,11 +102,7 @@ class CheckingGuest:
     def wait_until_writing(self) -> None:
         """Wait until the guest has completed two more writes."""
         before = len(self.records())
-        until(
-            lambda: len(self.records()) > before + 1,
-            what=f"the guest {self.uuid} writes",
-            timeout_s=WAIT_TIMEOUT_S,
-        )
+        wait_until(lambda: len(self.records()) > before + 1, f"the guest {self.uuid} writes")
 
     def _output(self) -> str:
         logs = self.consoles.glob(f"*/*{self.uuid}*.log")
@@ -103,18 +117,22 @@ class SanPool:
     files: PoolOnOneMachine
     shared: Path
     _services: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
+    _session: str = ""
 
     def call(self, method: str, *parameters: Any) -> Any:
-        """Call the API in a new session. Any thread may do this.
+        """Call the API, and log in first if necessary. Any thread may do this.
 
         Raises:
             XenAPI.Failure: The call has failed.
         """
-        session = _call("session.login_with_password", "root", PASSWORD)
         try:
-            return _call(method, session, *parameters)
-        finally:
-            _call("session.logout", session)
+            if self._session:
+                return _call(method, self._session, *parameters)
+        except XenAPI.Failure as failure:
+            if failure.details[0] != "SESSION_INVALID":
+                raise
+        self._session = _call("session.login_with_password", "root", PASSWORD)
+        return _call(method, self._session, *parameters)
 
     def host_ref(self, host: LinuxMachine) -> str:
         """Return the reference of a host."""
@@ -124,6 +142,16 @@ class SanPool:
         """Return whether the pool considers a host live."""
         metrics = self.call("host.get_metrics", self.host_ref(host))
         return bool(self.call("host_metrics.get_live", metrics))
+
+    def runs_process_of(self, host: LinuxMachine, guest: CheckingGuest) -> bool:
+        """Return whether a host has a QEMU process for the guest, whatever the pool believes."""
+        return host.run(f"kill -0 $(</run/libvirt/qemu/{domain_name(guest.uuid)}.pid)").code == 0
+
+    def preemption_times(self) -> list[float]:
+        """Return the duration in seconds of each preemption of a key, oldest first."""
+        logs = ((self.shared / f"{host.name}.log").read_text() for host in self.san.hosts)
+        entries = [json.loads(x) for log in logs for x in log.splitlines() if "key_preempted" in x]
+        return [entry["took_s"] for entry in sorted(entries, key=lambda x: x["timestamp"])]
 
     def create_sr(self, lun: int = 0) -> str:
         """Create an iSCSI SR on a LUN, wait until all hosts use it, and return its reference."""
@@ -147,7 +175,7 @@ class SanPool:
             attached = [pbd for pbd in pbds if pbd["SR"] == sr and pbd["currently_attached"]]
             return len(attached) == len(self.san.hosts)
 
-        until(is_attached, what="all hosts use the SR", timeout_s=WAIT_TIMEOUT_S)
+        wait_until(is_attached, "all hosts use the SR")
 
     def create_guest(self, name: str, sr: str, **fields: Any) -> CheckingGuest:
         """Create a halted VM with one disk in `sr`. `fields` override fields of the VM record."""
@@ -156,15 +184,20 @@ class SanPool:
             "PV_args": f"vmpool.check={_RING_BLOCKS} vmpool.owner={zlib.crc32(name.encode())}",
         }
         vm = self.call("VM.create", vm_record(name, **(boot | fields)))
-        disk = {"name_label": name, "SR": sr, "virtual_size": str(DISK_SIZE), "type": "user"}
-        vdi = self.call(
-            "VDI.create", disk | {"sharable": False, "read_only": False, "other_config": {}}
-        )
-        drive = {"VM": vm, "VDI": vdi, "userdevice": "0", "mode": "RW", "type": "Disk"}
-        quality = {"qos_algorithm_type": "", "qos_algorithm_params": {}, "other_config": {}}
-        self.call("VBD.create", drive | quality | {"bootable": True, "empty": False})
+        vdi = self.add_disk(vm, sr)
         uuid = self.call("VM.get_uuid", vm)
         return CheckingGuest(vm=vm, uuid=uuid, vdi=vdi, consoles=self.shared / "consoles")
+
+    def add_disk(self, vm: str, sr: str, size: int = DISK_SIZE, **sm_config: str) -> str:
+        """Create a disk in `sr`, attach it to a halted VM, and return its reference."""
+        number = str(len(self.call("VM.get_VBDs", vm)))
+        disk = {"name_label": number, "SR": sr, "virtual_size": str(size), "type": "user"}
+        options = {"sharable": False, "read_only": False, "sm_config": sm_config}
+        vdi = self.call("VDI.create", disk | options | {"other_config": {}})
+        drive = {"VM": vm, "VDI": vdi, "userdevice": number, "mode": "RW", "type": "Disk"}
+        quality = {"qos_algorithm_type": "", "qos_algorithm_params": {}, "other_config": {}}
+        self.call("VBD.create", drive | quality | {"bootable": number == "0", "empty": False})
+        return str(vdi)
 
     def boot(self, host: LinuxMachine) -> None:
         """Power a host on again, and start its services."""
@@ -196,7 +229,7 @@ class SanPool:
                 return bool(self.call("pool.get_all"))
             return False
 
-        until(answers, what="the master answers", timeout_s=WAIT_TIMEOUT_S)
+        wait_until(answers, "the master answers")
 
     def install(self, host: LinuxMachine) -> None:
         """Configure a new host, start its services, and wait until it is live."""
@@ -210,7 +243,7 @@ class SanPool:
         self._start_host_services(host)
         self.wait_for_master()
         self.call("host.create", member.uuid, host.name, "", host.name, member.address)
-        until(lambda: self.is_live(host), what=f"{host.name} is live", timeout_s=WAIT_TIMEOUT_S)
+        wait_until(lambda: self.is_live(host), f"{host.name} is live")
 
     def _start_host_services(self, host: LinuxMachine) -> None:
         agent = join(self.files.command_lines(host.name)[AGENT_SERVICE])
@@ -244,6 +277,7 @@ def _write_files(directory: Path, san: San) -> PoolOnOneMachine:
             "listen": SERVER.removeprefix("http://"),
             **dict.fromkeys(("address", "tls_certificate", "tls_key"), ""),
             "unix_socket": "",
+            "heartbeat_s": _HEARTBEAT_S,
             "password_file": str(directory / "password"),
         }
         return MachineLayout(root=str(directory / _MASTER), listen=gateway, master=master)
@@ -256,9 +290,13 @@ def _write_files(directory: Path, san: San) -> PoolOnOneMachine:
 
 
 @contextmanager
-def running_san_pool(directory: Path, *, hosts: int = 2) -> Iterator[SanPool]:
+def running_san_pool(
+    directory: Path, *, hosts: int = 2, packages: tuple[str, ...] = ()
+) -> Iterator[SanPool]:
     """Yield a pool whose hosts are live, and a SAN with two empty LUNs that no host uses yet."""
-    with running_san(directory, hosts=hosts, lun_sizes=(4 << 30, 1 << 30)) as san:
+    with running_san(
+        directory, hosts=hosts, lun_sizes=(4 << 30, 1 << 30), packages=packages
+    ) as san:
         files = _write_files(directory / "pool", san)
         pool = SanPool(san=san, files=files, shared=san.target.shared)
         with ExitStack() as stack:
