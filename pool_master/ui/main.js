@@ -1,1 +1,1 @@
-import"./chunk-3F3ZTJIP.js";
+import"./chunk-MKX2WUX5.js";

@@ -102,6 +102,7 @@ function selectedPoint(uuid: string): RestorePoint | undefined {
 /** Return the label, severity and tooltip of a restore point's damage or boot test result. */
 const stateOf = ({ damage, record, made }: RestorePoint) => (damage ? ({ label: "damaged", tone: "critical", title: damage } as const) : STATES[record.backups[made]!]);
 
+const verificationOf = (point?: RestorePoint) => (point ? stateOf(point).label : "");
 const formatSize = (point?: RestorePoint) => (point?.stored ? formatBytes(point.stored) : "");
 
 function Name({ row }: { row: Row }) {
@@ -168,8 +169,8 @@ function columnsFor(runs: ReturnType<typeof nextRuns>): Column<Row>[] {
     { label: `Last ${TIMELINE_DAYS} days`, needs: "wide", cell: (row) => <Timeline row={row} /> },
     { label: "Restore point", value: (row) => row.day, cell: (row) => <PointSelect row={row} /> },
     { label: "Size", kind: "numeric", needs: "medium", value: (row) => selectedPoint(row.uuid)?.stored ?? 0, cell: (row) => formatSize(selectedPoint(row.uuid)) },
-    { label: "Verification", needs: "medium", cell: (row) => <Verification point={selectedPoint(row.uuid)} /> },
-    { label: "Next run", kind: "numeric", needs: "wide", cell: (row) => <span class="detail">{formatWeekdayTime(new Date(nextRun(row))) || "not scheduled"}</span> },
+    { label: "Verification", needs: "medium", value: (row) => verificationOf(selectedPoint(row.uuid)), cell: (row) => <Verification point={selectedPoint(row.uuid)} /> },
+    { label: "Next run", kind: "numeric", needs: "wide", value: (row) => Math.min(nextRun(row), Number.MAX_SAFE_INTEGER), cell: (row) => <span class="detail">{formatWeekdayTime(new Date(nextRun(row))) || "not scheduled"}</span> },
   ];
 }
 

@@ -54,7 +54,7 @@ export function HighAvailability() {
 function HaActions({ pool, isPaused, unprotected }: { pool: Pool; isPaused: boolean; unprotected: Vm[] }) {
   const isEnabled = pool.ha_enabled;
   return (
-    <>
+    <div class="row">
       <FormDialog label={isEnabled ? "Configure" : "Enable"} title="High availability" isPrimary={!isEnabled} method="pool.enable_ha">{(close) => <HaForm pool={pool} onDone={close} />}</FormDialog>
       {!pastRecords.value && (isEnabled || unprotected.length > 0) && (
         <Menu label="More">
@@ -64,7 +64,7 @@ function HaActions({ pool, isPaused, unprotected }: { pool: Pool; isPaused: bool
           {isEnabled && <button class="danger" onClick={() => reportFailure("Disable high availability", disableHa())}><Icon name="power" />Disable…</button>}
         </Menu>
       )}
-    </>
+    </div>
   );
 }
 

@@ -23,7 +23,7 @@ const COLUMNS: Column<Row>[] = [
   { label: "VM", value: ({ vm }) => vm.name_label, cell: ({ vm }) => <a href={linkTo({ vm: vm.uuid })}>{vm.name_label}</a> },
   { label: "Replica", value: (row) => row.place },
   { label: "Status", kind: "text", value: stateOf, cell: (row) => <><Badge tone={TONES[stateOf(row)]}>{stateOf(row)}</Badge> <span class="detail">{row.problem || row.progress}</span></> },
-  { label: "Size", kind: "numeric", needs: "wide", cell: (row) => row.size },
+  { label: "Size", kind: "numeric", needs: "wide", value: (row) => row.bytes || 0, cell: (row) => row.size },
   { label: "Last sync", kind: "numeric", needs: "medium", value: (row) => row.moment?.getTime() ?? 0, cell: (row) => row.moment && formatMoment(row.moment) },
   { label: "Next sync", kind: "numeric", needs: "wide", value: (row) => row.next?.getTime() ?? 0, cell: (row) => row.next && formatMoment(row.next) },
 ];
@@ -42,7 +42,7 @@ export function ReplicasView() {
   useEffect(watchDetails, []);
   return (
     <>
-      <div class="toolbar"><p>A replica is a standing copy of a VM on another host or in another pool.</p></div>
+      <div class="toolbar"><p>A replica is a regularly updated copy of a VM on another host or in another pool.</p></div>
       <Table
         label="Replicas"
         rows={guests.value.flatMap((vm) => replicaStatuses(vm).map((status) => ({ ...status, vm })))}

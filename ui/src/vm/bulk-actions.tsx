@@ -64,14 +64,22 @@ async function performBulkAction(action: Action, vms: Vm[]): Promise<void> {
   await runBulk(action.label, vms, (vm) => runTask(action.method, vm.ref, ...action.parameters));
 }
 
+/** The text that was typed for each bulk action that has failed for some VMs. The next attempt starts with it. */
+const failedInputs = new Map<string, string>();
+
+async function runBulkWithText(title: string, text: string, vms: Vm[], operate: (vm: Vm) => Promise<unknown>): Promise<void> {
+  await runBulk(title, vms, operate);
+  failedInputs.set(title, outcome.value?.failures.length ? text : "");
+}
+
 async function snapshot(vms: Vm[]): Promise<void> {
-  const input = await showDialog({ title: `Snapshot of ${pluralize(vms.length, "VM")}`, confirmLabel: "Take snapshots", text: { label: "Name", value: "" } });
-  if (input) await runBulk("Snapshot", vms, (vm) => runTask("VM.snapshot", vm.ref, input.text));
+  const input = await showDialog({ title: `Snapshot of ${pluralize(vms.length, "VM")}`, confirmLabel: "Take snapshots", text: { label: "Name", value: failedInputs.get("Snapshot") ?? "" } });
+  if (input) await runBulkWithText("Snapshot", input.text, vms, (vm) => runTask("VM.snapshot", vm.ref, input.text));
 }
 
 async function tag(vms: Vm[]): Promise<void> {
-  const input = await showDialog({ title: `Tag ${pluralize(vms.length, "VM")}`, confirmLabel: "Tag", text: { label: "Tag", value: "" } });
-  if (input) await runBulk("Tag", vms, (vm) => call("VM.add_tags", vm.ref, input.text));
+  const input = await showDialog({ title: `Tag ${pluralize(vms.length, "VM")}`, confirmLabel: "Tag", text: { label: "Tag", value: failedInputs.get("Tag") ?? "" } });
+  if (input) await runBulkWithText("Tag", input.text, vms, (vm) => call("VM.add_tags", vm.ref, input.text));
 }
 
 const protect = (vms: Vm[]): Promise<void> => runBulk("Protect", vms, (vm) => call("VM.set_ha_restart_priority", vm.ref, "restart"));

@@ -22,6 +22,7 @@ export interface ReplicaStatus {
   next?: Date;
   /** The replica's size, or the amount of data transferred. */
   size?: string;
+  bytes?: number;
   /** The progress of the running replication, if any. */
   progress?: string;
   problem: string;
@@ -48,7 +49,7 @@ function parseStatus({ pool, host, state, whole, progress, problem = "", ...poli
   const percentage = task && task.progress > 0 && task.progress < 1 ? `${Math.round(100 * task.progress)} %` : "";
   const size = Number(policy.size) ? `${formatBytes(Number(policy.size))}${pool ? " sent" : ""}` : "";
   const place = pool ? `in pool ${pool}` : `on ${host}`;
-  return { place, isRemote: !!pool, moment: dateOf(policy.moment), next: dateOf(policy.next), size, progress: progress ?? percentage, problem, isLate: state === "late", fullCopySide: whole };
+  return { place, isRemote: !!pool, moment: dateOf(policy.moment), next: dateOf(policy.next), size, bytes: Number(policy.size), progress: progress ?? percentage, problem, isLate: state === "late", fullCopySide: whole };
 }
 
 /**

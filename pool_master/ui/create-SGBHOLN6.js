@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-HHWEUXMC.js";import"./chunk-Z7F2ZWN2.js";import"./chunk-R7FG4TLX.js";import"./chunk-YXVQ3HOD.js";import"./chunk-LS2IRZOT.js";import"./chunk-3F3ZTJIP.js";export{a as CreateVm,c as images,b as isos};

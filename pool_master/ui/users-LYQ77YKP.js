@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-XG7BDGPZ.js";import"./chunk-QSEW554K.js";import"./chunk-ZXUN5PME.js";import"./chunk-5KNCQ5OD.js";import"./chunk-OSPFWXUA.js";import"./chunk-3F3ZTJIP.js";export{a as UsersView,b as issueToken};
