@@ -1,1 +1,1 @@
-import"./chunk-MKX2WUX5.js";
+import"./chunk-PPR5TH4E.js";

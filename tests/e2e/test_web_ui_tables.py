@@ -67,3 +67,17 @@ def test_the_audit_log_looks_past_hidden_events_and_uses_labels_for_fields(
     assert not log.get_by_text("read the audit log").count()
     log.get_by_label("Show log reads").check()
     log.get_by_text("read the audit log").first.wait_for(state="attached")
+
+
+def test_an_earlier_entry_of_the_audit_log_loads_its_steps_when_it_is_expanded(
+    page: Any, xenapi: Any, make_vm: MakeVm
+) -> None:
+    vm = make_vm("early")
+    xenapi.VM.start(vm, False, False)
+    for number in range(60):  # These are merged into one entry, and fill the first page.
+        xenapi.VM.set_name_description(vm, str(number))
+    open_view(page, "Activity")
+
+    page.get_by_text("Started early on").click()
+
+    page.get_by_text("early is Running on").wait_for()

@@ -4,7 +4,7 @@ import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { TextWithCode } from "../text-with-code";
 import { formatClockSeconds, formatDay, formatDayHeading } from "../time";
-import { fetchEventsAfter, fetchEventsBefore, LATEST_SEQUENCE, significantEvents, type Filter, type LogEvent } from "./log";
+import { fetchEventsAfter, fetchEventsBefore, fetchMainEventsBefore, LATEST_SEQUENCE, significantEvents, type Filter, type LogEvent } from "./log";
 import { isPermitted, permissionError } from "../api/role";
 import { reportFailure } from "../api/tasks";
 import { actorName, describeEvent, isSetting } from "./sentences";
@@ -17,12 +17,15 @@ const PAGE_SIZE = 50;
 const ENTRIES_MIN = 25;
 const EARLIER_PAGE_SIZE = 250;
 const EARLIER_PAGES_MAX = 8;
+const STEPS_MAX = 200;
 const RETRY_DELAY_MS = 1_000;
 const GROUPING_WINDOW_MS = 30_000;
 
 interface Options {
   /** Whether reads of the audit log are included. */
   withReads?: boolean;
+  /** Whether earlier pages omit the steps of actions. An entry then loads its steps when it is expanded. */
+  omitsSteps?: boolean;
   /** Returns whether the loaded events, oldest first, are sufficient. */
   isEnough?: (events: LogEvent[]) => boolean;
 }
@@ -33,7 +36,7 @@ const hasEntries = (count: number) => (events: LogEvent[]) => groupEvents(events
  * Watch the events that match the initial `filter`. Returns them newest first, or undefined until they are loaded, and a
  * function that loads earlier events if there are any. Without permission, there are no events.
  */
-export function useAuditLog(filter: Filter, { withReads, isEnough = hasEntries(ENTRIES_MIN) }: Options = {}) {
+export function useAuditLog(filter: Filter, { withReads, omitsSteps, isEnough = hasEntries(ENTRIES_MIN) }: Options = {}) {
   const events = useSignal<LogEvent[] | null>(null);
   /** The sequence number of the oldest loaded event, or "" if there are no earlier events. */
   const oldest = useSignal("");
@@ -57,7 +60,7 @@ export function useAuditLog(filter: Filter, { withReads, isEnough = hasEntries(E
     isLoading.value = true;
     try {
       for (let count = 0; count < EARLIER_PAGES_MAX && oldest.peek() && !controller.signal.aborted && !isDone(events.peek()!); count++) {
-        const page = await fetchEventsBefore(oldest.peek(), EARLIER_PAGE_SIZE, filter);
+        const page = await (omitsSteps ? fetchMainEventsBefore : fetchEventsBefore)(oldest.peek(), EARLIER_PAGE_SIZE, filter);
         oldest.value = page.length < EARLIER_PAGE_SIZE ? "" : page[0]!.sequence;
         events.value = [...significantEvents(page, withReads), ...events.peek()!];
       }
@@ -161,18 +164,25 @@ function mainEvents(all: LogEvent[]): LogEvent[] {
 
 /** The text of one audit log entry: one sentence, with the other events collapsed beneath it. */
 export function EventSummary({ events }: { events: LogEvent[] }) {
+  const loaded = useSignal<LogEvent[]>();
   const all = events.toReversed();
   const main = mainEvents(all);
-  const mainSet = new Set(main);
   const [summary, ...others] = describeEvents(main);
+  const incomplete = all.find(({ lacksSteps, outcome, type }) => lacksSteps && (outcome === "requested" || type === "VmCreated"));
   // A result or an effect repeats the request.
-  const steps = describeEvents(all.filter((event) => !mainSet.has(event) && !isRequest(event)));
+  const steps = describeEvents((loaded.value ?? all).filter((event) => !isRequest(event)));
   const collapsed = [...new Set([...others, ...steps])].filter((text) => text !== summary);
-  if (collapsed.length === 0) return <TextWithCode text={summary!} />;
+  if (collapsed.length === 0 && !incomplete) return <TextWithCode text={summary!} />;
+
+  const loadSteps = async () => (loaded.value ??= significantEvents(await fetchEventsBefore(LATEST_SEQUENCE, STEPS_MAX, { action: incomplete!.action! })));
   return (
-    <details class="steps">
-      <summary><TextWithCode text={summary!} /> <span class="detail">{formatCount(collapsed.length)} more</span></summary>
-      <ul>{collapsed.map((text) => <li key={text}><TextWithCode text={text} /></li>)}</ul>
+    <details class="steps" onToggle={incomplete && (() => void reportFailure("Load events", loadSteps()))}>
+      <summary><TextWithCode text={summary!} /> <span class="detail">Details</span></summary>
+      <ul>
+        {collapsed.slice(-STEPS_MAX).map((text) => <li key={text}><TextWithCode text={text} /></li>)}
+        {collapsed.length === 0 && <li>{loaded.value ? "No further events." : "Loading events…"}</li>}
+        {collapsed.length > STEPS_MAX / 2 && <li>Run <code>vmpool log</code> for the complete list.</li>}
+      </ul>
     </details>
   );
 }

@@ -29,6 +29,8 @@ export interface LogEvent {
   part?: "start" | "step" | "result";
   /** The event's fields, as JSON. */
   detail: string;
+  /** Set by `fetchMainEventsBefore`: the steps of the event's action have not been loaded. */
+  lacksSteps?: boolean;
 }
 
 export type Filter = Record<string, string>;
@@ -44,6 +46,16 @@ export async function fetchEventsBefore(sequence: string, limit: number, criteri
   const filter = { bookkeeping: "false", ...criteria, before: sequence, limit: String(limit) };
   return call<LogEvent[]>("event.get_log", filter);
 }
+
+/**
+ * Like `fetchEventsBefore`, but without the steps of actions, of which one action can have thousands. This requires the
+ * leader's audit index. While that is unavailable, the steps are included.
+ */
+export const fetchMainEventsBefore: typeof fetchEventsBefore = (sequence, limit, criteria) =>
+  fetchEventsBefore(sequence, limit, { ...criteria, steps: "false" }).then(
+    (events) => events.map((event) => ({ ...event, lacksSteps: true })),
+    () => fetchEventsBefore(sequence, limit, criteria),
+  );
 
 /** Return the last `limit` events of one type since a time, oldest first. */
 export const fetchEventsOfType = (type: string, since: Date, limit: number) =>

@@ -55,7 +55,7 @@ const COLUMNS: Column<Entry>[] = [
 
 /** The entries that match `filter`. Sorting and the search apply to the entries that have been loaded. */
 function AuditTable({ filter, withReads }: { filter: Filter; withReads: boolean }) {
-  const { events, onLoadMore } = useAuditLog(filter, { withReads });
+  const { events, onLoadMore } = useAuditLog(filter, { withReads, omitsSteps: !(filter.actor || filter.category || filter.outcome) });
   if (!events) return <p class="detail">Loading events…</p>;
   return (
     <Table
