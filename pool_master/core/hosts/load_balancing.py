@@ -223,7 +223,7 @@ class GetBalanceRecommendations:
 
     Each entry has the keys host (a reference), percent and minutes. If a migration would relieve the
     host, it also has VM and destination (references), and destination_percent. Otherwise the key
-    obstacle says why there is no recommendation.
+    obstacle says why there is no recommendation. In a large pool, the result can be a minute old.
     """
 
 

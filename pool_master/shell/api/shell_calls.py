@@ -3,7 +3,9 @@
 They use the sessions, the leader's in-memory state, or queries to hosts.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 from pool_master.core.api.alert_channels import SendTestAlert, SetAlertSecrets
@@ -35,6 +37,7 @@ from pool_master.core.hosts.findings import GetFindings, GetHostFindings
 from pool_master.core.hosts.load_balancing import GetBalanceRecommendations, recommendations
 from pool_master.core.hosts.machine_actions import HostPowerOn, MachineActionRequest
 from pool_master.core.hosts.membership import GetServerCertificate
+from pool_master.core.hosts.move_limits import running_migrations
 from pool_master.core.hosts.quorum import ComputeQuorumLoss, quorum_loss
 from pool_master.core.hosts.unresponsive import GetUnresponsiveHosts
 from pool_master.core.log.access_events import SignedOut
@@ -62,6 +65,7 @@ from pool_master.shell.api.machine_actions import run_machine_action
 from pool_master.shell.api.migration_checks import handle_migration_check
 from pool_master.shell.api.probes import probe_storage
 from pool_master.shell.api.requests import parse_request
+from pool_master.shell.api.slow_results import SlowResult
 from pool_master.shell.api.tickets import Tickets
 from pool_master.shell.hosts.console_logs import fetch_console_log
 from pool_master.shell.hosts.queries import HostQueries
@@ -118,6 +122,9 @@ class ShellCalls:
         self.tickets = Tickets()
         sessions.revocation_listeners.append(self.tickets.revoke)
         self._join_tokens = join_tokens
+        self._recommendations = SlowResult[list[dict[str, str]]](
+            lambda: asyncio.get_running_loop().time()
+        )
         self._token_creators = JoinTokenCreators()
         sessions.revocation_listeners.append(self._token_creators.revoke)
 
@@ -289,7 +296,10 @@ class ShellCalls:
             case GetUnknownDomains(host=host):
                 return await services.unknown_domains.list_for_host(services.writer.pool, host)
             case GetBalanceRecommendations():
-                return recommendations(services.writer.pool, caller.context(services.now))
+                pool = services.writer.pool
+                search = partial(recommendations, pool, caller.context(services.now))
+                migrations = tuple(each.task for each in running_migrations(pool))
+                return self._recommendations.get(migrations, search)
             case GetUnresponsiveHosts():
                 return {ref: each.encode() for ref, each in services.heartbeats.statuses().items()}
             case _:
