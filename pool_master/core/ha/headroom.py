@@ -24,6 +24,8 @@ from pool_master.core.ha.planner import (
     plan_exists,
     simulation_steps,
 )
+from pool_master.core.ha.settled_pool import after_migrations
+from pool_master.core.log.context import Context
 from pool_master.core.rules.scheduler import GroupRule, Guest
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
@@ -53,14 +55,22 @@ class Headroom:
 
     `waiting` are the unprotected VMs that are due for a start. `chance` in [0, 1) selects one of
     them, and one of its hosts, for a check beyond CHECK_STEPS_MAX, so that no VM is skipped
-    forever. `layout` replaces the pool's present layout, for a simulated failure.
+    forever. `layout` replaces the pool's present layout, for a simulated failure. With a `context`,
+    a plan that running migrations have suspended is protected too.
     """
 
     def __init__(
-        self, pool: Pool, waiting: Sequence[VmRef], *, chance: float, layout: Layout | None = None
+        self,
+        pool: Pool,
+        waiting: Sequence[VmRef],
+        *,
+        chance: float,
+        layout: Layout | None = None,
+        context: Context | None = None,
     ) -> None:
         self._pool = pool
         self._initial = layout
+        self._context = context
         self._steps = CHECK_STEPS_MAX
         index, self._chance = divmod(chance * len(waiting), 1)
         self._sampled = waiting[int(index)] if waiting else None
@@ -70,7 +80,12 @@ class Headroom:
     @cached_property
     def _layout(self) -> Layout:
         """The layout with the VMs admitted so far. It is built when the first VM needs it."""
-        return (self._initial or layout_of(self._pool)).protectable_subset()
+        present = (self._initial or layout_of(self._pool)).protectable_subset()
+        settled = after_migrations(self._pool, self._context) if self._context else None
+        if settled is None:
+            return present
+        layouts = present, layout_of(settled).protectable_subset()
+        return max(layouts, key=lambda x: max_failures(x, remaining_failures(self._pool)))
 
     @cached_property
     def _failures(self) -> int:

@@ -5,8 +5,7 @@ are to be tolerated, or if `ha_allow_overcommit` is set.
 
 - A VM that no other host could restart does not end the protection of the other VMs.
 - A change must not tie a protected VM to its host, unless the pool already has such a VM.
-- A migrating VM occupies two hosts, which can suspend the plan. A change must therefore also keep
-  the plan that will exist after the running migrations.
+- A change must also keep the plan that will exist after the running migrations (settled_pool.py).
 - Without a plan, a change is refused only if it takes the capacity of a protected VM that is about
   to be restarted. Automatic starts have a further limit (headroom.py).
 """
@@ -22,15 +21,14 @@ from pool_master.core.ha.planner import (
     plan_exists,
     srs_needed_for_failover,
 )
+from pool_master.core.ha.settled_pool import after_migrations
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.affinity import effective_host, is_migrating
 from pool_master.core.rules.placement import eligible_hosts
 from pool_master.core.rules.replicas import hosts_for_replica, is_stopped_replica, replicas_of
 from pool_master.core.rules.scheduler import COARSE_BANDS, FINE_BANDS
 from pool_master.core.rules.vm_operations import restart_error
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
 from shared.xenapi.refs import HostRef, VmRef
@@ -94,18 +92,9 @@ def _guard(pool: Pool, events: list[ev.Event], context: Context, failures: int) 
     if not is_guarded or record.ha_allow_overcommit or not events:
         return events
     _check_plan(pool, events, context, failures)
-    if completions := _migration_completions(pool):
-        settled = Draft(pool, context)
-        settled.add(*completions)
-        _check_plan(settled.pool, events, context, failures)
+    if settled := after_migrations(pool, context):
+        _check_plan(settled, events, context, failures)
     return events
-
-
-def _migration_completions(pool: Pool) -> list[ev.Event]:
-    """Return the events that the running migrations will write if they succeed."""
-    vms = (pool.vms.get(operation.vm) for operation in pool.in_flight(Operation).values())
-    destinations = {vm.ref: effective_host(vm) for vm in vms if vm and is_migrating(vm)}
-    return [ev.VmMigrated(vm=vm, host=host, domid=0) for vm, host in destinations.items()]
 
 
 def _check_plan(pool: Pool, events: list[ev.Event], context: Context, failures: int) -> None:

@@ -6,6 +6,7 @@ from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.desired_state import STOPPING
 from pool_master.core.ha.overcommit import decide_failover_plan, guard_failover_plan
 from pool_master.core.ha.planner import ALIVE, PRIORITIES, RESTART, layout_of, plan_exists
+from pool_master.core.ha.settled_pool import after_migrations
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HaTimeoutSet
@@ -135,8 +136,11 @@ def set_ha_host_failures_to_tolerate(
     if value == self.ha_host_failures_to_tolerate:
         return []
     # Without a plan, any number is accepted, so that a degraded pool can still be configured.
-    is_guarded = self.ha_plan_exists_for > 0 and not self.ha_allow_overcommit
-    if is_guarded and not plan_exists(layout_of(pool), value):
+    settled = after_migrations(pool, context)
+    layout = layout_of(settled or pool)
+    is_suspended = bool(settled and self.ha_host_failures_to_tolerate and plan_exists(layout, 1))
+    is_guarded = self.ha_plan_exists_for > 0 or (self.ha_enabled and is_suspended)
+    if is_guarded and not self.ha_allow_overcommit and not plan_exists(layout, value):
         raise HaOperationWouldBreakFailoverPlan()
     changed = ev.FieldSet(object_class="pool", ref=self.ref, field=name, value=value)
     return _with_plan(pool, [changed], context)

@@ -110,7 +110,9 @@ def assert_all_can_migrate(
     Raises:
         XenApiError: the first obstacle.
     """
-    plan = plan_evacuation(pool, host.ref)
+    disabled = Draft(pool, context)
+    disabled.add(*_disable_until_boot(host))
+    plan = plan_evacuation(disabled.pool, host.ref)
     for error in plan.errors.values():
         raise error
     if not allow_overcommit:

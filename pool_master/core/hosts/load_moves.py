@@ -19,6 +19,7 @@ from itertools import islice
 from typing import Final
 
 from pool_master.core.apply.load import MEASUREMENT_WAIT_US
+from pool_master.core.ha.overcommit import guard_failover_plan
 from pool_master.core.ha.pause import is_paused
 from pool_master.core.hosts.move_limits import (
     healthy_hosts,
@@ -265,10 +266,15 @@ class Relief:
         return next((obstacle for obstacle, applies in conditions.items() if applies), None)
 
     def _first_within_plan(self, moves: list[Move]) -> Move | None:
-        """Return the first of the moves that preserves the failover plan, or None."""
+        """Return the first of the moves that preserves the failover plan, or None.
+
+        The plan must also exist during the migration, while the VM occupies both hosts.
+        """
+        pool, context = self._pool, self._context
         for move in moves:
             try:
-                guard_migration_failover_plan(self._pool, move.vm, move.destination, self._context)
+                guard_migration_failover_plan(pool, move.vm, move.destination, context)
+                guard_failover_plan(pool, [self.accept(move, context)], context)
             except HaOperationWouldBreakFailoverPlan:
                 continue
             return move

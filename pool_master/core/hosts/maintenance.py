@@ -29,7 +29,7 @@ from shared.xenapi.refs import HostRef
 POOL_DEFAULT: Final = "default"
 
 
-@call(operation, role=Role.POOL_OPERATOR)
+@call(operation, role=Role.POOL_OPERATOR, errors=("HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN",))
 def reboot(
     pool: Pool, context: Context, host: Host, *, guests: str = "", allow_overcommit: bool = False
 ) -> list[ev.Event]:
@@ -42,7 +42,7 @@ def reboot(
     return _stop_host(pool, context, host, HostOperation.REBOOT, (guests, allow_overcommit))
 
 
-@call(operation, role=Role.POOL_OPERATOR)
+@call(operation, role=Role.POOL_OPERATOR, errors=("HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN",))
 def shutdown(
     pool: Pool, context: Context, host: Host, *, guests: str = "", allow_overcommit: bool = False
 ) -> list[ev.Event]:

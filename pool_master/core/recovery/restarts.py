@@ -360,7 +360,7 @@ def _begin_starts(draft: Draft) -> None:
     )
     protected, best_effort, with_host = _by_priority(draft.pool, restarts)
     unprotected = [restart.vm for restart in (*best_effort, *with_host)]
-    headroom = Headroom(draft.pool, unprotected, chance=draft.context.chance)
+    headroom = Headroom(draft.pool, unprotected, chance=draft.context.chance, context=draft.context)
     starts = _StartBatch(draft, _starts_max(draft.pool) - in_flight, headroom)
     is_blocked = starts.begin_in_order(protected, is_blocked=False)
     starts.begin(best_effort, is_blocked=is_blocked)

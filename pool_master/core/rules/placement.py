@@ -258,13 +258,21 @@ def _other_members(pool: Pool, vm: Vm, ties: tuple[GroupRule, ...]) -> MemberCou
 
     A migrating member of a strict anti-affinity group also counts on its source, where it stays if
     the migration fails. The VM's own host is exempt, so that the VM does not have to leave too.
+    Restarts of protected VMs and evacuations cannot wait, and assume that the migration succeeds.
     """
     members = members_with_reservations(pool, (tie.group for tie in ties), without=(vm.ref,))
-    for group in (tie.group for tie in ties if tie.is_apart and tie.is_strict):
+    groups = [tie.group for tie in ties if tie.is_apart and tie.is_strict]
+    for group in groups if groups and not _must_be_placed_now(pool, vm) else ():
         for source in migration_sources(pool, group):
             if source != vm.resident_on:
                 members[group][source] = members[group].get(source, 0) + 1
     return members
+
+
+def _must_be_placed_now(pool: Pool, vm: Vm) -> bool:
+    if (host := pool.hosts.get(vm.resident_on)) is not None:
+        return not host.enabled
+    return vm.ref in pool.restarts and vm.config.ha_always_run
 
 
 def boot_error(pool: Pool, vm: Vm, host: HostRef) -> XenApiError | None:

@@ -6,24 +6,29 @@ import pytest
 
 from pool_master.core.hosts.returning import decide_returns
 from pool_master.core.log import events as ev
+from pool_master.core.recovery.power_schedules import START_REASON
 from pool_master.core.state.evacuation import Evacuation
+from pool_master.core.vm.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from shared.protocol.settings import ALLOWED_HOSTS
-from shared.xenapi.enums import PowerState, VmOperation
+from shared.xenapi.enums import PlacementPolicy, PowerState, VmOperation
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
 from shared.xenapi.refs import HostRef, derive
 from tests.support.controllers import context_of
-from tests.support.facts import HOST, HOST_2, HOST_3, a_pool
+from tests.support.facts import HOST, HOST_2, HOST_3, POOL, a_pool, host_described, vm_created
 from tests.support.spec import Example, given
+from tests.support.storage import VDI, an_sr, vbd_created, vdi_created
 from tests.unit.pool_master.core.ha.test_reservations import (
     APP,
     OTHER,
     PLAIN,
+    grouped,
     halted,
     refusal,
     tolerating,
 )
-from tests.unit.pool_master.core.ha.test_restart import ENABLED, guest, look, memory
+from tests.unit.pool_master.core.ha.test_restart import ENABLED, begun, guest, look, memory
 from tests.unit.pool_master.core.recovery.test_waits import busy, finish_operations, protected
+from tests.unit.pool_master.core.vm.test_disk_migration import THERE
 
 BREAKS_PLAN: Final = HaOperationWouldBreakFailoverPlan.code
 BLOCKED: Final[dict[str, Any]] = {"blocked_operations": {VmOperation.START: "no"}}
@@ -102,10 +107,56 @@ def test_vms_can_be_protected_while_the_only_other_host_is_disabled() -> None:
     assert refusal(example, "VM.set_ha_restart_priority", APP, "restart") == ""
 
 
+def with_suspended_plan(*facts: ev.Event) -> Example:
+    """db can fail over only to host 2, after the other VM has migrated away from it."""
+    vms = (*guest("db", **memory(6)), *guest("other", HOST_2, **PLAIN, **memory(3)))
+    example = given(*a_pool(3), ENABLED, tolerating(1), *vms, *facts)
+    return example.when_called("VM.pool_migrate", OTHER, HOST_3, {}).then_apply()
+
+
 @pytest.mark.parametrize(("host", "expected"), [(HOST_2, BREAKS_PLAN), (HOST_3, "")])
 def test_the_plan_is_protected_while_a_migration_suspends_it(host: HostRef, expected: str) -> None:
-    """db can fail over only to host 2, after the other VM has left it."""
-    vms = (*guest("db", **memory(6)), *guest("other", HOST_2, **PLAIN, **memory(3)))
-    example = given(*a_pool(3), ENABLED, tolerating(1), *vms, halted("app", 3))
-    example.when_called("VM.pool_migrate", OTHER, HOST_3, {}).then_apply()
+    example = with_suspended_plan(halted("app", 3))
     assert refusal(example, "VM.start_on", APP, host, *(False, False)) == expected
+
+
+def test_an_automatic_start_keeps_a_plan_that_a_migration_suspends() -> None:
+    config = {"affinity": HOST_2, "ha_restart_priority": "best-effort", **memory(3)}
+    example = with_suspended_plan(vm_created(APP, derive("app", "VM"), **config))
+    example.and_given(ev.VmRestartDue(vm=APP, reason=START_REASON, is_owed=True))
+    assert begun(look(example)) == {APP: HOST_3}
+
+
+def test_an_impossible_tolerance_is_refused_while_a_migration_suspends_the_plan() -> None:
+    example = with_suspended_plan()
+    look(example)
+    assert example.pool.record.ha_plan_exists_for == 0
+    assert refusal(example, "pool.set_ha_host_failures_to_tolerate", POOL, "3") == BREAKS_PLAN
+
+
+def test_the_source_of_a_storage_migration_can_be_evacuated() -> None:
+    hosts = (host_described(n, capabilities=(STORAGE_MIGRATION_CAPABILITY,)) for n in (1, 2, 3))
+    storage = (*an_sr(1), *an_sr(1, 2, 3, sr=THERE, device_config={"location": "/shared"}))
+    created, started = guest("app", **memory(5))
+    example = given(*a_pool(3), *hosts, *storage, vdi_created(), ENABLED, tolerating(1))
+    example.and_given(created, vbd_created(vm=APP), started)
+    destination = ({"host": HOST_2}, True, {VDI: THERE}, {}, {}, {})
+    example.when_called("VM.migrate_send", APP, *destination).then_apply()
+    assert refusal(example, "host.evacuate", HOST) == ""
+
+
+def apart_with_one_migrating() -> Example:
+    """app and other must run on different hosts, and app is migrating from host 1 to host 3."""
+    group = grouped(PlacementPolicy.STRICT_ANTI_AFFINITY, "app", "other")
+    example = given(*a_pool(3), ENABLED, *guest("app"), *guest("other", HOST_2), *group)
+    return example.when_called("VM.pool_migrate", APP, HOST_3, {}).then_apply()
+
+
+def test_a_restart_does_not_wait_for_the_migration_of_another_group_member() -> None:
+    example = apart_with_one_migrating().after(1_000).when_lost(HOST_2).then_apply()
+    assert begun(look(example)) == {OTHER: HOST}
+
+
+def test_an_evacuation_does_not_wait_for_the_migration_of_another_group_member() -> None:
+    example = apart_with_one_migrating().when_called("host.evacuate", HOST_2).then_apply()
+    assert example.vm(OTHER).scheduled_to_be_resident_on == HOST

@@ -425,6 +425,13 @@ def test_no_move_breaks_the_failover_plan() -> None:
     assert_blocked(with_failover_plan(example), "the failover plan would break (1 VM)")
 
 
+def test_no_move_suspends_the_failover_plan_while_it_runs() -> None:
+    """The second host can take both protected VMs, unless a migration has reserved memory there."""
+    protected = {"ha_restart_priority": "restart", "ha_always_run": True, **memory(2 * GIB)}
+    example = busy_pool(*guest("safe", HOST, 1, **protected), **(protected | memory(3 * GIB)))
+    assert_blocked(with_failover_plan(example), "the failover plan would break (1 VM)")
+
+
 def test_a_running_migration_does_not_hide_the_failover_plan() -> None:
     """A migrating VM occupies two hosts, so no plan exists that the check could protect."""
     protected = {"ha_restart_priority": "restart", "ha_always_run": True, **memory(6 * GIB)}
