@@ -134,6 +134,20 @@ def test_a_request_made_while_the_master_dies_is_executed_once(
         assert not page.locator(".problem").count()
 
 
+def test_the_view_does_not_move_while_the_web_ui_reconnects(
+    browser: Any, simulated_pool: RunningPool
+) -> None:
+    """Otherwise a VM that is being dragged is dropped beside its destination, or on another host."""
+    with loading(browser, simulated_pool) as page:
+        page.goto(f"{simulated_pool.server}/ui/#view=hosts")
+        before = page.locator("main").bounding_box()
+
+        page.route("**/jsonrpc", lambda route: route.abort())
+
+        page.get_by_text("Reconnecting…").wait_for()
+        assert page.locator("main").bounding_box() == before
+
+
 def test_leaving_while_a_vm_is_created_needs_confirmation(page: Any) -> None:
     """Several calls make it: without the last of them it would have no disk."""
     page.route(
