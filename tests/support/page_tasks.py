@@ -22,6 +22,9 @@ CONNECTION_LOSS_SCRIPT: Final = """() => {
     const check = () => { window.wasLost ||= document.querySelector("header .lost") !== null; };
     new MutationObserver(check).observe(document, { subtree: true, childList: true });
 }"""
+# The serial console is the last part that a task needs in the web UI's preload order.
+IS_PRELOADED_SCRIPT: Final = """() =>
+    performance.getEntriesByType("resource").some(({ name }) => name.includes("/terminal-"))"""
 GIB: Final = 1 << 30
 SUBJECT: Final = "subject"
 
@@ -43,8 +46,10 @@ def finish(steps: Steps) -> IsDone:
 def losing_leader(page: Any) -> Iterator[None]:
     """After the block, which kills the leader, wait until the web UI has noticed the loss.
 
-    The web UI may have reconnected to the next leader by then.
+    The web UI may have reconnected to the next leader by then. The block starts only after the web
+    UI has preloaded its scripts, because the leader serves them and may stay down.
     """
+    until(lambda: page.evaluate(IS_PRELOADED_SCRIPT), what="the web UI has preloaded its scripts")
     page.evaluate(CONNECTION_LOSS_SCRIPT)
     yield
     until(
