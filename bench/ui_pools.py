@@ -200,6 +200,7 @@ def create_users(xenapi: Any, names: list[str]) -> None:
     (role,) = xenapi.role.get_by_name_label("vm-admin")
     for name in names:
         user = xenapi.subject.create({"subject_identifier": name, "other_config": {}})
+        xenapi.subject.set_password(user, str(uuid4()))
         xenapi.subject.add_to_roles(user, role)
 
 

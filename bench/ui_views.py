@@ -158,6 +158,7 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "backups-change": ({"view": "backups"}, (click("Edit"),)),
     "backups-add": ({"view": "backups"}, (click("Add schedule"),)),
     "backups-restore": ({"view": "backups"}, (click(re.compile("^Restore (?!point)")),)),
+    "backups-more": ({"view": "backups"}, (click("More actions"),)),
     "replicas": ({"view": "replicas"}, ()),
     "alerts": ({"view": "alerts"}, ()),
     "tasks": ({"view": "tasks"}, (wait_for_data,)),

@@ -1,1 +1,1 @@
-import"./chunk-PPR5TH4E.js";
+import"./chunk-YTDDJX6Q.js";

@@ -88,7 +88,7 @@ VIEWS: Final = (
     ("link", "Replicas", "[aria-label='Remote pools']"),
     ("link", "Alerts", "table[aria-label='Alerts']"),
     ("link", "Tasks", "table[aria-label='Tasks']"),
-    ("link", "Activity", "table[aria-label='Events']"),
+    ("link", "Audit log", "table[aria-label='Events']"),
     ("button", "Calendar", "text=Any date"),
     ("link", "Pool", "[aria-label='Masters'] li"),
     ("link", "Users", "[aria-label='LDAP directory']"),
@@ -637,8 +637,9 @@ def test_a_vm_is_backed_up_and_restored(
     until(lambda: xenapi.VM.get_by_name_label("as it was"), what="the backup is restored")
     row = table_row(page, "kept")
     assert "not tested" in row.inner_text()
-    page.get_by_role("button", name="Pin backup of kept").press("Enter")
-    page.get_by_role("button", name="Unpin backup of kept").wait_for()
+    row.get_by_role("button", name="More actions").press("Enter")
+    row.get_by_role("button", name="Pin backup").press("Enter")
+    row.get_by_text("Unpin backup").wait_for(state="attached")
     until(lambda: not jobs_of(xenapi, "backups"), what="all backup jobs have finished")
 
     page.get_by_role("button", name="Add schedule").click()
@@ -824,7 +825,7 @@ def test_a_host_shows_where_its_vms_would_go(
     page.get_by_role("button", name="Evacuate now").click()
 
     until(lambda: xenapi.VM.get_resident_on(vm) != hosts["host3"], what="the VM has left host3")
-    page.get_by_text("host3 is disabled and accepts no new VMs (since").click()
+    page.get_by_text("host3 is disabled and accepts no new VMs · since").click()
     page.get_by_text("Enable it when the maintenance is finished").wait_for()
     page.get_by_role("button", name="Enable", exact=True).click()
     until(lambda: xenapi.host.get_enabled(hosts["host3"]), what="host3 is enabled again")
@@ -885,7 +886,7 @@ def test_on_a_phone_long_names_make_nothing_wider_than_the_screen(
         assert page.evaluate(TOO_WIDE) == [], tab
     page.get_by_role("link", name="Close").click()
     views = ("Dashboard", "Hosts", "VMs", "Storage", "Networks", "Backups", "Replicas", "Alerts")
-    for view in (*views, "Tasks", "Activity", "Pool", "Users"):
+    for view in (*views, "Tasks", "Audit log", "Pool", "Users"):
         open_view(page, view)
         assert page.evaluate(TOO_WIDE) == [], view
 

@@ -220,7 +220,7 @@ def test_a_failed_start_after_a_failover_does_not_offer_an_older_replica(
     with page.expect_request(lambda request: "Async.VM.start" in (request.post_data or "")):
         page.get_by_role("dialog").get_by_role("button", name="Fail over").click()
 
-    page.get_by_text("Fail over no memory: ").wait_for()
+    page.get_by_text("Fail over no memory failed: ").wait_for()
     destroy_replicated(pool, xenapi, vm)
 
 
@@ -262,7 +262,7 @@ def test_the_audit_log_shows_one_users_actions_of_a_day(
 ) -> None:
     vm = make_vm("touched")
     xenapi.VM.set_name_label(vm, "touched by root")
-    page.get_by_role("link", name="Activity", exact=True).click()
+    page.get_by_role("link", name="Audit log", exact=True).click()
     deeds = region(page, "Audit log")
     deeds.get_by_label("Filter by user").select_option("root")
     deeds.get_by_text("touched by root").first.wait_for()
@@ -289,7 +289,7 @@ def test_the_audit_log_shows_one_users_actions_of_a_day(
 def test_a_request_and_its_outcome_are_one_line(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
     vm = make_vm("ordered")
     xenapi.VM.start(vm, False, False)
-    page.get_by_role("link", name="Activity", exact=True).click()
+    page.get_by_role("link", name="Audit log", exact=True).click()
     deeds = region(page, "Audit log")
 
     line = deeds.get_by_role("row").filter(has_text="Started ordered on")

@@ -129,7 +129,7 @@ def test_the_audit_log_names_objects_although_an_older_leader_sends_only_referen
             route.continue_()
 
     page.route("**/jsonrpc", answer)
-    open_view(page, "Activity")
+    open_view(page, "Audit log")
 
     page.get_by_text("host2 has left an unnamed or deleted object").wait_for()
 

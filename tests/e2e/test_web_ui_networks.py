@@ -71,7 +71,9 @@ def test_a_host_that_cannot_connect_a_network_says_why_and_tries_again(
 
     network.get_by_role("button", name="Retry on host2").click()
 
-    page.get_by_text("Connect host2 to wide office: The host cannot connect the network").wait_for()
+    page.get_by_text(
+        "Connect host2 to wide office failed: The host cannot connect the network"
+    ).wait_for()
     page.get_by_role("button", name="Delete network wide office").click()
     page.get_by_role("dialog").get_by_role("button", name="Delete").click()
     network.wait_for(state="detached")

@@ -19,7 +19,9 @@ def test_a_failed_start_is_shown_below_its_vm_and_its_task_names_the_vm(
 
     page.get_by_role("button", name="Start oversized").click()
 
-    page.locator("tr:has(a[title=oversized]) + tr").get_by_text("Start oversized:").wait_for()
+    page.locator("tr:has(a[title=oversized]) + tr").get_by_text(
+        "Start oversized failed:"
+    ).wait_for()
     open_view(page, "Tasks")
     page.get_by_role("row", name="oversized").get_by_text("failed", exact=True).wait_for()
 
@@ -60,12 +62,12 @@ def test_the_audit_log_looks_past_hidden_events_and_uses_labels_for_fields(
     xenapi.VM_backup.introduce(uuid, "audited", {}, "")
     xenapi.event.get_log({"limit": "1"})
 
-    open_view(page, "Activity")
+    open_view(page, "Audit log")
 
     log = region(page, "Audit log")
     log.get_by_text("The HA restart priority of audited was set to restart", exact=True).wait_for()
     assert not log.get_by_text("read the audit log").count()
-    log.get_by_label("Show log reads").check()
+    log.get_by_label("Include audit log access").check()
     log.get_by_text("read the audit log").first.wait_for(state="attached")
 
 
@@ -76,7 +78,7 @@ def test_an_earlier_entry_of_the_audit_log_loads_its_steps_when_it_is_expanded(
     xenapi.VM.start(vm, False, False)
     for number in range(60):  # These are merged into one entry, and fill the first page.
         xenapi.VM.set_name_description(vm, str(number))
-    open_view(page, "Activity")
+    open_view(page, "Audit log")
 
     page.get_by_text("Started early on").click()
 

@@ -30,7 +30,7 @@ export function Menu({ label, icon, children }: { label: string; icon?: IconName
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
     if (!step) return;
     event.preventDefault();
-    const items = [...menu.current!.querySelectorAll<HTMLElement>("button, input")];
+    const items = [...menu.current!.querySelectorAll<HTMLElement>(":is(button, input):enabled")];
     const index = items.indexOf(document.activeElement as HTMLElement);
     items.at((index + step) % items.length)?.focus();
   }

@@ -31,6 +31,8 @@ export interface Column<Row> {
   kind?: "numeric" | "text" | "prose";
   /** The table width below which the column is hidden. */
   needs?: "medium" | "wide";
+  /** Whether the column is shown despite `needs` on a phone, where the cells of a row take several lines. */
+  isEssential?: boolean;
   /** The width in pixels, which virtual scrolling requires. */
   px?: number;
   /** A hidden column can still determine the sort order. */
@@ -86,7 +88,7 @@ interface Props<Row> {
 
 type Direction = "ascending" | "descending";
 
-const classOf = <Row,>({ kind, needs }: Column<Row>) => [kind, needs && `needs-${needs}`].filter(Boolean).join(" ");
+const classOf = <Row,>({ kind, needs, isEssential }: Column<Row>) => [kind, needs && `needs-${needs}`, isEssential && "essential"].filter(Boolean).join(" ");
 
 /** Compare two values of a column. Empty text is last. */
 const compareValues = (a: string | number, b: string | number) => (typeof a === "number" ? a - Number(b) : Number(!a) - Number(!b) || compareNames(a, String(b)));
@@ -219,7 +221,7 @@ function TableRow<Row>({ row, id, name, place, number, columns, actions, keys, i
   });
   return (
     <>
-      <tr aria-label={number ? undefined : name} aria-rowindex={number} aria-current={isCurrent || undefined} data-place={place}>
+      <tr aria-label={number ? undefined : name} aria-rowindex={number} aria-current={isCurrent || undefined} class={isSelected ? "selected" : undefined} data-place={place}>
         {keys && <td class="select"><input type="checkbox" aria-label={`Select ${name}`} checked={isSelected} onChange={() => setSelected(keys, [id], !isSelected)} /></td>}
         {cells}
         {actions && <td class="row-actions"><div class="actions">{actions(row)}</div></td>}

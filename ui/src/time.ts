@@ -17,10 +17,16 @@ function formatter(options: Options): (moment: Date) => string {
   return (moment) => (Number.isNaN(moment.getTime()) ? "" : (cached ??= new Intl.DateTimeFormat(undefined, options)).format(moment));
 }
 
+/** Return a function that formats a date with a time and its zone. It omits the current year. */
+function momentFormatter(time: Options): (moment: Date) => string {
+  const [full, short] = [formatter({ ...DAY, ...time, ...ZONE }), formatter({ ...DAY, year: undefined, ...time, ...ZONE })];
+  return (moment) => (moment.getFullYear() === new Date().getFullYear() ? short : full)(moment);
+}
+
 /** Format the date, time and time zone. */
-export const formatMoment = formatter({ ...DAY, ...MINUTE, ...ZONE });
+export const formatMoment = momentFormatter(MINUTE);
 /** Format the date, time with seconds, and time zone. */
-export const formatInstant = formatter({ ...DAY, ...SECOND, ...ZONE });
+export const formatInstant = momentFormatter(SECOND);
 /** Format the time and time zone, for contexts in which the date is evident. */
 export const formatClock = formatter({ ...MINUTE, ...ZONE });
 export const formatClockSeconds = formatter({ ...SECOND, ...ZONE });

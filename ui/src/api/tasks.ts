@@ -63,7 +63,7 @@ export const showNotice = (title: string, message: string): void => addNotice(ti
 
 /** Add a notice. Only the latest NOTICES_MAX notices are kept. */
 function addNotice(title: string, message: string, options: Pick<ErrorNotice, "isError" | "place">): void {
-  const notice = { id: ++noticeCount, title, text: `${title}: ${message}`, ...options };
+  const notice = { id: ++noticeCount, title, text: `${title}${options.isError ? " failed" : ""}: ${message}`, ...options };
   errorNotices.value = [...errorNotices.value, notice].slice(-NOTICES_MAX);
 }
 

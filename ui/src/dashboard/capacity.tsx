@@ -32,7 +32,7 @@ export function Capacity({ masters, hasTrends }: { masters: Record<string, Maste
       <Tile title="Memory" icon="memory" figure={formatPercent(total ? used / total : undefined)} unit="allocated" detail={`${formatBytes(used)} of ${formatBytes(total)}`}>
         {hasTrends ? <HostTrend of="Memory" current={used / (total || 1)} /> : <Bar fraction={used / (total || 1)} />}
       </Tile>
-      <Tile title="Storage" icon="storage" figure={formatPercent(size ? stored / size : undefined)} unit="in use" detail={size ? `${formatBytes(size - stored)} free of ${formatBytes(size)}` : ""}>
+      <Tile title="Storage" icon="storage" figure={formatPercent(size ? stored / size : undefined)} unit="in use" detail={size ? `${formatBytes(stored)} of ${formatBytes(size)}` : ""}>
         {hasTrends ? <StorageTrend srs={srs} current={stored / (size || 1)} /> : <Bar fraction={stored / (size || 1)} />}
       </Tile>
     </div>
@@ -40,7 +40,7 @@ export function Capacity({ masters, hasTrends }: { masters: Record<string, Maste
 }
 
 function describeQuorum(masters: Master[]): string {
-  if (masters.length < 2) return masters.length ? "1 master, no redundancy" : "";
+  if (masters.length < 2) return masters.length ? "Quorum: 1 master, no redundancy" : "";
   return `Quorum: ${masters.filter(({ state }) => state !== "unreachable").length} of ${masters.length} masters`;
 }
 

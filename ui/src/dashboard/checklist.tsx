@@ -23,7 +23,7 @@ function steps(): Step[] {
   const hasNetwork = [...records.network.value.values()].some((network) => network.PIFs.length > 0);
   const isNotifying = !!config["mail-destination"] || (config["alert-secrets"] ?? "").includes("webhook-url");
   return [
-    { title: "Add hosts", detail: "VMs can migrate between two hosts. Three machines tolerate the failure of any one.", isDone: hosts.value.length > 1, label: "View hosts", to: { view: "hosts" } },
+    { title: "Add hosts", detail: "Two hosts allow live migration. Three hosts tolerate one host failure.", isDone: hosts.value.length > 1, label: "View hosts", to: { view: "hosts" } },
     { title: "Add storage", detail: "VMs on shared storage can restart on any host.", isDone: hasStorage, label: "View storage", to: { view: "storage" } },
     { title: "Connect a network", detail: "Use the hosts' own network, or add a VLAN or a bond.", isDone: hasNetwork, label: "View networks", to: { view: "networks" } },
     { title: "Create the first VM", detail: "Install from an ISO file, or copy a cloud image. Import these files under Storage.", isDone: false, label: "Create VM" },

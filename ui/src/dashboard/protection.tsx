@@ -43,7 +43,7 @@ function Coverage() {
         {unprotected.length === 0 ? (
           <Fact tone="good">Every VM has HA, a replica or a recent backup.</Fact>
         ) : (
-          <Fact tone="info">{pluralize(unprotected.length, "VM")} without protection: {links}{unprotected.length > LISTED_NAMES_MAX && ` and ${unprotected.length - LISTED_NAMES_MAX} more`}</Fact>
+          <Fact tone="warning">{pluralize(unprotected.length, "VM")} without protection: {links}{unprotected.length > LISTED_NAMES_MAX && ` and ${formatCount(unprotected.length - LISTED_NAMES_MAX)} more`}</Fact>
         )}
       </ul>
     </div>

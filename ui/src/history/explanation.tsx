@@ -7,7 +7,7 @@ import { callAt } from "../api/xenapi";
 import { useQuery } from "../use-query";
 import { statusesKey } from "../pool/unresponsive";
 import { route } from "../pool/view";
-import { formatTimeOrDate } from "../time";
+import { formatMoment, formatTimeOrDate } from "../time";
 import type { LogEvent } from "./log";
 import { EventList } from "./audit-log";
 import { showDialog } from "../dialog";
@@ -44,6 +44,15 @@ export function Explanation({ of, stateKey, topics, isOpen }: Props) {
   return <>{[...Map.groupBy(reasons ?? [], (entry) => entry.state).values()].map((entries) => <Reason key={entries[0]!.state} entries={entries} isOpen={isOpen} />)}</>;
 }
 
+const LAST_BACKUP = /^The last backup of .*?( under the schedule .*)? is from ([\d-]+) ([\d:]+) UTC$/s;
+
+/** Shorten the most common states. The panel or card that shows them already names the object. */
+const shorten = (state: string): string =>
+  state
+    .replace(/^.* is ((?:Running|Halted|Paused|Suspended)(?: on \S+)?)$/s, "$1")
+    .replace(/^High availability is on$/, "Enabled")
+    .replace(LAST_BACKUP, (_, schedule = "", day, time) => `Last backup${schedule}: ${formatMoment(new Date(`${day}T${time}Z`))}`);
+
 function Reason({ entries, isOpen }: { entries: StateReason[]; isOpen?: boolean }) {
   const { state, advice } = entries[0]!;
   const events = entries.filter((event): event is StateReason & LogEvent => event.sequence !== undefined);
@@ -51,8 +60,9 @@ function Reason({ entries, isOpen }: { entries: StateReason[]; isOpen?: boolean 
   return (
     <details class="explanation" open={isOpen}>
       <summary>
-        {state}
-        <span class="detail">{since && ` (since ${since}).`}{!isOpen && " Explain"}</span>
+        {shorten(state)}
+        {since && !LAST_BACKUP.test(state) && <span class="detail"> · since {since}</span>}
+        {!isOpen && <> <span class="link">Explain</span></>}
       </summary>
       {events[0] && <EventList events={events} />}
       <p>{advice}</p>

@@ -60,7 +60,7 @@ const COLUMNS: Column<Network>[] = [
   { label: "Hosts", cell: (network) => <Connections network={network} /> },
   { label: "Used by", kind: "text", needs: "wide", cell: (network) => formatNames(vmsOf(network).sort(byName), LISTED_NAMES_MAX) || <span class="detail">No VMs</span> },
   { label: "VMs", kind: "numeric", needs: "medium", value: (network) => vmsOf(network).length },
-  { label: "MTU", kind: "numeric", needs: "medium", value: (network) => Number(network.MTU) },
+  { label: "MTU", kind: "numeric", needs: "medium", value: (network) => Number(network.MTU), cell: (network) => String(network.MTU) },
 ];
 
 const BULK_ACTIONS: BulkAction<Network>[] = [
@@ -78,6 +78,7 @@ export function NetworksView() {
       <Table
         label="Networks"
         rows={networks()}
+        isPresorted
         columns={COLUMNS}
         keyOf={(network) => network.ref}
         nameOf={(network) => `Network ${network.name_label}`}

@@ -1,4 +1,4 @@
-// The Activity view: the audit log with filters for user, category, outcome and date. The filters are part of the URL.
+// The Audit log view, with filters for user, category, outcome and date. The filters are part of the URL.
 
 import "../main"; // see lazy.tsx
 import { call } from "../api/xenapi";
@@ -32,12 +32,11 @@ export function Activity() {
   return (
     <section class="stack" aria-label="Audit log">
       <div class="toolbar filters">
-        <h2>Audit log</h2>
-        <Checkbox checked={withReads} disabled={category === "data-access"} onChange={() => updateRoute({ reads: reads ? "" : "1" })}>Show log reads</Checkbox>
         <FilterSelect parameter="actor" label="user" options={[["", "All users"], ...actors.map((name): Option => [name, name.slice("user:".length)])]} />
         <FilterSelect parameter="category" label="category" options={[["", "All categories"], ...Object.entries(CATEGORIES)]} />
         <FilterSelect parameter="outcome" label="outcome" options={[["", "All outcomes"], ...Object.entries(OUTCOMES)]} />
         <DateField label="Filter by date" value={day} onPick={(day) => updateRoute({ day })} />
+        <Checkbox checked={withReads} disabled={category === "data-access"} onChange={() => updateRoute({ reads: reads ? "" : "1" })}>Include audit log access</Checkbox>
       </div>
       <AuditTable key={`${actor} ${day} ${category} ${outcome} ${withReads}`} withReads={withReads} filter={{ ...(actor && { actor }), ...(category && { category }), ...(outcome && { outcome }), ...dayFilter(day) }} />
     </section>

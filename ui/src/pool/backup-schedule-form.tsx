@@ -82,7 +82,7 @@ export function ScheduleForm({ name, saved, close, cancel }: { name: string; sav
           </label>
         )}
         <label class="wide">
-          Target (directory on every master, NFS share, shared storage or S3)
+          Target
           <input
             name="target"
             required
@@ -92,6 +92,7 @@ export function ScheduleForm({ name, saved, close, cancel }: { name: string; sav
           />
           <datalist id="backup-targets">{targetSrs.map((sr) => <option key={sr.ref} value={sr.name_label} />)}</datalist>
           <span class="detail">Examples: /srv/backups, server:/path or s3:https://server/bucket.</span>
+          <span class="detail">A directory on every master, an NFS share, shared storage or S3.</span>
         </label>
       </div>
       {target.value.startsWith("s3:") && (

@@ -3,17 +3,19 @@
 import { computed, signal, useSignal } from "@preact/signals";
 import { pastRecords } from "../api/live";
 import type { Ref, Vm } from "../api/records";
+import { isPermitted, permissionError } from "../api/role";
 import { reportFailure, runAndReport, runTask } from "../api/tasks";
 import { NULL_REF } from "../api/xenapi";
 import { EmptyState } from "../card";
 import { showDialog } from "../dialog";
 import { ExplainLink } from "../history/explanation";
 import { shownTime } from "../history/moment";
-import { IconButton } from "../icon";
+import { Icon } from "../icon";
+import { Menu } from "../menu";
 import { RequirePermission } from "../require-permission";
 import { Badge } from "../severity";
 import { Table, type BulkAction, type Column } from "../table";
-import { formatMoment, formatWeekdayTime, zoneOffset } from "../time";
+import { formatMoment, zoneOffset } from "../time";
 import { BackupFiles } from "./backup-files";
 import { includesVm, nextBackup, type BackupSchedule as Schedule } from "./next-run";
 import { backupsByVm, backupTime, lastBackupDate, restorePointsOf, type RestorePoint } from "./restore-points";
@@ -121,12 +123,13 @@ function Timeline({ row }: { row: Row }) {
   const position = ({ made }: RestorePoint) => Math.min(1, 1 - (now - backupTime(made).getTime()) / (TIMELINE_DAYS * 24 * HOUR_MS));
   const points = restorePointsOf(row.uuid).filter((point) => position(point) >= 0);
   const selected = selectedPoint(row.uuid);
+  if (!selected) return null;
   return (
     <div class="restore-points" role="img" aria-label={`${points.length} restore points in ${TIMELINE_DAYS} days`}>
       {points.toReversed().map((point) => (
         <span
           key={keyOf(point)}
-          class={`is-${stateOf(point).tone ?? "neutral"}${keyOf(point) === keyOf(selected!) ? " selected" : ""}`}
+          class={`is-${stateOf(point).tone ?? "neutral"}${keyOf(point) === keyOf(selected) ? " selected" : ""}`}
           style={{ left: `${100 * position(point)}%` }}
           title={`${formatBackupTime(point.made)}: ${[formatSize(point), stateOf(point).label].filter(Boolean).join(", ")}`}
           onClick={() => selectPoint(row.uuid, keyOf(point))}
@@ -166,11 +169,11 @@ function columnsFor(runs: ReturnType<typeof nextRuns>): Column<Row>[] {
   const nextRun = ({ vm }: Row) => Math.min(...runs.filter(({ schedule }) => vm && !pastRecords.value && includesVm(schedule, vm)).map(({ time }) => time));
   return [
     { label: "VM", value: nameOf, cell: (row) => <Name row={row} /> },
-    { label: `Last ${TIMELINE_DAYS} days`, needs: "wide", cell: (row) => <Timeline row={row} /> },
+    { label: `Last ${TIMELINE_DAYS} days`, needs: "wide", isEssential: true, cell: (row) => <Timeline row={row} /> },
     { label: "Restore point", value: (row) => row.day, cell: (row) => <PointSelect row={row} /> },
-    { label: "Size", kind: "numeric", needs: "medium", value: (row) => selectedPoint(row.uuid)?.stored ?? 0, cell: (row) => formatSize(selectedPoint(row.uuid)) },
-    { label: "Verification", needs: "medium", value: (row) => verificationOf(selectedPoint(row.uuid)), cell: (row) => <Verification point={selectedPoint(row.uuid)} /> },
-    { label: "Next run", kind: "numeric", needs: "wide", value: (row) => Math.min(nextRun(row), Number.MAX_SAFE_INTEGER), cell: (row) => <span class="detail">{formatWeekdayTime(new Date(nextRun(row))) || "not scheduled"}</span> },
+    { label: "Size", kind: "numeric", needs: "medium", isEssential: true, value: (row) => selectedPoint(row.uuid)?.stored ?? 0, cell: (row) => formatSize(selectedPoint(row.uuid)) },
+    { label: "Verification", needs: "medium", isEssential: true, value: (row) => verificationOf(selectedPoint(row.uuid)), cell: (row) => <Verification point={selectedPoint(row.uuid)} /> },
+    { label: "Next run", kind: "numeric", needs: "wide", isEssential: true, value: (row) => Math.min(nextRun(row), Number.MAX_SAFE_INTEGER), cell: (row) => <span class="detail">{formatMoment(new Date(nextRun(row))) || "not scheduled"}</span> },
   ];
 }
 
@@ -180,6 +183,15 @@ async function backUp(rows: Row[]): Promise<void> {
 }
 
 const BULK_ACTIONS: BulkAction<Row>[] = [{ label: "Back up", method: "VM_backup.run", run: backUp }];
+
+/** Explains the marks of the timelines. */
+export const TimelineLegend = () => (
+  <ul class="legend" aria-label="Timeline legend">
+    {Object.values(STATES).map(({ label, tone }) => <li key={label}><i class={`is-${tone ?? "neutral"}`} />{label}</li>)}
+    <li><i class="is-critical" />damaged</li>
+    <li>The tall mark is the selected restore point. Today is on the right.</li>
+  </ul>
+);
 
 export function BackupTable() {
   return (
@@ -198,8 +210,8 @@ export function BackupTable() {
 }
 
 /**
- * The buttons to restore, browse, test and pin the selected restore point, and to back up the VM. A
- * damaged backup can also be deleted. `vm` is undefined for a deleted VM.
+ * The button that restores the selected restore point, and a menu with all other actions. A VM without a backup has only
+ * the button that backs it up. `vm` is undefined for a deleted VM.
  */
 function Actions({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) {
   const point = selectedPoint(uuid);
@@ -224,21 +236,29 @@ function Actions({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) {
     await reportFailure(`Restore ${name}`, runTask("VM_backup.restore", record.ref, made, input.text, NULL_REF, NULL_REF, false, input.choice).then(() => (lastInput.value = undefined)));
   }
 
+  const backUpButton = (
+    <button aria-label={`Back up ${name}`} disabled={isPast || !vm || !isPermitted("VM_backup.run")} title={permissionError("VM_backup.run")} onClick={() => void runAndReport(`Back up ${name}`, "VM_backup.run", [vm?.ref])}>
+      {point && <Icon name="backup" />}Back up
+    </button>
+  );
+  if (!point) return backUpButton;
   return (
     <>
-      {isBrowsing.value && point && <BackupFiles backup={point.record} made={point.made} title={`${name}, ${formatBackupTime(point.made)}`} onClose={() => (isBrowsing.value = false)} />}
-      {point && (
-        <RequirePermission method="VM_backup.restore">
-          {point.damage && <IconButton icon="delete" class="danger" label={`Delete backup of ${name}`} disabled={isPast} onClick={() => void remove(point)} />}
-          <button disabled={isPast} aria-label={`Restore ${name}`} onClick={() => void restore(point)}>Restore</button>
-          <IconButton icon="files" label={`Files of ${name}`} title="Restore files" disabled={isPast} onClick={() => (isBrowsing.value = true)} />
-          <IconButton icon="start" label={`Test boot ${name}`} disabled={isPast || !isLastOfItsSchedule} onClick={() => void runAndReport(`Test boot ${name}`, "VM_backup.verify", point.record.ref)} />
-          <IconButton icon="pin" label={`${pin} backup of ${name}`} title={`${pin}. A pinned backup is exempt from retention.`} disabled={isPast} onClick={() => void runAndReport(`${pin} backup of ${name}`, `VM_backup.${pin.toLowerCase()}`, point.record.ref, point.made)} />
-        </RequirePermission>
-      )}
-      <RequirePermission method="VM_backup.run">
-        <IconButton icon="backup" label={`Back up ${name}`} disabled={isPast || !vm} onClick={() => void runAndReport(`Back up ${name}`, "VM_backup.run", [vm?.ref])} />
+      {isBrowsing.value && <BackupFiles backup={point.record} made={point.made} title={`${name}, ${formatBackupTime(point.made)}`} onClose={() => (isBrowsing.value = false)} />}
+      <RequirePermission method="VM_backup.restore">
+        <button disabled={isPast} aria-label={`Restore ${name}`} onClick={() => void restore(point)}>Restore</button>
       </RequirePermission>
+      {!isPast && (isPermitted("VM_backup.restore") || isPermitted("VM_backup.run")) && (
+        <Menu label={`More actions for ${name}`} icon="more">
+          {backUpButton}
+          <RequirePermission method="VM_backup.restore">
+            <button onClick={() => (isBrowsing.value = true)}><Icon name="files" />Restore files…</button>
+            <button disabled={!isLastOfItsSchedule} title={isLastOfItsSchedule ? "" : "Only the latest backup can be tested."} onClick={() => void runAndReport(`Test boot ${name}`, "VM_backup.verify", point.record.ref)}><Icon name="start" />Test boot</button>
+            <button title="A pinned backup is exempt from retention." onClick={() => void runAndReport(`${pin} backup of ${name}`, `VM_backup.${pin.toLowerCase()}`, point.record.ref, point.made)}><Icon name="pin" />{pin} backup</button>
+            {point.damage && <button class="danger" onClick={() => void remove(point)}><Icon name="delete" />Delete backup…</button>}
+          </RequirePermission>
+        </Menu>
+      )}
     </>
   );
 }

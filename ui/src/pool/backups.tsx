@@ -7,11 +7,17 @@ import { runAndReport } from "../api/tasks";
 import { Card, EmptyState } from "../card";
 import { FormDialog } from "../form-dialog";
 import { RequirePermission } from "../require-permission";
+import { Notice } from "../severity";
 import { formatMoment } from "../time";
+import { activeAlerts, severityOf } from "./alert-state";
+import { groupAlerts, textOf } from "./alerts";
+import { TextWithCode } from "../text-with-code";
 import { NEW, ScheduleForm } from "./backup-schedule-form";
-import { BackupTable } from "./backup-table";
+import { BackupTable, TimelineLegend } from "./backup-table";
 import { nextBackup, type BackupSchedule as Schedule } from "./next-run";
 import { pool, parseTime, pluralize } from "./view";
+
+const ALERTS_SHOWN_MAX = 3;
 
 export function Backups() {
   useEffect(watchDetails, []);
@@ -24,12 +30,20 @@ export function Backups() {
   return (
     <>
       <Card title="Schedules" label="Backup schedules" icon="clock" aside={add}>
+        <BackupAlerts />
         <ul class="devices">{saved.map(([name, schedule]) => <ScheduleSummary key={name} name={name} schedule={schedule} />)}</ul>
         {saved.length === 0 ? <EmptyState icon="backup" title="No backups are scheduled">Add a schedule with a target and an interval. The first backup of a VM is full, and later backups are incremental.</EmptyState> : <OffsiteCopyStatus />}
       </Card>
-      {saved.length > 0 && <BackupTable />}
+      {saved.length > 0 && <><TimelineLegend /><BackupTable /></>}
     </>
   );
+}
+
+/** The most urgent alerts about backups. Their buttons on the dashboard lead to this view. */
+function BackupAlerts() {
+  const groups = groupAlerts(activeAlerts.value.filter(({ name }) => name.startsWith("VM_BACKUP_"))).slice(0, ALERTS_SHOWN_MAX);
+  if (groups.length === 0) return null;
+  return <div class="notices">{groups.map(([alert]) => <Notice key={alert!.ref} tone={severityOf(alert!)}><TextWithCode text={textOf(alert!)} /></Notice>)}</div>;
 }
 
 function ScheduleSummary({ name, schedule }: { name: string; schedule: Schedule }) {
@@ -68,9 +82,9 @@ function OffsiteCopyStatus() {
 function describeSchedule({ target, time, time_zone = "UTC", every_hours, tags, VMs, keep_hourly, keep_daily, keep_weekly, keep_monthly }: Schedule): string {
   const filters = [tags && `VMs tagged ${tags!.replaceAll(",", " or ")}`, VMs && pluralize(VMs.split(",").length, "selected VM")].filter(Boolean);
   const selection = filters.join(", ") || "all VMs";
-  const retained = [[keep_hourly, "hour"], [keep_daily, "day"], [keep_weekly, "week"], [keep_monthly, "month"]].filter(([count]) => Number(count));
+  const retained = [[keep_hourly, "hourly"], [keep_daily, "daily"], [keep_weekly, "weekly"], [keep_monthly, "monthly"]].filter(([count]) => Number(count));
   const hours = Number(every_hours);
   const interval = hours < 24 ? `Every ${hours === 1 ? "hour" : `${hours} hours`}, aligned to` : "Daily at";
   const when = time ? `${interval} ${time} ${time_zone}` : "On demand only";
-  return `${when}, to ${target}: ${selection}. Retention: ${retained.map(([count, unit]) => `${count} ${unit}${count === "1" ? "" : "s"}`).join(", ")}.`;
+  return `${when}, to ${target}: ${selection}. Retention: ${retained.map(([count, unit]) => `${count} ${unit}`).join(", ")}.`;
 }

@@ -6,6 +6,7 @@ import type { Vm } from "../api/records";
 import { Checkbox } from "../form";
 import { hasVmLoads, loadOfVm } from "./load";
 import { updateRoute, formatBytes, formatDuration, guests, memoryOf, nameOf, route, parseTime } from "./view";
+import { protectionOf } from "../vm/protection";
 import { Menu } from "../menu";
 import { lastBackupDate } from "./restore-points";
 
@@ -37,6 +38,7 @@ export const COLUMNS: Record<string, Column> = {
   cpu: { label: "CPU", px: 70, text: (vm) => formatLoad(loadOfVm(vm.uuid)), amount: (vm) => loadOfVm(vm.uuid) ?? -1 },
   memory: { label: "Memory", px: 90, text: (vm) => formatBytes(memoryOf(vm)), amount: memoryOf },
   address: { label: "IP address", px: 140, text: addressOf, isOptional: true },
+  protection: { label: "Protection", px: 110, text: describeProtection, isOptional: true },
   tags: { label: "Tags", px: 160, text: (vm) => vm.tags.join(", "), isOptional: true },
   uptime: { label: "Uptime", px: 80, text: (vm) => formatDuration(uptimeOf(vm)), amount: uptimeOf },
   disk: { label: "Disk", px: 80, text: (vm) => (totalDiskSize(vm) ? formatBytes(totalDiskSize(vm)) : ""), amount: totalDiskSize },
@@ -107,6 +109,11 @@ export function ColumnPicker() {
       {hidden.length > 0 && <p class="detail">Not enough space for {hidden.map((id) => COLUMNS[id]!.label).join(", ")}</p>}
     </Menu>
   );
+}
+
+function describeProtection(vm: Vm): string {
+  const { hasHa, hasReplica, hasRecentBackup } = protectionOf(vm);
+  return [hasHa && "HA", hasReplica && "Replica", hasRecentBackup && "Backup"].filter(Boolean).join(", ");
 }
 
 const formatLoad = (load: number | undefined) => (load === undefined ? "" : `${Math.round(100 * load)} %`);

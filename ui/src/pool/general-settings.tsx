@@ -22,10 +22,10 @@ const GENERAL_SETTINGS = declared.filter((setting) => !MAIL_SETTINGS.includes(se
 const SECTIONS: Record<string, Record<string, [title: string, unit?: string]>> = {
   "Placement and restarts": {
     balance: ["Load balancing"],
-    "balance-above": ["Overload threshold"],
+    "balance-above": ["Overload threshold", "fraction"],
     "return-after-s": ["Failback delay", "seconds"],
     "guests-at-host-stop": ["VMs at host shutdown"],
-    "ha-storm-share": ["Mass failure threshold"],
+    "ha-storm-share": ["Mass failure threshold", "fraction"],
   },
   "Replication to other hosts": {
     "replication-every-s": ["Replication interval", "seconds"],
@@ -95,7 +95,7 @@ export function SettingField({ setting }: { setting: Setting }) {
       ) : (
         <input name={key} defaultValue={value} placeholder={defaultValue} title={takes} />
       )}
-      <span class="detail">{meaning}</span>
+      <span class="detail">{meaning}.</span>
     </label>
   );
 }
@@ -105,7 +105,7 @@ export function GeneralSettings() {
   const shown = GENERAL_SETTINGS.flatMap((setting) => {
     const value = pool.value?.other_config[setting.key] || (MAIN_KEYS.includes(setting.key) ? setting.default : "");
     const [title, unit = ""] = titleOf(setting);
-    return value ? [[title, setting.choices.length > 0 ? labelOf(value) : `${value} ${unit}`]] : [];
+    return value ? [[title, setting.choices.length > 0 ? labelOf(value) : `${value} ${unit.replace("seconds", "s").replace("fraction", "")}`]] : [];
   });
 
   async function submit(values: FormValues, close: () => void) {
@@ -115,7 +115,7 @@ export function GeneralSettings() {
   }
 
   const edit = (
-    <FormDialog label="Edit settings" method="pool.add_to_other_config" isWide>
+    <FormDialog label="Edit settings" title="Pool settings" method="pool.add_to_other_config" isWide>
       {(close, cancel) => (
         <Form onValues={(values) => submit(values, close)}>
           {[...Map.groupBy(GENERAL_SETTINGS, sectionOf)].map(([section, settings]) => (

@@ -92,7 +92,7 @@ function Search() {
         type="search"
         aria-label="Search VMs and hosts"
         onFocus={watchDetails}
-        placeholder="Search"
+        placeholder={["", "pool"].includes(currentView.value.view) ? "Search" : "Filter"}
         value={query}
         onInput={(event) => updateRoute({ search: event.currentTarget.value })}
         onKeyDown={(event) => event.key === "Enter" && document.querySelector<HTMLElement>("main a.vm, main tbody a")?.focus()}
@@ -106,7 +106,7 @@ function AlertCount() {
   const [mostUrgent] = activeAlerts.value;
   if (!mostUrgent) return null;
   const severity = severityOf(mostUrgent);
-  return <a class={`button alert-count is-${severity}`} href={linkTo({ view: "alerts" })}><Icon name={severity} />{pluralize(groupAlerts(activeAlerts.value).length, "alert")}</a>;
+  return <a class={`button alert-count is-${severity}`} href={linkTo({ view: "alerts" })}><Icon name={severity} /><span class="label">{pluralize(groupAlerts(activeAlerts.value).length, "alert")}</span></a>;
 }
 
 function ConnectionLost() {

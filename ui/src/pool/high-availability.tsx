@@ -17,7 +17,7 @@ import { Menu } from "../menu";
 import { NumberField } from "../number-field";
 import { formatMoment } from "../time";
 import { AffectedVms } from "./affected-vms";
-import { formatCount, guests, hosts, pool, parseTime } from "./view";
+import { formatCount, pluralize, guests, hosts, pool, parseTime } from "./view";
 import { Card } from "../card";
 import { Badge, Notice } from "../severity";
 
@@ -34,7 +34,7 @@ export function HighAvailability() {
   const unprotected = guests.value.filter((vm) => vm.ha_restart_priority !== "restart");
   const facts = {
     "Protected VMs": `${formatCount(guests.value.length - unprotected.length)} of ${formatCount(guests.value.length)}`,
-    ...(isEnabled && { Tolerates: failures(Number(tolerated)), Capacity: failures(Number(pool.value.ha_plan_exists_for)), Timeout: `${timeoutOf(pool.value)} s` }),
+    ...(isEnabled && { "Failures to tolerate": String(tolerated), "Failover capacity": pluralize(Number(pool.value.ha_plan_exists_for), "host"), Timeout: `${timeoutOf(pool.value)} s` }),
   };
   const problem = describeProblem(pool.value);
   const badge = <Badge tone={isEnabled && !isPaused ? "good" : "warning"}>{!isEnabled ? "disabled" : isPaused ? "paused" : "enabled"}</Badge>;
@@ -57,7 +57,7 @@ function HaActions({ pool, isPaused, unprotected }: { pool: Pool; isPaused: bool
     <div class="row">
       <FormDialog label={isEnabled ? "Configure" : "Enable"} title="High availability" isPrimary={!isEnabled} method="pool.enable_ha">{(close) => <HaForm pool={pool} onDone={close} />}</FormDialog>
       {!pastRecords.value && (isEnabled || unprotected.length > 0) && (
-        <Menu label="More">
+        <Menu label="More" icon="more">
           {unprotected.length > 0 && <button onClick={() => reportFailure("Protect all VMs", protectAll(unprotected))}><Icon name="protection" />Protect all VMs</button>}
           {isEnabled && isPaused && <button onClick={() => reportFailure("Resume high availability", call("pool.pause_ha", 0))}><Icon name="start" />Resume HA</button>}
           {isEnabled && !isPaused && <button onClick={() => reportFailure("Pause high availability", pauseHa())}><Icon name="pause" />Pause for 1 hour…</button>}
@@ -146,8 +146,6 @@ function ProtectionWarning({ until }: { until: string }) {
     </>
   );
 }
-
-const failures = (count: number) => (count === 1 ? "1 host failure" : `${count} host failures`);
 
 /** Return why VMs would not fail over, or "". */
 function describeProblem({ ha_enabled, ha_overcommitted, ha_paused_until }: Pool): string {

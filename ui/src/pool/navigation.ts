@@ -14,7 +14,7 @@ export const NAVIGATION: { view: ViewName; label: string; icon: IconName; starts
   { view: "replicas", label: "Replicas", icon: "replica" },
   { view: "alerts", label: "Alerts", icon: "alert", startsGroup: "Monitoring" },
   { view: "tasks", label: "Tasks", icon: "task" },
-  { view: "activity", label: "Activity", icon: "activity" },
+  { view: "activity", label: "Audit log", icon: "activity" },
   { view: "pool", label: "Pool", icon: "settings", startsGroup: "Settings" },
   { view: "users", label: "Users", icon: "user" },
 ];

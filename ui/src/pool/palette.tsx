@@ -82,7 +82,7 @@ export function Palette() {
   return (
     <dialog ref={dialog} class="palette" aria-label="Command palette" onClose={close} onClick={(event) => event.target === dialog.current && close()}>
       <div class="row">
-        <Icon name="command" />
+        <Icon name="search" />
         <input
           role="combobox"
           aria-label="Command"

@@ -113,9 +113,10 @@ function Account({ name }: { name: string }) {
 
   return (
     <li>
-      <span>
-        {name} <span class="detail">{pluralize(replicated.length, "replicated VM")}</span>
-      </span>
+      <div>
+        <strong>{name}</strong>
+        <div class="detail">{pluralize(replicated.length, "replicated VM")}</div>
+      </div>
       <RequirePermission method="pool.set_site_account">
         <button class="danger" disabled={!!pastRecords.value} aria-label={`Disconnect ${name}`} onClick={() => reportFailure(`Disconnect ${name}`, disconnect())}>
           Disconnect

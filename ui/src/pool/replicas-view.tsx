@@ -50,7 +50,7 @@ export function ReplicasView() {
         keyOf={({ vm, place }) => `${vm.ref} ${place}`}
         nameOf={({ vm, place }) => `${vm.name_label} ${place}`}
         bulkActions={BULK_ACTIONS}
-        empty={<EmptyState icon="replica" title="No replicated VMs">Select a VM, and replicate it to another host or to a remote pool.</EmptyState>}
+        empty={<EmptyState icon="replica" title="No replicated VMs"><a href={linkTo({ view: "vms" })}>Open a VM</a>, and replicate it to another host or to a remote pool.</EmptyState>}
       />
       <RemotePools />
     </>

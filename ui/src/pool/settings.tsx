@@ -20,6 +20,8 @@ import { Shutdown } from "./shutdown";
 import { Software } from "./software";
 import { hosts, pool } from "./view";
 import { DataProtectionSummary } from "../vm/replicas";
+import { PropertyList } from "../panel";
+import { Badge } from "../severity";
 import { Card } from "../card";
 
 const POLL_INTERVAL_MS = 10_000;
@@ -36,12 +38,27 @@ export function PoolSettings() {
         <Software masters={masters} />
       </div>
       <div class="stack">
+        <General />
         <Masters masters={masters} />
         {isPermitted("pool.set_alert_secrets") && <Notifications />}
         <TimeZone />
         <GeneralSettings />
       </div>
     </div>
+  );
+}
+
+function General() {
+  const renameButton = (
+    <RequirePermission method="pool.set_name_label">
+      <button disabled={!!pastRecords.value} onClick={() => void rename("pool", pool.value!)}>Rename pool…</button>
+    </RequirePermission>
+  );
+  return (
+    <Card title="General" icon="info" aside={renameButton}>
+      <PropertyList properties={{ Name: pool.value?.name_label, UUID: pool.value?.uuid }} />
+      <Shutdown />
+    </Card>
   );
 }
 
@@ -90,13 +107,8 @@ function Masters({ masters }: { masters: Record<string, Master> }) {
   const unreachable = Object.entries(masters).filter(([, { state }]) => state === "unreachable").map(([name]) => name);
   const machines = Object.values(pool.value?.machines ?? {});
   const removed = machines.length > 0 ? unreachable.filter((name) => !machines.some((machine) => machine.name === name)) : [];
-  const renameButton = (
-    <RequirePermission method="pool.set_name_label">
-      <button disabled={!!pastRecords.value} onClick={() => void rename("pool", pool.value!)}>Rename pool</button>
-    </RequirePermission>
-  );
   return (
-    <Card title="Masters" icon="host" aside={renameButton}>
+    <Card title="Masters" icon="host">
       <p class={unreachable.length ? "attention" : "detail"} role="status">{describeQuorum(count, unreachable, removed)}</p>
       {pool.value && <Explanation of={pool.value.ref} stateKey={`${masterAlertCount()} ${hosts.value.map(({ live }) => live).join()}`} topics={["master", ...unreachable.map((name) => `host_unavailable:${name}`)]} />}
       <ul class="devices">
@@ -105,12 +117,11 @@ function Masters({ masters }: { masters: Record<string, Master> }) {
             <span>
               {name} <span class="detail">{address}</span>
             </span>
-            <span class={trouble && "attention"}>{removed.includes(name) ? "removed" : trouble || (MASTER_STATE_LABELS[state] ?? state)}</span>
+            {trouble && !removed.includes(name) ? <span class="attention">{trouble}</span> : <Badge tone={state === "leads" ? "info" : state === "unreachable" ? "warning" : undefined}>{removed.includes(name) ? "removed" : (MASTER_STATE_LABELS[state] ?? state)}</Badge>}
             <RemoveMasterButton name={name} />
           </li>
         ))}
       </ul>
-      <Shutdown />
     </Card>
   );
 }

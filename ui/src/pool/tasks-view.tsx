@@ -65,7 +65,7 @@ const TASK_COLUMNS: Column<TaskRow>[] = [
     cell: ({ status, progress }) => (status === "pending" && progress > 0 ? <Meter fraction={progress} tone="info" /> : <Badge tone={STATUSES[status][1]}>{STATUSES[status][0]}</Badge>),
   },
   { label: "User", needs: "wide", value: (task) => task.user },
-  { label: "Started", kind: "numeric", needs: "medium", value: (task) => parseTime(task.created).getTime(), cell: (task) => formatInstant(parseTime(task.created)) },
+  { label: "Started", kind: "numeric", needs: "medium", isEssential: true, value: (task) => parseTime(task.created).getTime(), cell: (task) => formatInstant(parseTime(task.created)) },
   { label: "Duration", kind: "numeric", needs: "medium", value: durationOf, cell: (task) => (isInProgress(task) ? "" : durationOf(task) < 1_000 ? "< 1 s" : formatDuration(durationOf(task))) },
 ];
 

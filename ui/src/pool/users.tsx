@@ -63,6 +63,7 @@ export function UsersView() {
         <Table
           label="Users"
           rows={subjects}
+          isPresorted
           columns={columnsFor(roles.value)}
           keyOf={(subject) => subject.ref}
           nameOf={(subject) => subject.subject_identifier}

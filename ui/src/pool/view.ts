@@ -228,13 +228,14 @@ export function formatNames(objects: { name_label: string }[], max = 8): string 
 
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 
-export function formatBytes(bytes: number): string {
+/** Format a size. `isPrecise` always adds a decimal, for sizes that readers add up. */
+export function formatBytes(bytes: number, { isPrecise = false } = {}): string {
   let unit = 0;
   while (bytes >= 1024 && unit < UNITS.length - 1) {
     bytes /= 1024;
     unit += 1;
   }
-  return `${Number(bytes.toFixed(bytes < 10 ? 1 : 0))}\u00a0${UNITS[unit]}`; // a no-break space keeps the number with its unit
+  return `${Number(bytes.toFixed(bytes < 10 || isPrecise ? 1 : 0))}\u00a0${UNITS[unit]}`; // a no-break space keeps the number with its unit
 }
 
 const DURATIONS = [[86_400_000, "d"], [3_600_000, "h"], [60_000, "min"]] as const;

@@ -38,7 +38,7 @@ function Users({ vdi }: { vdi: Vdi }) {
 const NAME: Column<Vdi> = { label: "Name", value: diskName, cell: (vdi) => <Name vdi={vdi} /> };
 const VM: Column<Vdi> = { label: "VM", kind: "text", value: (vdi) => formatNames(vmsOf(vdi)), cell: (vdi) => <Users vdi={vdi} /> };
 const STORAGE: Column<Vdi> = { label: "Storage", needs: "medium", value: (vdi) => nameOf(vdi.SR) };
-const SIZE: Column<Vdi> = { label: "Size", kind: "numeric", value: (vdi) => vdi.virtual_size, cell: (vdi) => formatBytes(vdi.virtual_size) };
+const SIZE: Column<Vdi> = { label: "Virtual size", kind: "numeric", value: (vdi) => vdi.virtual_size, cell: (vdi) => formatBytes(vdi.virtual_size) };
 
 function Actions({ vdi }: { vdi: Vdi }) {
   return (

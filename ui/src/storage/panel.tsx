@@ -154,7 +154,7 @@ const WEEK_MS = 7 * 24 * 3_600_000;
 const total = (each?: UsageEntry) => Number(each?.disks ?? 0) + Number(each?.snapshots ?? 0);
 
 /** A size, with a bar for its share of the used space of an SR. */
-const Share = ({ bytes, of }: { bytes: number; of: Sr }) => <Meter fraction={bytes / (of.physical_utilisation || 1)} tone="info" text={formatBytes(bytes)} />;
+const Share = ({ bytes, of }: { bytes: number; of: Sr }) => <Meter fraction={bytes / (of.physical_utilisation || 1)} tone="info" text={formatBytes(bytes, { isPrecise: true })} />;
 
 /**
  * The space used per VM, largest first, with the change over the last week. It also lists
@@ -194,7 +194,7 @@ function Usage({ sr }: { sr: Sr }) {
           );
         })}
         {remainder > 0 && <li><span>Other <span class="detail">{used.length > SHOWN_MAX && "further VMs, "}metadata, and files that the pool does not manage</span></span><Share bytes={remainder} of={sr} /></li>}
-        {(used.length > 0 || remainder > 0) && <li><strong>Total</strong><strong>{formatBytes(sr.physical_utilisation - Math.min(0, remainder))}</strong></li>}
+        {(used.length > 0 || remainder > 0) && <li><strong>Total</strong><strong>{formatBytes(sr.physical_utilisation - Math.min(0, remainder), { isPrecise: true })}</strong></li>}
       </ul>
       {used.length === 0 && remainder <= 0 && <p class="detail">No space is in use.</p>}
     </>

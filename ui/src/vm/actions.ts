@@ -36,7 +36,7 @@ export const COMMON_ACTIONS: Action[] = [
 
 /** Less common actions, which are shown in the More menu. */
 export const MENU_ACTIONS: Action[] = [
-  { label: "Suspend", icon: "pause", operation: "suspend", method: "VM.suspend", parameters: [], states: ["Running"], disruption: "The memory is saved to storage, and the guest stops until you resume it." },
+  { label: "Suspend", icon: "suspend", operation: "suspend", method: "VM.suspend", parameters: [], states: ["Running"], disruption: "The memory is saved to storage, and the guest stops until you resume it." },
   { label: "Pause", icon: "pause", operation: "pause", method: "VM.pause", parameters: [], states: ["Running"], disruption: "The guest stops responding until you unpause it." },
 ];
 

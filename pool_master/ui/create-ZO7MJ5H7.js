@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-4UQTLAOV.js";import"./chunk-ZDL47POX.js";import"./chunk-PW7NDQGY.js";import"./chunk-4DAZTH4N.js";import"./chunk-QAV6JCZT.js";import"./chunk-PPR5TH4E.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-7RVAISAU.js";import"./chunk-ZEDCHR2P.js";import"./chunk-67YIJUXP.js";import"./chunk-CT4EEZGA.js";import"./chunk-6TNV7RQN.js";import"./chunk-PPR5TH4E.js";export{a as UsersView,b as issueToken};
