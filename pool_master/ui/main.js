@@ -1,1 +1,1 @@
-import"./chunk-YTDDJX6Q.js";
+import"./chunk-E45EJHVD.js";

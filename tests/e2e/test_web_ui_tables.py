@@ -40,7 +40,7 @@ def test_tables_are_sorted_on_a_phone(page: Any, xenapi: Any, make_vm: MakeVm) -
     networks = [xenapi.network.create({"name_label": f"sorted {name}"}) for name in "ab"]
     page.set_viewport_size({"width": 390, "height": 844})
 
-    for view, order in (("vms", "CPUs, descending"), ("networks", "Name, descending")):
+    for view, order in (("vms", "vCPUs, descending"), ("networks", "Name, descending")):
         page.evaluate("hash => { location.hash = hash }", f"view={view}&search=sorted")
         page.locator(f"option[value^={view} i]").first.wait_for(state="attached")
         page.get_by_role("combobox", name="Sort order").select_option(label=order)

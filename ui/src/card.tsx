@@ -2,6 +2,7 @@
 
 import type { ComponentChildren } from "preact";
 import { Icon, type IconName } from "./icon";
+import { updateRoute } from "./pool/view";
 import { Notices } from "./toasts";
 
 interface Props {
@@ -30,14 +31,17 @@ export function Card({ title, icon, label = title, aside, class: style = "", chi
 }
 
 /** Replaces a list that has no entries. The children explain what the list is for, or how to fill it. */
-export function EmptyState({ icon, title, children }: { icon: IconName; title: string; children?: ComponentChildren }) {
+export function EmptyState({ icon, title, action, children }: { icon: IconName; title: string; action?: ComponentChildren; children?: ComponentChildren }) {
   return (
     <div class="empty">
       <Icon name={icon} />
       <strong>{title}</strong>
       {children && <p class="detail">{children}</p>}
+      {action}
     </div>
   );
 }
 
-export const NoMatches = () => <EmptyState icon="search" title="No matches">Change or clear the search.</EmptyState>;
+export const NoMatches = () => (
+  <EmptyState icon="search" title="No matches" action={<button onClick={() => updateRoute({ search: "", tag: "" })}>Clear filter</button>}>No entry matches the filter.</EmptyState>
+);

@@ -63,5 +63,5 @@ addEventListener("invalid", (event) => {
   const control = event.target as Control;
   if (!control.closest("label")) return;
   event.preventDefault();
-  mark(control, (control.validity.patternMismatch && control.title) || control.validationMessage);
+  mark(control, (control.validity.valueMissing && "A value is required.") || (control.validity.patternMismatch && control.title) || control.validationMessage);
 }, true);

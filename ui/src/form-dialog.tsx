@@ -45,12 +45,13 @@ export function FormDialog({ label, title = label, method, icon, isCompact, isWi
   );
 }
 
-export function Modal({ title, isWide, onClose, children }: { title: string; isWide?: boolean; onClose: () => void; children: ComponentChildren }) {
+/** A modal dialog. With `isConfirmation`, the errors of its action appear where the dialog was opened. */
+export function Modal({ title, isWide, isConfirmation, onClose, children }: { title: string; isWide?: boolean; isConfirmation?: boolean; onClose: () => void; children: ComponentChildren }) {
   const dialog = useDialog(onClose);
   const place = useId();
   useLayoutEffect(() => () => dismissAt(place), []);
   return (
-    <dialog ref={dialog} class={isWide ? "wide" : undefined} aria-label={title} data-place={place} onClose={onClose}>
+    <dialog ref={dialog} class={`${isWide ? "wide" : ""} ${isConfirmation ? "confirmation" : ""}`} aria-label={title} data-place={place} onClose={onClose}>
       <h2>{title}</h2>
       <Notices place={place} />
       {children}

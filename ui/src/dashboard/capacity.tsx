@@ -6,8 +6,8 @@ import type { Master } from "../api/records";
 import { Icon, type IconName } from "../icon";
 import { lazy } from "../lazy";
 import { loadOf } from "../pool/load";
-import { formatBytes, hasFailed, hosts, pluralize } from "../pool/view";
-import { Bar, formatPercent } from "../severity";
+import { formatBytes, hasFailed, hosts, isJoining, pluralize } from "../pool/view";
+import { Bar, formatPercent, SeverityIcon, usageSeverity } from "../severity";
 
 const HostTrend = lazy(async () => (await import("./trends")).HostTrend);
 const StorageTrend = lazy(async () => (await import("./trends")).StorageTrend);
@@ -24,15 +24,15 @@ export function Capacity({ masters, hasTrends }: { masters: Record<string, Maste
   return (
     <div class="tiles">
       <Tile title="Availability" icon="host" figure={available.length} unit={`of ${pluralize(hosts.value.length, "host")}`} detail={describeQuorum(Object.values(masters))}>
-        <div class="bar">{hosts.value.map((host) => <span key={host.ref} class={`grow is-${available.includes(host) ? "good" : hasFailed(host) ? "critical" : "warning"}`} />)}</div>
+        <div class="bar">{hosts.value.map((host) => <span key={host.ref} class={`grow is-${available.includes(host) ? "good" : hasFailed(host) ? "critical" : isJoining(host) ? "info" : "warning"}`} />)}</div>
       </Tile>
-      <Tile title="CPU" icon="cpu" figure={formatPercent(cpu)} unit="in use" detail={pluralize(sum(live.map((host) => Number(host.cpu_info.cpu_count ?? 0))), "CPU")}>
+      <Tile title="CPU" icon="cpu" usage={cpu} unit="in use" detail={pluralize(sum(live.map((host) => Number(host.cpu_info.cpu_count ?? 0))), "CPU")}>
         {hasTrends ? <HostTrend of="CPU" current={cpu} /> : <Bar fraction={cpu} />}
       </Tile>
-      <Tile title="Memory" icon="memory" figure={formatPercent(total ? used / total : undefined)} unit="allocated" detail={`${formatBytes(used)} of ${formatBytes(total)}`}>
+      <Tile title="Memory" icon="memory" usage={total ? used / total : undefined} unit="allocated" detail={`${formatBytes(used)} of ${formatBytes(total)}`}>
         {hasTrends ? <HostTrend of="Memory" current={used / (total || 1)} /> : <Bar fraction={used / (total || 1)} />}
       </Tile>
-      <Tile title="Storage" icon="storage" figure={formatPercent(size ? stored / size : undefined)} unit="in use" detail={size ? `${formatBytes(stored)} of ${formatBytes(size)}` : ""}>
+      <Tile title="Storage" icon="storage" usage={size ? stored / size : undefined} unit="in use" detail={size ? `${formatBytes(stored)} of ${formatBytes(size)}` : ""}>
         {hasTrends ? <StorageTrend srs={srs} current={stored / (size || 1)} /> : <Bar fraction={stored / (size || 1)} />}
       </Tile>
     </div>
@@ -50,10 +50,12 @@ export function cpuUsage(usageOf: (uuid: string) => number | undefined): number 
   return known.length ? sum(known.map(([usage, cpus]) => usage! * cpus!)) / sum(known.map(([, cpus]) => cpus!)) : undefined;
 }
 
-function Tile({ title, icon, figure, unit, detail, children }: { title: string; icon: IconName; figure: string | number; unit: string; detail: string; children: ComponentChildren }) {
+/** A tile shows a `figure`, or a `usage` from 0 to 1, which gets a severity icon if it is high. */
+function Tile({ title, icon, usage, figure = formatPercent(usage), unit, detail, children }: { title: string; icon: IconName; usage?: number; figure?: string | number; unit: string; detail: string; children: ComponentChildren }) {
+  const severity = usageSeverity(usage ?? 0);
   return (
     <section class="card tile" aria-label={title}>
-      <h2><Icon name={icon} />{title}</h2>
+      <h2><Icon name={icon} />{title}{severity !== "info" && <SeverityIcon tone={severity} />}</h2>
       <p class="figure">{figure} <small>{unit}</small></p>
       <p class="detail">{detail || "\u00a0"}</p>
       <div class="trend">{children}</div>

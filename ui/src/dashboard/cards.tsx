@@ -6,10 +6,10 @@ import { isInProgress } from "../api/tasks";
 import { Card, EmptyState } from "../card";
 import { Icon } from "../icon";
 import { HostTable } from "../pool/host-table";
-import { hasVmLoads, loadOfVm } from "../pool/load";
+import { hasVmLoads, loadOf, loadOfVm } from "../pool/load";
 import { nextBackup, nextSnapshot } from "../pool/next-run";
 import { TaskRow } from "../pool/running-tasks";
-import { formatBytes, guests, hosts, linkTo, memoryOf, pool } from "../pool/view";
+import { formatBytes, guests, hosts, isJoining, linkTo, memoryOf, pool, type HostView } from "../pool/view";
 import { Meter } from "../severity";
 import { formatMoment, formatWeekdayTime } from "../time";
 import { isReplicatedToHost } from "../vm/protection";
@@ -28,9 +28,11 @@ export function Cards() {
   );
 }
 
-/** The first hosts, beginning with those that are not available. */
+/** The first hosts, beginning with those that are not available. In a larger pool, the busiest follow, and joining hosts are last. */
 function Hosts() {
-  const rows = hosts.value.toSorted((a, b) => Number(a.live && !a.is_unresponsive) - Number(b.live && !b.is_unresponsive));
+  const rank = (host: HostView) => (isJoining(host) ? 2 : Number(host.live && !host.is_unresponsive));
+  const load = (host: HostView) => (hosts.value.length > ROWS_MAX ? Math.round(10 * (loadOf(host.uuid) ?? 0)) : 0); // rounded, so that rows rarely move
+  const rows = hosts.value.toSorted((a, b) => rank(a) - rank(b) || load(b) - load(a));
   return (
     <Card title="Hosts" icon="host" class="double" aside={<a href={linkTo({ view: "hosts" })}>{rows.length > ROWS_MAX ? `All ${rows.length} hosts` : "VM placement"}</a>}>
       <HostTable rows={rows.slice(0, ROWS_MAX)} isSummary />
@@ -44,7 +46,7 @@ function BusiestVms() {
   const running = guests.value.filter((vm) => vm.power_state === "Running").map((vm) => ({ vm, value: isByLoad ? loadOfVm(vm.uuid) : memoryOf(vm) }));
   const top = running.sort((a, b) => (b.value ?? 0) - (a.value ?? 0)).slice(0, ROWS_MAX);
   return (
-    <Card title={isByLoad ? "Busiest VMs" : "Largest VMs"} icon="load" aside={<a href={linkTo({ view: "vms", order: `VMs.${isByLoad ? "CPU" : "Memory"}.descending` })}>All VMs</a>}>
+    <Card title={isByLoad ? "Busiest VMs (CPU)" : "Largest VMs"} icon="load" aside={<a href={linkTo({ view: "vms", order: `VMs.${isByLoad ? "CPU" : "Memory"}.descending` })}>All VMs</a>}>
       {top.length === 0 && <EmptyState icon="vm" title="No running VMs" />}
       <ol class="ranking">
         {top.map(({ vm, value }) => (

@@ -69,7 +69,7 @@ export function Status({ masters }: { masters: Record<string, Master> }) {
           <h2 aria-live="polite">{isStale ? "The status is unknown" : headline}</h2>
           <p class="detail">{pluralize(guests.value.length - stoppedVms.value.length, "VM")} running on {pluralize(available, "host")}, {formatCount(stoppedVms.value.length)} stopped</p>
         </div>
-        {rows.length > SHOWN_MAX && <a class="button" href={linkTo({ view: "alerts" })}>View all alerts</a>}
+        {rows.length > SHOWN_MAX && <a class="button" href={linkTo({ view: "alerts" })}>View {rows.length - SHOWN_MAX} more</a>}
       </div>
       {rows.length > 0 && <ul class="messages">{rows.slice(0, SHOWN_MAX).map(({ row }) => row)}</ul>}
     </section>

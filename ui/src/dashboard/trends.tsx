@@ -5,7 +5,7 @@ import { fetchMetrics, type Metrics } from "../api/metrics";
 import type { Sr } from "../api/records";
 import { fetchEventsOfType, type LogEvent } from "../history/log";
 import { hosts } from "../pool/view";
-import { Bar, formatPercent } from "../severity";
+import { Bar, formatPercent, usageSeverity } from "../severity";
 import { formatMoment } from "../time";
 import { useQuery } from "../use-query";
 import { cpuUsage, sum } from "./capacity";
@@ -18,9 +18,6 @@ const COARSE = { minutes: 20, stepS: 60, pollMs: 60_000 };
 const STORAGE_DAYS = 30;
 const STORAGE_EVENTS_MAX = 300;
 const STORAGE_POINTS = 60;
-
-/** The smallest range of a sparkline, so that small changes do not look large. */
-const SPAN_MIN = 0.08;
 
 /** Returns one sample of a host's metric, or undefined if it is missing. */
 type SampleReader = (uuid: string, metric: string) => number | undefined;
@@ -68,16 +65,14 @@ export function StorageTrend({ srs, current }: { srs: Sr[]; current?: number }) 
   return <Sparkline label={`Storage usage since ${formatMoment(new Date(events[0].time))}`} values={storageHistory(srs, events).map((used) => used / size)} current={current} />;
 }
 
-/** A sparkline of fractions from 0 to 1, or a bar for the `current` fraction if there are too few `values`. */
+/** A sparkline on a fixed scale from 0 to 1, or a bar for the `current` fraction if there are too few `values`. */
 function Sparkline({ label, values, current }: { label: string; values: number[]; current?: number }) {
   if (values.length < 2) return <Bar fraction={current} />;
   const [low, high] = [Math.min(...values), Math.max(...values)];
-  const span = Math.max(SPAN_MIN, 1.5 * (high - low));
-  const top = Math.max(span, (low + high + span) / 2);
-  const points = values.map((value, index) => `${(index / (values.length - 1)).toFixed(3)},${((top - value) / span).toFixed(3)}`).join(" ");
+  const points = values.map((value, index) => `${(index / (values.length - 1)).toFixed(3)},${(1 - Math.min(1, value)).toFixed(3)}`).join(" ");
   const description = `${label}: ${formatPercent(low)} to ${formatPercent(high)}`;
   return (
-    <svg class="sparkline" viewBox="0 0 1 1" preserveAspectRatio="none" role="img" aria-label={description}>
+    <svg class={`sparkline is-${usageSeverity(current ?? 0)}`} viewBox="0 0 1 1" preserveAspectRatio="none" role="img" aria-label={description}>
       <title>{description}</title>
       <polygon points={`0,1 ${points} 1,1`} />
       <polyline points={points} />

@@ -17,6 +17,8 @@ import { ForecastTimes } from "./forecast";
 import { SystemTab } from "./system";
 import { confirmDeclareDead, plan, computePlan, EVACUATION_ACTIONS, type Plan } from "./plan";
 import { RemovalProgress, Removal } from "./removal";
+import { Modal } from "../form-dialog";
+import { IconButton } from "../icon";
 import { Menu } from "../menu";
 
 /** The maximum number of VM names listed per destination host. */
@@ -87,7 +89,7 @@ function HostConsole({ host }: { host: HostView }) {
   if (!domain || !host.live) return <p>The host is not responding.</p>;
   return (
     <>
-      <p class="detail">Log in with a local account of the machine that has a password.</p>
+      <p class="detail">Log in with a local account on this host.</p>
       <Console vm={domain} />
     </>
   );
@@ -111,15 +113,48 @@ function Overview({ host }: { host: HostView }) {
   );
 }
 
+/** A failure simulation is shown in the panel. Any other plan precedes a change, and is confirmed in a dialog. */
 function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
-  const { kind, moves, reasons, unplaced } = shown;
+  const { kind, unplaced } = shown;
   const name = host.name_label;
-  const isRemoval = kind === "removal";
-  const action = kind === "failure" || isRemoval ? undefined : EVACUATION_ACTIONS[kind];
+  const close = () => void (plan.value = null);
+  if (kind === "failure") {
+    return (
+      <section class="plan" aria-label={`Failure simulation for ${name}`}>
+        <IconButton icon="close" label="Hide the simulation" onClick={close} />
+        <Moves host={host} plan={shown} />
+        <ForecastTimes host={host} />
+      </section>
+    );
+  }
+  const action = kind === "removal" ? undefined : EVACUATION_ACTIONS[kind];
+  const title = `${action?.label ?? "Remove"} ${name}`;
+  const cancel = <button onClick={close}>Cancel</button>;
+  return (
+    <Modal title={title} isConfirmation onClose={close}>
+      <section class="stack" aria-label={title}>
+        {action ? (
+          <>
+            <p>{action.description}</p>
+            <Moves host={host} plan={shown} />
+            <div class="buttons">
+              {cancel}
+              <button class="primary" disabled={unplaced.length > 0} title={unplaced.length > 0 ? "Some VMs cannot be migrated." : ""} onClick={() => (close(), void runAndReport(title, action.method, host.ref, ...action.parameters))}>{action.label} now</button>
+            </div>
+          </>
+        ) : <Removal host={host} plan={shown} cancel={cancel}><Moves host={host} plan={shown} /></Removal>}
+      </section>
+    </Modal>
+  );
+}
+
+/** The destinations of a host's VMs. */
+function Moves({ host, plan: { kind, moves, reasons, unplaced } }: { host: HostView; plan: Plan }) {
+  const name = host.name_label;
   const isDown = kind === "failure" || !host.live;
   const unprotected = host.vms.filter((vm) => vm.ha_restart_priority !== "restart");
   return (
-    <section class="plan" aria-label={isRemoval ? `Remove ${name}` : action ? `${action.label} ${name}` : `Failure simulation for ${name}`}>
+    <div class="moves">
       <h3>{host.vms.length === 0 ? "No running VMs" : !isDown ? "Migration plan" : host.live ? `Failover plan for ${name}` : "Restart plan"}</h3>
       <dl class="properties">
         {[...moves].map(([destination, vms]) => (
@@ -150,22 +185,6 @@ function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
             : "High availability is disabled, so the VMs would have to be started manually."}
         </p>
       )}
-      {kind === "failure" && <ForecastTimes host={host} />}
-      {action && <p class="detail">{action.description}</p>}
-      {action && (
-        <button
-          class="primary"
-          disabled={unplaced.length > 0}
-          title={unplaced.length > 0 ? "Some VMs cannot be migrated." : ""}
-          onClick={() => {
-            plan.value = null;
-            void runAndReport(`${action.label} ${host.name_label}`, action.method, host.ref, ...action.parameters);
-          }}
-        >
-          {action.label} now
-        </button>
-      )}
-      {isRemoval && <Removal host={host} plan={shown} />}
-    </section>
+    </div>
   );
 }

@@ -1,5 +1,6 @@
 // Removes a host from the pool permanently: shows the effects or the blocker beforehand, and the progress afterwards.
 
+import type { ComponentChildren } from "preact";
 import { pastRecords, records } from "../api/live";
 import type { Ref, Task } from "../api/records";
 import { reportFailure, isInProgress, methodOf, callAndReport, runTask } from "../api/tasks";
@@ -9,11 +10,11 @@ import { confirmDeclareDead, retryUntilLeaseExpires, plan, type Plan } from "./p
 import { navigate, type HostView } from "../pool/view";
 
 /**
- * The final part of a removal plan: its warnings and effects, and the button that closes the plan
- * and starts the removal. The button is disabled if the pool needs the machine, or if the host is
+ * The confirmation of a removal: its warnings and effects, the plan (`children`), and the button
+ * that starts it. The button is disabled if the pool needs the machine, or if the host is
  * live and some of its VMs cannot be migrated.
  */
-export function Removal({ host, plan: { unplaced, impact, stranded } }: { host: HostView; plan: Plan }) {
+export function Removal({ host, plan: { unplaced, impact, stranded }, cancel, children }: { host: HostView; plan: Plan; cancel: ComponentChildren; children: ComponentChildren }) {
   const { name_label: name, live } = host;
   const blocker = impact?.needed || (live && unplaced.length > 0 ? "some VMs cannot be migrated" : "");
   return (
@@ -21,7 +22,7 @@ export function Removal({ host, plan: { unplaced, impact, stranded } }: { host: 
       {impact?.warning && <p>{impact.warning}</p>}
       {stranded.length > 0 && <p class="problem">These disks will become inaccessible: {stranded.join(", ")}. Move them first if they are still needed.</p>}
       {impact?.needed && <p class="problem">The host cannot be removed now: {impact.needed}.</p>}
-      <p class="detail">
+      <p>
         {impact ? (
           <>The machine's keys are revoked and it is removed from the pool. Afterwards, run this command on the machine: <code>sudo apt-get purge vmpool</code></>
         ) : (
@@ -31,17 +32,21 @@ export function Removal({ host, plan: { unplaced, impact, stranded } }: { host: 
           </>
         )}
       </p>
-      <button
-        class="danger"
-        disabled={blocker !== ""}
-        title={blocker && `Cannot remove: ${blocker}.`}
-        onClick={() => {
-          plan.value = null;
-          reportFailure(`Remove ${name}`, impact ? removeMachine(host) : removeHost(host));
-        }}
-      >
-        Remove now
-      </button>
+      {children}
+      <div class="buttons">
+        {cancel}
+        <button
+          class="primary danger"
+          disabled={blocker !== ""}
+          title={blocker && `Cannot remove: ${blocker}.`}
+          onClick={() => {
+            plan.value = null;
+            reportFailure(`Remove ${name}`, impact ? removeMachine(host) : removeHost(host));
+          }}
+        >
+          Remove now
+        </button>
+      </div>
     </>
   );
 }

@@ -70,5 +70,5 @@ export function AlertsView() {
 function DismissAll() {
   const alerts = allAlerts.value.map((alert) => alert.ref);
   if (alerts.length < 2 || pastRecords.value || !isPermitted("message.destroy_many")) return null;
-  return <button onClick={() => void runAndReport("Dismiss all alerts", "message.destroy_many", alerts)}>Dismiss all {formatCount(alerts.length)}</button>;
+  return <button onClick={() => void runAndReport("Dismiss all alerts", "message.destroy_many", alerts)}>Dismiss all</button>;
 }

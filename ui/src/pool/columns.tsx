@@ -38,12 +38,12 @@ export const COLUMNS: Record<string, Column> = {
   cpu: { label: "CPU", px: 70, text: (vm) => formatLoad(loadOfVm(vm.uuid)), amount: (vm) => loadOfVm(vm.uuid) ?? -1 },
   memory: { label: "Memory", px: 90, text: (vm) => formatBytes(memoryOf(vm)), amount: memoryOf },
   address: { label: "IP address", px: 140, text: addressOf, isOptional: true },
-  protection: { label: "Protection", px: 110, text: describeProtection, isOptional: true },
-  tags: { label: "Tags", px: 160, text: (vm) => vm.tags.join(", "), isOptional: true },
+  protection: { label: "Protection", px: 100, text: describeProtection, isOptional: true },
+  tags: { label: "Tags", px: 135, text: (vm) => vm.tags.join(", "), isOptional: true },
   uptime: { label: "Uptime", px: 80, text: (vm) => formatDuration(uptimeOf(vm)), amount: uptimeOf },
   disk: { label: "Disk", px: 80, text: (vm) => (totalDiskSize(vm) ? formatBytes(totalDiskSize(vm)) : ""), amount: totalDiskSize },
   backup: { label: "Backup", px: 140, text: ({ uuid }) => lastBackupDate(uuid) && `${lastBackupDate(uuid)} UTC`, isOptional: true },
-  cpus: { label: "CPUs", px: 80, text: (vm) => String(vm.VCPUs_at_startup), amount: (vm) => vm.VCPUs_at_startup },
+  cpus: { label: "vCPUs", px: 80, text: (vm) => String(vm.VCPUs_at_startup), amount: (vm) => vm.VCPUs_at_startup },
 };
 
 /**

@@ -17,7 +17,7 @@ import { filterByTag, Tags } from "./tags";
 import { AddSchedule, Schedules } from "./schedules";
 import { Templates } from "./templates";
 import { filterBySearch } from "./search";
-import { activityOf, guests, hostProblemOf, linkTo, selectedVm } from "./view";
+import { activityOf, guests, hostProblemOf, isCreating, linkTo, selectedVm } from "./view";
 import { EmptyState, NoMatches } from "../card";
 import { SortSelect, Table, type Column } from "../table";
 import { currentSection, SectionTabs } from "../tabs";
@@ -48,8 +48,8 @@ export function VmsView() {
 function NoVms() {
   return (
     <div class="card">
-      <EmptyState icon="vm" title="No VMs yet">
-        First, <a href={linkTo({ view: "storage" })}>import an ISO file or a disk image</a>. Then click “New VM” to create a VM from it.
+      <EmptyState icon="vm" title="No VMs yet" action={<button class="primary" disabled={!!pastRecords.value || !isPermitted("VM.clone")} onClick={() => (isCreating.value = true)}>Create VM</button>}>
+        First, <a href={linkTo({ view: "storage" })}>import an ISO file or a disk image</a>. Then create a VM from it.
         Existing VMs can be imported in the same way, as OVA or XVA files.
       </EmptyState>
     </div>

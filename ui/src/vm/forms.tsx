@@ -17,9 +17,9 @@ import { SiteReplicationForm } from "./site-replication-form";
 
 const FORMS = {
   settings: { title: "Edit", Content: SettingsForm, isWide: true },
-  schedule: { title: "Schedule", Content: ScheduleForm, isWide: true },
-  hostReplication: { title: "Replicate", Content: HostReplicationForm, isWide: false },
-  siteReplication: { title: "Replicate", Content: SiteReplicationForm, isWide: false },
+  schedule: { title: "Schedules and dependencies of", Content: ScheduleForm, isWide: true },
+  hostReplication: { title: "Host replication of", Content: HostReplicationForm, isWide: false },
+  siteReplication: { title: "Pool replication of", Content: SiteReplicationForm, isWide: false },
 };
 
 /** The form that is open, if any. */

@@ -24,6 +24,7 @@ export function GuestUsage({ vm }: { vm: Vm }) {
   const memory = latest.get("memory_used");
   return (
     <section aria-label="Guest usage">
+      <h3>Guest usage</h3>
       <dl class="meters guest-usage">
         <dt>Memory</dt>
         {memory === undefined ? <dd class="unknown">unknown (no data from the balloon driver)</dd> : <Meter used={memory} size={latest.get("memory") ?? vm.memory_static_max} />}

@@ -2,6 +2,7 @@
 
 import "../main"; // see lazy.tsx
 import { useSignal } from "@preact/signals";
+import { hasDetails, records } from "../api/live";
 import { isPermitted } from "../api/role";
 import { isFullyLoaded, type Vm } from "../api/records";
 import { reportError, runAndReport, runTask } from "../api/tasks";
@@ -10,8 +11,11 @@ import { EditForm, Select, type FormValues, type Option } from "../form";
 import { Modal } from "../form-dialog";
 import { AuditLog } from "../history/audit-log";
 import { Menu } from "../menu";
-import { Panel, type Tab } from "../panel";
-import { activityOf, navigate, hostProblemOf, formatBytes, hosts, nameOf, type HostView } from "../pool/view";
+import { Panel, PropertyList, type Tab } from "../panel";
+import { activityOf, navigate, hostProblemOf, formatBytes, formatNames, hosts, nameOf, type HostView } from "../pool/view";
+import { lastBackupTime } from "../pool/restore-points";
+import { Badge } from "../severity";
+import { formatMoment } from "../time";
 import { performAction, COMMON_ACTIONS, appliesTo, FORCED_ACTIONS, MENU_ACTIONS, START_ACTIONS, moveActionFor, type Action } from "./actions";
 import { deleteVm } from "./changes";
 import { Console, ConsoleLogTab } from "./console";
@@ -106,7 +110,14 @@ async function convertToTemplate(vm: Vm): Promise<void> {
 
 async function remove(vm: Vm): Promise<void> {
   const choice = { label: "Also delete its disks", value: true };
-  const input = await showDialog({ title: `Delete ${vm.name_label}`, detail: "This cannot be undone.", confirmLabel: "Delete", choice, isDestructive: true });
+  const disks = vm.VBDs.map((ref) => records.vbd.value.get(ref)).flatMap((vbd) => (vbd?.type === "Disk" && records.vdi.value.get(vbd.VDI)) || []);
+  const lastBackup = lastBackupTime(vm.uuid);
+  const properties = {
+    Disks: formatNames(disks.map((disk) => ({ name_label: `${disk.name_label} (${formatBytes(disk.virtual_size)})` }))),
+    "Last backup": hasDetails.value && (lastBackup ? formatMoment(lastBackup) : <Badge tone="warning">no backup</Badge>),
+  };
+  const detail = <><p>This cannot be undone.</p><PropertyList properties={properties} /></>;
+  const input = await showDialog({ title: `Delete ${vm.name_label}`, detail, confirmLabel: "Delete", choice, isDestructive: true });
   if (!input) return;
   navigate({});
   await deleteVm(vm.ref, input.choice).catch((error) => reportError(`Delete ${vm.name_label}`, error));

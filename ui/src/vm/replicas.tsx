@@ -7,8 +7,9 @@ import type { Vm } from "../api/records";
 import { reportFailure, runTask } from "../api/tasks";
 import { callAt, ApiError } from "../api/xenapi";
 import { Card } from "../card";
+import { Notice } from "../severity";
 import { showDialog } from "../dialog";
-import { pluralize, formatBytes, formatDuration, linkTo, route } from "../pool/view";
+import { formatCount, pluralize, formatBytes, formatDuration, linkTo, route } from "../pool/view";
 import { formatClock, formatInstant } from "../time";
 import { isRemoteReplica } from "./site-replication";
 import { isReplicatedToHost } from "./protection";
@@ -126,7 +127,7 @@ const StatusList = ({ replicas }: { replicas: ReplicaStatus[] }) => (
   </>
 );
 
-const ROWS_MAX = 20;
+const ROWS_MAX = 5;
 const POLL_INTERVAL_MS = 30_000;
 
 /**
@@ -164,6 +165,7 @@ export function DataProtectionSummary() {
   if (entries.length === 0) return null;
   return (
     <Card title="Replicas and backups" icon="backup">
+      {unhealthy.length > 0 && <Notice tone="warning">{pluralize(unhealthy.length, "VM")} without an up-to-date replica or backup</Notice>}
       <VmList of={unhealthy} />
       {healthy.length > 0 && (
         <details>
@@ -188,6 +190,6 @@ const VmList = ({ of }: { of: ProtectionEntry[][] }) => (
         </li>
       ))}
     </ul>
-    {of.length > ROWS_MAX && <p class="detail">And {of.length - ROWS_MAX} more.</p>}
+    {of.length > ROWS_MAX && <p class="detail">{formatCount(of.length - ROWS_MAX)} more are listed in <a href={linkTo({ view: "backups" })}>Backups</a> and <a href={linkTo({ view: "replicas" })}>Replicas</a>.</p>}
   </>
 );

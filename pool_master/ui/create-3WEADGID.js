@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-UIMN754W.js";import"./chunk-D3RYD2UD.js";import"./chunk-PUMHTJWJ.js";import"./chunk-SQZJQTMJ.js";import"./chunk-WBSL3LAJ.js";import"./chunk-YTDDJX6Q.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-7JRP53I4.js";import"./chunk-HOIX3PAQ.js";import"./chunk-ICJEW72F.js";import"./chunk-U6ND7K5T.js";import"./chunk-QH5AIIHO.js";import"./chunk-YTDDJX6Q.js";export{a as UsersView,b as issueToken};
