@@ -12,7 +12,7 @@ from typing import Any, Final
 from playwright.sync_api import sync_playwright
 
 from bench.ui_pools import fill_with_typical, occupy_disks
-from tests.support.pool import running_pool
+from tests.support.cluster import PASSWORD, USER, running_cluster
 
 DIRECTORY: Final = Path(__file__).parent
 # The time until the hosts have collected enough samples for a ten-minute chart.
@@ -21,19 +21,29 @@ RENDER_DELAY_MS: Final = 1_000
 
 
 def main() -> None:
-    """Create a pool with example VMs, and replace all screenshots."""
-    with tempfile.TemporaryDirectory() as directory, running_pool(Path(directory), hosts=3) as pool:
-        with pool.session() as xenapi:
-            fill_with_typical(xenapi)
-            occupy_disks(xenapi, Path(directory))
-            (web2,) = xenapi.VM.get_by_name_label("web2")
-            xenapi.VM.pool_migrate(web2, xenapi.host.get_by_name_label("host3")[0], {})
-        with _open_web_ui(pool.server, pool.user, pool.password) as page:
+    """Create a pool with three masters and example VMs, and replace all screenshots."""
+    with tempfile.TemporaryDirectory() as name, running_cluster(Path(name)) as cluster:
+        with cluster.session() as xenapi:
+            _fill_pool(xenapi, Path(name))
+        server = f"https://{cluster.addresses[cluster.wait_for_leader()]}"
+        with _open_web_ui(server, USER, PASSWORD) as page:
             page.wait_for_timeout(METRICS_DELAY_MS)
-            with pool.session() as xenapi:
+            with cluster.session() as xenapi:
                 # The example's backup target does not exist, which raises an alert.
                 xenapi.message.destroy_many(xenapi.message.get_all())
             _take_screenshots(page)
+
+
+def _fill_pool(xenapi: Any, directory: Path) -> None:
+    (pool,) = xenapi.pool.get_all()
+    (host,) = xenapi.host.get_by_name_label("host3")
+    config = {"location": str(directory / "storage")}
+    sr = xenapi.SR.create(host, config, "0", "Shared storage", "", "file", "user", True, {})
+    xenapi.pool.set_default_SR(pool, sr)
+    fill_with_typical(xenapi)
+    occupy_disks(xenapi, directory)
+    (web2,) = xenapi.VM.get_by_name_label("web2")
+    xenapi.VM.pool_migrate(web2, host, {})
 
 
 @contextmanager
@@ -43,7 +53,9 @@ def _open_web_ui(server: str, user: str, password: str) -> Iterator[Any]:
         browser = running.chromium.launch(
             executable_path="/usr/bin/chromium", args=["--no-sandbox"]
         )
-        page = browser.new_page(viewport={"width": 1440, "height": 900}, color_scheme="light")
+        page = browser.new_page(
+            viewport={"width": 1440, "height": 900}, color_scheme="light", ignore_https_errors=True
+        )
         page.goto(f"{server}/ui/")
         page.get_by_label("User").fill(user)
         page.get_by_label("Password").fill(password)
@@ -70,7 +82,7 @@ def _take_screenshots(page: Any) -> None:
     page.emulate_media(color_scheme="light")
     page.get_by_role("link", name="web2").click()
     page.get_by_role("complementary").get_by_role("link", name="History").click()
-    page.locator(".event-list > li").filter(has_text="web2 is Running").get_by_role(
+    page.locator(".event-list > li").filter(has_text="Started web2").get_by_role(
         "button"
     ).first.click()
     page.get_by_role("region", name="Timeline").get_by_role("status").wait_for()

@@ -1,1 +1,1 @@
-import"./chunk-E45EJHVD.js";
+import"./chunk-XPOB2Z2J.js";

@@ -93,7 +93,7 @@ def test_the_web_ui_sets_and_changes_the_timeout(browser: Any, ha_pool: RunningP
             assert limits == [TIMEOUT_S_MIN, before, TIMEOUT_S_MAX]
             field.fill(str(seconds))
             card.get_by_role("dialog").get_by_role("button", name=button).click()
-            card.get_by_text(f"The timeout is {seconds} s").wait_for()
+            card.get_by_text(f"{seconds} s", exact=True).wait_for()
             assert timeout_in(ha_pool) == seconds
 
 

@@ -245,6 +245,8 @@ def test_the_web_ui_shows_a_removals_effects_progress_and_remaining_steps(
         )
         is_needed.wait_for(state="visible" if needed else "detached")
         assert plan.get_by_role("button", name="Remove now").is_disabled() == bool(needed)
+        if needed:
+            plan.get_by_role("button", name="Cancel").click()
     plan.get_by_text("These disks will become inaccessible: 1 disk in own").wait_for()
     plan.get_by_role("button", name="Remove now").click()
 

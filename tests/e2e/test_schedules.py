@@ -141,9 +141,9 @@ def test_the_web_ui_shows_and_edits_a_schedule_in_its_own_zone(
         page.get_by_role("button", name="Edit old").click()
         page.get_by_label("Keep daily").fill("30")
         page.get_by_role("button", name="Save").click()
-        page.get_by_text(re.compile(f"at {time} UTC, .* 30 days")).wait_for()
+        page.get_by_text(re.compile(f"at {time} UTC, .* 30 daily")).wait_for()
 
-        open_view(page, "Activity")
+        open_view(page, "Audit log")
         page.locator("tbody time").filter(has_text="GMT+5:30").first.wait_for()
 
 

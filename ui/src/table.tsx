@@ -9,7 +9,7 @@ import { isPermitted } from "./api/role";
 import { dismissAt, errorNotices, guardUnload, NOTICES_MAX, reportError, reportFailure, showNotice } from "./api/tasks";
 import { NoMatches } from "./card";
 import { showDialog } from "./dialog";
-import { Icon } from "./icon";
+import { Icon, IconButton } from "./icon";
 import { matchesSearch, query } from "./pool/search";
 import { compareNames, formatCount, formatNames, route, updateRoute } from "./pool/view";
 import { Notices } from "./toasts";
@@ -297,7 +297,7 @@ function SelectionBar<Row>({ rows, actions, onRun, onClear }: { rows: Row[]; act
       <div class="actions">
         <strong>{formatCount(rows.length)} selected</strong>
         {actions.map(renderButton)}
-        <button class="quiet" onClick={onClear}>Clear selection</button>
+        <IconButton icon="close" label="Clear selection" onClick={onClear} />
       </div>
     </section>
   );

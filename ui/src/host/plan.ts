@@ -30,6 +30,9 @@ export interface Plan {
   stranded: string[];
 }
 
+/** The scheduler's reason if no rule applies. It is not shown, because it would be given for every destination. */
+const DEFAULT_REASON = "this host has the most free capacity";
+
 /** The plan that the Hosts view previews. */
 export const plan = signal<Plan | null>(null);
 
@@ -47,7 +50,7 @@ export async function computePlan(kind: Plan["kind"], host: HostView): Promise<v
     const reasons: Plan["reasons"] = new Map();
     for (const vm of host.vms) {
       const placement = placements.get(vm.ref);
-      reasons.set(vm.ref, placement?.reason ?? "");
+      reasons.set(vm.ref, placement?.reason === DEFAULT_REASON ? "" : (placement?.reason ?? ""));
       if (placement?.host) moves.set(placement.host, [...(moves.get(placement.host) ?? []), vm]);
       else if (placement) unplaced.push({ vm, reason: placement.reason ?? "" });
     }

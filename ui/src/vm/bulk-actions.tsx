@@ -13,6 +13,7 @@ import { AffectedVms } from "../pool/affected-vms";
 import { formatCount, pluralize, guests, hosts, formatNames } from "../pool/view";
 import { COMMON_ACTIONS, FORCED_ACTIONS, MENU_ACTIONS, START_ACTIONS, type Action } from "./actions";
 import { deleteVm } from "./changes";
+import { IconButton } from "../icon";
 import { Menu } from "../menu";
 
 /** More concurrent operations would only queue up on the hosts. */
@@ -121,7 +122,7 @@ export function BulkActions() {
           <Migrate vms={eligibleVms("pool_migrate")} />
           {isPermitted("VM.add_tags") && <button onClick={() => void tag(vms)}>Tag</button>}
           {menuItems.some(Boolean) && <Menu label="More">{menuItems}</Menu>}
-          <button class="quiet" onClick={() => (selectedRefs.value = new Set())}>Clear selection</button>
+          <IconButton icon="close" label="Clear selection" onClick={() => (selectedRefs.value = new Set())} />
         </div>
       )}
       {outcome.value && <Result outcome={outcome.value} />}

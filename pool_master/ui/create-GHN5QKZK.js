@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-2EXL2NJL.js";import"./chunk-PIFRUB5M.js";import"./chunk-DS32FDU4.js";import"./chunk-C2AWLSNA.js";import"./chunk-MP7QJ5LT.js";import"./chunk-E45EJHVD.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-GMJNRSDH.js";import"./chunk-ZYQUM55U.js";import"./chunk-AGR7BBJS.js";import"./chunk-VQKZMALP.js";import"./chunk-7ZY44H23.js";import"./chunk-E45EJHVD.js";export{a as UsersView,b as issueToken};
