@@ -79,13 +79,14 @@ class LoopLvm:
         return headers
 
     async def activate(self, group: Group, names: Sequence[str]) -> None:
+        missing = [name for name in names if not (self.directory / name).exists()]
         for name in names:
-            if name not in self.volumes:
-                raise SrBackendFailure("5", "", f"lvchange: the volume {name} does not exist")
-            if name not in self.devices:
+            if name not in self.devices and name not in missing:
                 self.devices[name] = _run("losetup", "--find", "--show", self.directory / name)
                 group.path(name).parent.mkdir(exist_ok=True)
                 group.path(name).symlink_to(self.devices[name])
+        if missing:
+            raise SrBackendFailure("5", "", f"lvchange: cannot activate {missing[0]}")
 
     async def refresh(self, group: Group, names: Sequence[str]) -> None:
         for name in self.devices.keys() & names:

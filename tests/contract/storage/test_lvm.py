@@ -15,6 +15,7 @@ from host_agent.shell.commands.live_copies import copy_live
 from host_agent.shell.commands.merges import assert_no_other_users
 from host_agent.shell.images.qemu_img import file_options
 from host_agent.shell.lease.storage_heartbeat import VolumeHeartbeatStore
+from host_agent.shell.luns.machine_luns import MachineLuns
 from host_agent.shell.ports.lvm import Volume
 from host_agent.shell.ports.storage import Cancelled, CommandControl, MergeWrite
 from host_agent.shell.storage.lvm.vtpms import LvmVtpms
@@ -63,6 +64,7 @@ from tests.contract.storage.test_storage_contract import (
     opened,
 )
 from tests.support.lab.lvm import needs_lvm
+from tests.support.loop_volumes import loop_lvm
 from tests.support.volume_groups import (
     KINDS,
     LOCAL,
@@ -554,6 +556,18 @@ async def test_the_volumes_of_earlier_releases_keep_working(host: GroupHost) -> 
     assert host.path(draft.name).read_bytes() == bytes(4 * MIB)
     assert not host.path("root").exists()
     assert sorted(await host.sizes()) == sorted([disk, draft.name, "root"])
+
+
+async def test_a_local_sr_is_usable_although_a_volume_has_lost_its_disk(tmp_path: Path) -> None:
+    sr = StorageConfig(sr_uuid="sr", type="lvm", device_config={"vg": f"test-{os.getpid()}"})
+    with loop_lvm(tmp_path) as lvm:
+        host, lost = GroupHost(sr, lvm, MachineLuns()), new_name("raw")
+        await lvm.create_group(await host.groups.group(sr), [])
+        await host.storage.attach(sr, is_new=True)
+        lvm.volumes[lost] = Volume(name=lost, size=MIB)
+        await host.io(await host.create("raw", MIB), "write 0 4k")
+        with pytest.raises(SrBackendFailure, match="cannot activate"):
+            await host.io(lost, "read 0 4k")
 
 
 @only_on(LOCAL)
