@@ -140,7 +140,7 @@ def test_the_source_of_a_storage_migration_can_be_evacuated() -> None:
     created, started = guest("app", **memory(5))
     example = given(*a_pool(3), *hosts, *storage, vdi_created(), ENABLED, tolerating(1))
     example.and_given(created, vbd_created(vm=APP), started)
-    destination = ({"host": HOST_2}, True, {VDI: THERE}, {}, {}, {})
+    destination: tuple[Any, ...] = ({"host": HOST_2}, True, {VDI: THERE}, {}, {}, {})
     example.when_called("VM.migrate_send", APP, *destination).then_apply()
     assert refusal(example, "host.evacuate", HOST) == ""
 
