@@ -112,6 +112,36 @@ def fill_with_typical(xenapi: Any) -> None:
     xenapi.pool.add_to_other_config(pool, "site-accounts", "branch-office")
 
 
+def add_incidents(xenapi: Any, directory: Path) -> None:
+    """Add rows to the views that are empty in a healthy, idle pool.
+
+    The pool from `fill_with_typical` gets a replica on local SRs below `directory`, a replication
+    job that never finishes, a failed task, a critical alert and an overdue backup.
+    """
+    hosts = [xenapi.host.get_by_name_label(name)[0] for name in ("host1", "host2")]
+    srs = []
+    for number, host in enumerate(hosts, 1):
+        config = {"location": str(directory / f"local{number}")}
+        srs.append(
+            xenapi.SR.create(host, config, "0", f"Local {number}", "", "file", "user", False, {})
+        )
+    replicated = xenapi.VM.create(vm_record("printing"))
+    add_disk(xenapi, replicated, "printing-root", 0, sr=srs[0])
+    xenapi.VM.start(replicated, False, False)
+    xenapi.VM.replicate(replicated, hosts[1], "OpaqueRef:NULL", 300, 0)
+    (database,) = xenapi.VM.get_by_name_label("database")
+    xenapi.VM.replicate_to_pool(database, "branch-office", 900, [24, 7])
+    too_large = xenapi.VM.create(
+        vm_record("analytics", **dict.fromkeys(MEMORY_FIELDS, str(512 * GIB)))
+    )
+    xenapi.Async.VM.start(too_large, False, False)
+    (pool,) = xenapi.pool.get_all()
+    schedule = xenapi.pool.get_backup_schedule(pool)
+    uuid = xenapi.VM.get_uuid(replicated)
+    xenapi.pool.set_backup_schedule(pool, {**schedule, "VMs": f"{schedule['VMs']},{uuid}"})
+    xenapi.message.create("VM_DISK_ERROR", 1, "VM", uuid, "The disk of printing has I/O errors.")
+
+
 def fill_with_some(xenapi: Any) -> None:
     """Create 30 VMs with difficult names, and networks, users, alerts and backups.
 
@@ -169,11 +199,11 @@ def fill_with_thousands(xenapi: Any, count: int = 10_000) -> None:
     create_backup_records(xenapi, vms[:500])
 
 
-def add_disk(xenapi: Any, vm: str, name: str, device: int, gib: int = 1) -> None:
-    """Create a disk in the default SR, and attach it to a VM as `device`."""
+def add_disk(xenapi: Any, vm: str, name: str, device: int, *, gib: int = 1, sr: str = "") -> None:
+    """Create a disk in `sr` or else the default SR, and attach it to a VM as `device`."""
     (pool,) = xenapi.pool.get_all_records().values()
     kind = {"type": "user", "sharable": False, "read_only": False, "other_config": {}}
-    size = {"name_label": name, "SR": pool["default_SR"], "virtual_size": str(gib * GIB)}
+    size = {"name_label": name, "SR": sr or pool["default_SR"], "virtual_size": str(gib * GIB)}
     disk = xenapi.VDI.create({**size, **kind})
     attachment = {"VM": vm, "VDI": disk, "userdevice": str(device), "empty": False}
     unused = {"other_config": {}, "qos_algorithm_type": "", "qos_algorithm_params": {}}

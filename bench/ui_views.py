@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from bench.ui_pools import POOLS, occupy_disks
+from bench.ui_pools import POOLS, add_incidents, occupy_disks
 from tests.support.browser import BROWSER, CHROMIUM, logged_in, running_browser
 from tests.support.pool import running_pool
 
@@ -131,6 +131,7 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "navigation": ({}, (click("Navigation"),)),
     "hosts": ({"view": "hosts"}, ()),
     "hosts-table": ({"view": "hosts", "section": "table"}, ()),
+    "hosts-add": ({"view": "hosts"}, (click("Add host"),)),
     "hosts-search": ({"search": "0"}, ()),
     "hosts-nothing": (NO_MATCHES, ()),
     "vms": ({"view": "vms"}, ()),
@@ -160,6 +161,7 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "backups-restore": ({"view": "backups"}, (click(re.compile("^Restore (?!point)")),)),
     "backups-more": ({"view": "backups"}, (click("More actions"),)),
     "replicas": ({"view": "replicas"}, ()),
+    "replicas-add": ({"view": "replicas"}, (click("Replicate a VM"), select_option("wiki"))),
     "alerts": ({"view": "alerts"}, ()),
     "tasks": ({"view": "tasks"}, (wait_for_data,)),
     "jobs": ({"view": "tasks", "section": "jobs"}, ()),
@@ -178,7 +180,7 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "pool-packages": ({"view": "pool"}, (click("Update all machines"),)),
     "pool-ha": ({"view": "pool"}, (click(re.compile("^(Configure|Enable)")),)),
     "pool-ha-more": ({"view": "pool"}, (click("More"),)),
-    "pool-shutdown": ({"view": "pool"}, (click("Shut down all machines"),)),
+    "pool-shutdown": ({"view": "pool"}, (click("Shut down pool"),)),
     "vm": ({"vm": "VM"}, ()),
     "vm-halted": ({"vm": "HALTED"}, ()),
     "vm-halted-console": ({"vm": "HALTED", "tab": "console"}, ()),
@@ -201,7 +203,7 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "vm-power-off": ({"vm": "VM"}, (click("More"), click("Power off"))),
     "vm-delete": ({"vm": "HALTED"}, (click("More"), click("Delete"))),
     "host": ({"host": "HOST"}, ()),
-    "host-failure": ({"host": "HOST"}, (click("Simulate failure"),)),
+    "host-failure": ({"host": "HOST"}, (click("More"), click("Preview failover"))),
     "host-evacuate": ({"host": "HOST"}, (click("Evacuate…"),)),
     "host-removal": (
         {"host": "HOST"},
@@ -325,6 +327,8 @@ def main() -> None:
             with TemporaryDirectory() as data, running_pool(Path(data), hosts=hosts) as pool:
                 with pool.session() as xenapi:
                     fill(xenapi)
+                    if name == "typical":
+                        add_incidents(xenapi, Path(data))
                     occupy_disks(xenapi, Path(data))
                     objects = sample_objects(xenapi)
                 with logged_in(

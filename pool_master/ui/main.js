@@ -1,1 +1,1 @@
-import"./chunk-XPOB2Z2J.js";
+import"./chunk-ZI4A3KFN.js";

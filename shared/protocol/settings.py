@@ -88,21 +88,21 @@ FAILBACK_DELAY: Final = Setting(
     key="return-after-s",
     values=integer_within(POSTPONEMENT_RANGE),
     default=600,
-    doc="how long a host must be healthy, and a VM must not have moved, before the VM "
+    doc="the time for which a host must be healthy, and a VM must not have moved, before the VM "
     "migrates back to its preferred host; 0 disables failback",
 )
 BALANCE: Final = Setting(
     key="balance",
     values=one_of("off", "recommend", "auto"),
     default="recommend",
-    doc="what the pool does about a host whose CPUs stay overloaded: nothing, recommend a "
-    "migration, or migrate automatically",
+    doc="the response to a host whose CPUs stay overloaded: none, a recommended migration, or an "
+    "automatic migration",
 )
 BALANCE_ABOVE: Final = Setting(
     key="balance-above",
     values=fraction_from(0.5, example=0.85),
     default=0.85,
-    doc="a host is overloaded once its guests have used more than this fraction of its CPUs for "
+    doc="a host is overloaded once its guests have used more than this share of its CPUs for "
     "15 minutes",
 )
 VM_BALANCE: Final = Setting(
@@ -117,13 +117,13 @@ GUESTS_AT_HOST_STOP: Final = Setting(
     key="guests-at-host-stop",
     values=one_of("migrate", "suspend", "shutdown"),
     default="migrate",
-    doc="what happens to VMs when their host reboots or shuts down, unless the call specifies it",
+    doc="the default action for VMs when their host reboots or shuts down",
 )
 HA_STORM_FRACTION: Final = Setting(
     key="ha-storm-share",
     values=fraction_from(0, example=0.5),
     default=0.5,
-    doc="if more than this fraction of the hosts become unreachable together, HA restarts "
+    doc="if more than this share of the hosts become unreachable together, HA restarts "
     "wait for them to return; 1 disables the wait",
 )
 PREFERRED_HOSTS: Final = Setting(
@@ -217,7 +217,7 @@ REPLICATION_INTERVAL: Final = Setting(
     key="replication-every-s",
     values=count_of("seconds", REPLICATION_INTERVAL_RANGE.maximum),
     default=0,
-    doc="how often all running VMs are replicated to another host, where possible; 0 "
+    doc="the interval at which all running VMs are replicated to another host, where possible; 0 "
     "replicates only VMs with their own policy",
 )
 REPLICATION_RATE: Final = Setting(
@@ -230,13 +230,13 @@ REPLICA_RETENTION: Final = Setting(
     key="replication-keep-days",
     values=count_of("days", RETENTION_DAYS_RANGE.maximum),
     default=7,
-    doc="how long the replica of a destroyed VM is retained",
+    doc="the retention of the replica of a destroyed VM",
 )
 LOST_DISK_RETENTION: Final = Setting(
     key="replication-keep-lost-days",
     values=count_of("days", RETENTION_DAYS_RANGE.maximum),
     default=0,
-    doc="how long a VM's disks on a failed host are retained after a failover to its "
+    doc="the retention of a VM's disks on a failed host after a failover to its "
     "replica; 0 retains them indefinitely",
 )
 SITE_REPLICATION_RATE: Final = Setting(
@@ -261,7 +261,7 @@ PARALLEL_DISKS: Final = Setting(
     key="parallel-disks",
     values=count_of("disks", PARALLEL_DISKS_MAX),
     default=2,
-    doc="how many disks of one VM are backed up, restored or sent to another pool concurrently",
+    doc="the number of disks of one VM that are backed up, restored or sent to another pool concurrently",
 )
 PARALLEL_COPIES: Final = Setting(
     key="parallel-copies",
@@ -271,7 +271,7 @@ PARALLEL_COPIES: Final = Setting(
         range=Range(1, PARALLEL_COPIES_MAX),
     ),
     default=2,
-    doc="how many VMs are concurrently replicated to other pools, or backed up by each "
+    doc="the number of VMs that are concurrently replicated to other pools, or backed up by each "
     "schedule; S3 targets take one at a time",
 )
 SITE_REPLICA_RETENTION: Final = Setting(

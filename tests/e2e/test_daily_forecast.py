@@ -57,7 +57,8 @@ def test_the_failure_simulation_shows_the_predicted_downtime(
     (web,) = json_output(ha_pool, "ha", "daily-forecast")["vms"]
     with logged_in(browser, ha_pool.server, ha_pool.user, ha_pool.password) as page:
         region(page, "Host host2").get_by_role("link", name="host2", exact=True).click()
-        page.get_by_role("button", name="Simulate failure").click()
+        page.get_by_role("button", name="More").click()
+        page.get_by_role("button", name="Preview failover").click()
         times = region(page, "Predicted downtime")
         times.get_by_text(f"{web['downtime_s']} s").wait_for()
         times.get_by_text("Daily forecast of").wait_for()

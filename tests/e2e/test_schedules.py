@@ -131,7 +131,7 @@ def test_the_web_ui_shows_and_edits_a_schedule_in_its_own_zone(
             logged_in(browser, pool.server, pool.user, pool.password, timezone_id="Asia/Kolkata")
         )
         open_view(page, "Pool")
-        card = region(page, "Pool time zone")
+        card = region(page, "General")
         card.get_by_role("button", name="Edit time zone").click()
         card.get_by_label("Time zone", exact=True).fill("Asia/Tokyo")
         card.get_by_role("button", name="Save").click()

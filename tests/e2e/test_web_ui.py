@@ -86,6 +86,8 @@ VIEWS: Final = (
     ("link", "Networks", "table[aria-label='Networks']"),
     ("link", "Backups", "[aria-label='Backup schedules']"),
     ("link", "Replicas", "[aria-label='Remote pools']"),
+    ("button", "Replicate a VM…", "dialog[open]"),
+    ("button", "Cancel", "[aria-label='Remote pools']"),
     ("link", "Alerts", "table[aria-label='Alerts']"),
     ("link", "Tasks", "table[aria-label='Tasks']"),
     ("link", "Audit log", "table[aria-label='Events']"),
@@ -95,7 +97,8 @@ VIEWS: Final = (
     ("link", "Dashboard", "[aria-label='Protection'] li"),
     ("link", "Hosts", "[aria-label='Host host1']"),
     ("link", "host1", "aside >> text=UUID"),
-    ("button", "Simulate failure", "[aria-label='Failure simulation for host1']"),
+    ("button", "More", ".menu >> text=Preview failover"),
+    ("button", "Preview failover", "[aria-label='Failover preview for host1']"),
     ("link", "System", "text=this machine is not in a pool"),
     ("button", "History", "text=Return to present"),
     ("button", "New VM", "dialog[open]"),
@@ -424,13 +427,17 @@ def test_a_setting_of_the_pool_is_changed_by_its_name_and_a_wrong_one_refused(
     page.get_by_role("dialog").get_by_text("it takes 0 to 604800 seconds").wait_for()
     assert field.input_value() == "soon"
 
-    field.fill("60")
-    settings.get_by_role("button", name="Save").click()
     (pool,) = xenapi.pool.get_all()
-    until(
-        lambda: xenapi.pool.get_other_config(pool).get("return-after-s") == "60",
-        what="the pool setting is saved",
-    )
+    before = xenapi.pool.get_other_config(pool)
+    field.fill("60")
+    threshold = settings.get_by_label("Overload threshold (%)")
+    assert threshold.input_value() == "85"
+    threshold.fill("95")
+    settings.get_by_role("button", name="Save").click()
+    page.get_by_role("dialog").wait_for(state="detached")
+    # The defaults that the other fields show are not stored.
+    changed = {"return-after-s": "60", "balance-above": "0.95"}
+    assert xenapi.pool.get_other_config(pool) == before | changed
 
 
 def test_problems_of_a_hosts_machine_are_shown(page: Any) -> None:
@@ -544,12 +551,14 @@ def test_replication_to_another_host_is_enabled_changed_and_disabled(
     (_, here), (there, _) = homes.items()
     vm, disk = make_vm("spared"), new_disk(xenapi, sr=here)
     attach(xenapi, vm, disk)
-    page.get_by_role("link", name="spared").click()
-    page.get_by_role("button", name="Replicate to host").click()
+    page.get_by_role("link", name="Replicas", exact=True).click()
+    page.get_by_role("button", name="Replicate a VM…").click()
+    page.get_by_role("dialog").get_by_role("combobox").first.select_option(vm)
     form = page.get_by_role("form", name="Replication of spared")
     form.get_by_role("combobox").select_option(there)
     form.get_by_label("Interval in minutes").fill("5")
     form.get_by_role("button", name="Save").click()
+    page.get_by_role("table", name="Replicas").get_by_role("link", name="spared").click()
     page.get_by_text("next sync at").wait_for()
     order = xenapi.VM.get_replication(vm)
     assert (order["host"], order["every"], order["max_loss"]) == (there, "300", "0")
@@ -688,6 +697,7 @@ def test_logging_in_or_out_applies_to_all_tabs(page: Any, simulated_pool: Runnin
     other.goto(f"{simulated_pool.server}/ui/#view=hosts")
     region(other, "Host host1").wait_for()
 
+    other.get_by_title("Logged in as root").wait_for()
     other.get_by_role("button", name="Log out").click()
 
     for each in (page, other):
@@ -818,8 +828,9 @@ def test_a_host_shows_where_its_vms_would_go(
     xenapi.VM.start_on(vm, hosts["host3"], False, False)
     region(page, "Host host3").get_by_role("link", name="sheltered").wait_for()
     region(page, "Host host3").get_by_role("link", name="host3", exact=True).click()
-    page.get_by_role("button", name="Simulate failure").click()
-    region(page, "Failure simulation for host3").get_by_text("sheltered").wait_for()
+    page.get_by_role("button", name="More").click()
+    page.get_by_role("button", name="Preview failover").click()
+    region(page, "Failover preview for host3").get_by_text("sheltered").wait_for()
 
     page.get_by_role("button", name="Evacuate…").click()
     page.get_by_role("button", name="Evacuate now").click()
@@ -843,7 +854,8 @@ def test_the_effect_on_vms_is_shown_before_an_update_and_before_a_host_is_remove
     software.get_by_text("on its way").wait_for()
 
     software.get_by_role("link", name="host3", exact=True).press("Enter")
-    page.get_by_role("button", name="More").press("Enter")
+    # The Pool view has a "More" menu, too.
+    page.get_by_role("complementary").get_by_role("button", name="More").press("Enter")
     page.get_by_role("button", name="Remove…").press("Enter")
 
     region(page, "Remove host3").get_by_text("on its way").wait_for()

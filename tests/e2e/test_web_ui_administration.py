@@ -244,7 +244,7 @@ def test_the_shutdown_dialog_names_the_tiebreakers_that_stay_on(page: Any, xenap
     machines = {host: {"name": "big", "needed": ""}, str(uuid4()): {"name": "pi", "needed": ""}}
     respond_to(page, {"pool.get_machines": {"result": machines}})
     page.get_by_role("link", name="Pool", exact=True).click()
-    page.get_by_role("button", name="Shut down all machines").click()
+    page.get_by_role("button", name="Shut down pool").click()
     page.get_by_role("dialog").get_by_text("run sudo poweroff on pi.").wait_for()
 
 
@@ -253,7 +253,7 @@ def test_the_effect_on_vms_is_shown_before_all_machines_are_shut_down(
 ) -> None:
     xenapi.VM.start(make_vm("going off"), False, False)
     page.get_by_role("link", name="Pool", exact=True).click()
-    page.get_by_role("button", name="Shut down all machines").click()
+    page.get_by_role("button", name="Shut down pool").click()
     page.get_by_role("dialog").get_by_text("going off").wait_for()
 
 
@@ -310,7 +310,7 @@ def test_one_more_machine_is_added(page: Any, xenapi: Any) -> None:
             route.continue_()
 
     page.route("**/jsonrpc", answer_token)
-    page.get_by_role("button", name="Add machine…").press("Enter")
+    page.get_by_role("button", name="Add host…").press("Enter")
     dialog = page.get_by_role("dialog")
     command = dialog.get_by_label("Command").input_value()
     assert command == "sudo vmpool pool join 10.0.0.1/0f/token-1"

@@ -71,7 +71,7 @@ def test_a_table_keeps_its_order_in_the_url_and_spares_hidden_rows(
     page: Any, xenapi: Any, hosts: dict[str, str]
 ) -> None:
     before = [xenapi.host.get_enabled(host) for host in hosts.values()]
-    page.get_by_role("link", name="Table", exact=True).click()
+    page.get_by_role("link", name="List", exact=True).click()
     for direction in ("ascending", "descending"):
         page.get_by_role("button", name="Name", exact=True).click()
         page.locator(f"[aria-sort={direction}]").wait_for()

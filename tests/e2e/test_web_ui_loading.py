@@ -177,7 +177,7 @@ def test_leaving_while_all_machines_are_shut_down_needs_confirmation(
         lambda route: None if "Async." in route.request.post_data else route.continue_(),
     )
     page.get_by_role("link", name="Pool", exact=True).click()
-    page.get_by_role("button", name="Shut down all machines").click()
+    page.get_by_role("button", name="Shut down pool").click()
     page.get_by_role("dialog").get_by_role("button", name="Shut down").click()
     page.get_by_text("Keep this browser tab open").wait_for()
 

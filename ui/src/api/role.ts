@@ -1,4 +1,4 @@
-// The permissions of the logged-in user. Each API method requires a role.
+// The name and the permissions of the logged-in user. Each API method requires a role.
 
 import { computed, signal } from "@preact/signals";
 import { callInSession, session } from "./xenapi";
@@ -6,8 +6,11 @@ import { callInSession, session } from "./xenapi";
 /** The permitted API methods in lower case, or null if all are permitted (as for pool-admin). */
 const permittedMethods = signal<ReadonlySet<string> | null>(null);
 
+export const userName = signal("");
+
 session.subscribe((ref) => {
   if (!ref) return;
+  void callInSession<string>(ref, "session.get_auth_user_name", ref).then((name) => (userName.value = name), () => (userName.value = ""));
   void callInSession<string[]>(ref, "session.get_rbac_permissions", ref).then(
     (names) => (permittedMethods.value = names.length > 0 ? new Set(names) : null),
     () => undefined, // the session has expired; the next session repeats the request

@@ -1,8 +1,10 @@
 // The first-run checklist, which the dashboard shows until the pool has a VM.
 
 import "../main"; // see lazy.tsx
-import { records } from "../api/live";
+import { pastRecords, records } from "../api/live";
 import { isPermitted } from "../api/role";
+import { reportFailure } from "../api/tasks";
+import { addHost } from "../host/add-host";
 import { Icon } from "../icon";
 import { hosts, isCreating, linkTo, pool, type Route } from "../pool/view";
 import { Meter } from "../severity";
@@ -13,8 +15,10 @@ interface Step {
   isDone: boolean;
   /** The label of the link or button. */
   label: string;
-  /** The view in which the step is done. Without it, the button opens the New VM dialog. */
+  /** The view in which the step is done. */
   to?: Route;
+  /** For a step that is done in a dialog: the API method that it requires, and the function that opens the dialog. */
+  action?: { method: string; run: () => unknown };
 }
 
 function steps(): Step[] {
@@ -23,10 +27,10 @@ function steps(): Step[] {
   const hasNetwork = [...records.network.value.values()].some((network) => network.PIFs.length > 0);
   const isNotifying = !!config["mail-destination"] || (config["alert-secrets"] ?? "").includes("webhook-url");
   return [
-    { title: "Add hosts", detail: "Two hosts allow live migration. Three hosts tolerate one host failure.", isDone: hosts.value.length > 1, label: "View hosts", to: { view: "hosts" } },
+    { title: "Add hosts", detail: "Two hosts allow live migration. Three hosts tolerate one host failure.", isDone: hosts.value.length > 1, label: "Add host…", action: { method: "pool.create_join_token", run: () => reportFailure("Add host", addHost()) } },
     { title: "Add storage", detail: "VMs on shared storage can restart on any host.", isDone: hasStorage, label: "View storage", to: { view: "storage" } },
     { title: "Connect a network", detail: "Use the hosts' own network, or add a VLAN or a bond.", isDone: hasNetwork, label: "View networks", to: { view: "networks" } },
-    { title: "Create the first VM", detail: "Install from an ISO file, or copy a cloud image. Import these files under Storage.", isDone: false, label: "Create VM" },
+    { title: "Create the first VM", detail: "Install from an ISO file, or copy a cloud image. Import these files under Storage.", isDone: false, label: "Create VM", action: { method: "VM.clone", run: () => (isCreating.value = true) } },
     { title: "Schedule backups", detail: "Back up VMs to a directory, an NFS share or S3.", isDone: Object.keys(backup_schedules).length > 0, label: "Set up backups", to: { view: "backups" } },
     { title: "Send alerts by email", detail: "Learn of a failed host or backup without watching this dashboard.", isDone: isNotifying, label: "Set up notifications", to: { view: "pool" } },
   ];
@@ -50,7 +54,8 @@ export function Checklist() {
                 <h3>{step.title}</h3>
                 <p class="detail">{step.detail}</p>
               </div>
-              {step.to ? <a class={style} href={linkTo(step.to)}>{step.label}</a> : <button class={style} disabled={!isPermitted("VM.clone")} onClick={() => (isCreating.value = true)}>{step.label}</button>}
+              {step.to && <a class={style} href={linkTo(step.to)}>{step.label}</a>}
+              {step.action && <button class={style} disabled={!!pastRecords.value || !isPermitted(step.action.method)} onClick={step.action.run}>{step.label}</button>}
             </li>
           );
         })}

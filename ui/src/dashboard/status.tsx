@@ -67,7 +67,7 @@ export function Status({ masters }: { masters: Record<string, Master> }) {
         <SeverityIcon tone={tone} />
         <div class="grow">
           <h2 aria-live="polite">{isStale ? "The status is unknown" : headline}</h2>
-          <p class="detail">{pluralize(guests.value.length - stoppedVms.value.length, "VM")} running on {pluralize(available, "host")}, {formatCount(stoppedVms.value.length)} stopped</p>
+          <p class="detail">{pluralize(guests.value.length - stoppedVms.value.length, "VM")} running on {pluralize(available, "host")}, {formatCount(stoppedVms.value.length)} not running</p>
         </div>
         {rows.length > SHOWN_MAX && <a class="button" href={linkTo({ view: "alerts" })}>View {rows.length - SHOWN_MAX} more</a>}
       </div>

@@ -88,3 +88,16 @@ const isChainInternal = ({ type, detail }: LogEvent) => type === "VdiRebased" ||
  */
 export const significantEvents = (events: LogEvent[], withReads = false): LogEvent[] =>
   events.filter((event) => (event.type === "AuditLogRead" ? withReads : event.part === "result" || (!HIDDEN_TYPES.has(event.type) && !isChainInternal(event))));
+
+/** The numbers of events to search for a significant one. An idle pool logs long runs of hidden events. */
+const SEARCH_LIMITS = [20, 500];
+
+/** Return the nearest significant event before or after `sequence`, if there is one within the last of SEARCH_LIMITS. */
+export async function findSignificantEvent(sequence: string, isAfter = false): Promise<LogEvent | undefined> {
+  for (const limit of SEARCH_LIMITS) {
+    const events = await (isAfter ? fetchEventsAfter : fetchEventsBefore)(sequence, limit);
+    const found = significantEvents(events).at(isAfter ? 0 : -1);
+    if (found || events.length < limit) return found;
+  }
+  return undefined;
+}

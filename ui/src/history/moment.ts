@@ -6,7 +6,7 @@ import { reportError } from "../api/tasks";
 import { call } from "../api/xenapi";
 import type { LogEvent } from "./log";
 import { updateRoute, route } from "../pool/view";
-import { fetchEventsBefore, significantEvents } from "./log";
+import { findSignificantEvent } from "./log";
 
 /**
  * The last significant event at the selected point in time. Null while the present is shown, or if
@@ -19,8 +19,6 @@ export const isTimelineOpen = signal(false);
 
 export const shownTime = computed(() => (lastEvent.value ? new Date(lastEvent.value.time) : null));
 
-/** How many events to fetch in order to find a significant one. */
-const EVENT_SEARCH_LIMIT = 20;
 /** Aborted when another point in time is selected. */
 let loadController = new AbortController();
 
@@ -49,7 +47,7 @@ async function loadMoment(moment: string): Promise<void> {
   try {
     const session = await call<string>("session.look_back", moment);
     const { tables, sequence, loadRemaining } = await loadHistoricalRecords(session, abortSignal);
-    const event = significantEvents(await fetchEventsBefore(String(sequence + 1), EVENT_SEARCH_LIMIT)).at(-1);
+    const event = await findSignificantEvent(String(sequence + 1));
     // The user has selected another point in time meanwhile, for example by dragging the slider.
     if (abortSignal.aborted) return;
     pastRecords.value = tables;

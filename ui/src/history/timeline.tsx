@@ -8,9 +8,10 @@ import { useQuery } from "../use-query";
 import { showDialog } from "../dialog";
 import { IconButton } from "../icon";
 import { pluralize } from "../pool/view";
+import { Badge } from "../severity";
 import { formatInstant } from "../time";
 import { changesSince } from "./changes-since";
-import { fetchEventsAfter, fetchEventsBefore, LATEST_SEQUENCE, significantEvents, type LogEvent } from "./log";
+import { fetchEventsBefore, findSignificantEvent, LATEST_SEQUENCE, significantEvents, type LogEvent } from "./log";
 import { actorName, describeEvent } from "./sentences";
 import { returnToPresent, isTimelineOpen, lastEvent, showMoment, shownTime } from "./moment";
 
@@ -19,7 +20,6 @@ const STEPS = 1_000;
 const MARKS_MAX = 300;
 /** The slider must be still for this long before the pool is queried. */
 const DEBOUNCE_MS = 120;
-const EVENT_SEARCH_LIMIT = 20;
 
 export function Timeline() {
   const range = useSignal("hour");
@@ -37,7 +37,7 @@ export function Timeline() {
 
   async function step(isForward: boolean) {
     const at = lastEvent.peek()?.sequence ?? LATEST_SEQUENCE;
-    const next = isForward ? significantEvents(await fetchEventsAfter(at, EVENT_SEARCH_LIMIT))[0] : significantEvents(await fetchEventsBefore(at, EVENT_SEARCH_LIMIT)).at(-1);
+    const next = await findSignificantEvent(at, isForward);
     if (next && isTimelineOpen.value) showMoment(next.sequence); // unless the user has returned to the present meanwhile
   }
 
@@ -62,7 +62,7 @@ export function Timeline() {
           />
         </div>
         <IconButton icon="next" label="Next event" disabled={!pastRecords.value} onClick={() => void step(true)} />
-        {pastRecords.value && <button onClick={() => void shareLink()}>Share…</button>}
+        {pastRecords.value && <Badge tone="warning" icon="history">Viewing the past (read-only)</Badge>}
         <button class="primary" onClick={returnToPresent}>Return to present</button>
       </div>
       {lastEvent.value && <MomentSummary event={lastEvent.value} />}
@@ -78,9 +78,9 @@ async function shareLink(): Promise<void> {
 function MomentSummary({ event }: { event: LogEvent }) {
   const changes = changesSince();
   return (
-    <>
+    <div class="moment-summary">
       <p role="status">
-        <strong>{formatInstant(new Date(event.time))}</strong> {describeEvent(event)} <span class="detail">by {actorName(event)}</span>
+        <strong>{formatInstant(new Date(event.time))}</strong> · {describeEvent(event)} <span class="detail">by {actorName(event)}</span>
       </p>
       <details>
         <summary>{changes.length === 0 ? "No VMs have changed since then" : `${pluralize(changes.length, "VM")} ${changes.length === 1 ? "has" : "have"} changed since then`}</summary>
@@ -88,6 +88,7 @@ function MomentSummary({ event }: { event: LogEvent }) {
           {changes.map(({ name, change }) => <li key={name + change}><strong>{name}</strong> {change}</li>)}
         </ul>
       </details>
-    </>
+      <button class="quiet" onClick={() => void shareLink()}>Share…</button>
+    </div>
   );
 }

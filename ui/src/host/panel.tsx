@@ -11,17 +11,17 @@ import { Explanation } from "../history/explanation";
 import { RequirePermission } from "../require-permission";
 import { PropertyList, Panel, type Tab } from "../panel";
 import { statusOf } from "../pool/unresponsive";
-import { updateRoute, pluralize, formatBytes, nameOf, formatNames, pool, type HostView } from "../pool/view";
+import { updateRoute, linkTo, pluralize, formatBytes, formatCount, nameOf, formatNames, pool, type HostView } from "../pool/view";
 import { Console } from "../vm/console";
 import { ForecastTimes } from "./forecast";
 import { SystemTab } from "./system";
 import { confirmDeclareDead, plan, computePlan, EVACUATION_ACTIONS, type Plan } from "./plan";
 import { RemovalProgress, Removal } from "./removal";
 import { Modal } from "../form-dialog";
-import { IconButton } from "../icon";
+import { Icon, IconButton } from "../icon";
 import { Menu } from "../menu";
 
-/** The maximum number of VM names listed per destination host. */
+/** The maximum number of VM names in one list. */
 const LISTED_NAMES_MAX = 20;
 
 const TABS: Record<string, Tab<{ host: HostView }>> = {
@@ -37,6 +37,7 @@ export function HostPanel({ host }: { host: HostView }) {
     <Panel
       name={host.name_label}
       icon="host"
+      state={<span class={`state ${!host.live ? "halted" : host.is_unresponsive ? "unknown" : host.enabled ? "running" : "paused"}`} />}
       status={[statusOf(host) ? `Status: ${statusOf(host)}` : "Available", host.isLeader && "pool leader", pluralize(host.vms.length, "VM")].filter(Boolean).join(", ")}
       actions={<Actions host={host} />}
       tabs={TABS}
@@ -53,7 +54,6 @@ function Actions({ host }: { host: HostView }) {
   const isEvacuating = Object.values(host.current_operations).includes("evacuate");
   return (
     <>
-      <button title="Preview where the VMs would restart if this host failed. Nothing is changed." onClick={() => showPlan("failure")}>Simulate failure</button>
       <RequirePermission method="host.disable">
         {!host.enabled && (
           <button
@@ -69,12 +69,16 @@ function Actions({ host }: { host: HostView }) {
         {(!host.live || host.is_unresponsive) && (
           <button class="danger" onClick={() => reportFailure(`Declare ${name} dead`, confirmDeclareDead(host))}>Declare dead…</button>
         )}
-        <Menu label="More">
-          {host.enabled && <button title="Prevent new VMs from starting on this host. Running VMs keep running." onClick={() => void callAndReport(`Disable ${name}`, "host.disable", host.ref)}>Disable</button>}
-          {host.live && (["reboot", "shutdown"] as const).map((kind) => <button key={kind} onClick={() => showPlan(kind)}>{EVACUATION_ACTIONS[kind].label}…</button>)}
-          <button class="danger" onClick={() => showPlan("removal")}>Remove…</button>
-        </Menu>
       </RequirePermission>
+      <Menu label="More">
+        <button title="Show where the VMs would restart if this host failed. Nothing is changed." onClick={() => showPlan("failure")}><Icon name="protection" />Preview failover</button>
+        <hr />
+        <RequirePermission method="host.disable">
+          {host.enabled && <button title="Prevent new VMs from starting on this host. Running VMs keep running." onClick={() => void callAndReport(`Disable ${name}`, "host.disable", host.ref)}><Icon name="pause" />Disable</button>}
+          {host.live && (["reboot", "shutdown"] as const).map((kind) => <button key={kind} onClick={() => showPlan(kind)}><Icon name={kind === "reboot" ? kind : "power"} />{EVACUATION_ACTIONS[kind].label}…</button>)}
+          <button class="danger" onClick={() => showPlan("removal")}><Icon name="delete" />Remove…</button>
+        </RequirePermission>
+      </Menu>
     </>
   );
 }
@@ -95,33 +99,39 @@ function HostConsole({ host }: { host: HostView }) {
   );
 }
 
-function Overview({ host }: { host: HostView }) {
-  const properties = {
-    Address: host.address,
-    CPUs: [host.cpu_info.cpu_count, host.cpu_info.modelname].filter(Boolean).join(" × "),
-    Memory: formatBytes(host.memoryTotal),
-    UUID: host.uuid,
-  };
+/** Links to the first LISTED_NAMES_MAX VMs of a host, and to the VM table if there are more. */
+function VmLinks({ host }: { host: HostView }) {
   return (
     <>
-      <RemovalProgress host={host} />
-      {!pastRecords.value && plan.value?.host === host.ref && <PlanPreview host={host} plan={plan.value} />}
-      <Explanation of={host.ref} stateKey={`${host.enabled} ${host.live} ${host.software_version.vmpool} ${pool.value?.software_update.version}`} />
-      {!pastRecords.value && host.live && <Charts kind="host" uuid={host.uuid} />}
-      <PropertyList properties={properties} />
+      {host.vms.slice(0, LISTED_NAMES_MAX).map((vm, index) => <span key={vm.ref}>{index > 0 && ", "}<a href={linkTo({ vm: vm.uuid })}>{vm.name_label}</a></span>)}
+      {host.vms.length > LISTED_NAMES_MAX && <>, <a href={linkTo({ view: "vms", search: host.name_label })}>{formatCount(host.vms.length - LISTED_NAMES_MAX)} more…</a></>}
     </>
   );
 }
 
-/** A failure simulation is shown in the panel. Any other plan precedes a change, and is confirmed in a dialog. */
+function Overview({ host }: { host: HostView }) {
+  const facts = { Address: host.address, CPUs: host.cpu_info.cpu_count, Memory: host.memoryTotal > 0 && `${formatBytes(host.memoryUsed)} of ${formatBytes(host.memoryTotal)}` };
+  return (
+    <>
+      <dl class="key-facts host-facts">{Object.entries(facts).map(([name, value]) => <div key={name}><dt>{name}</dt><dd>{value || "–"}</dd></div>)}</dl>
+      <RemovalProgress host={host} />
+      {!pastRecords.value && plan.value?.host === host.ref && <PlanPreview host={host} plan={plan.value} />}
+      <Explanation of={host.ref} stateKey={`${host.enabled} ${host.live} ${host.software_version.vmpool} ${pool.value?.software_update.version}`} />
+      {!pastRecords.value && host.live && <Charts kind="host" uuid={host.uuid} />}
+      <PropertyList properties={{ VMs: host.vms.length > 0 && <VmLinks host={host} />, "CPU model": host.cpu_info.modelname, UUID: host.uuid }} />
+    </>
+  );
+}
+
+/** A failover preview is shown in the panel. Any other plan precedes a change, and is confirmed in a dialog. */
 function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
   const { kind, unplaced } = shown;
   const name = host.name_label;
   const close = () => void (plan.value = null);
   if (kind === "failure") {
     return (
-      <section class="plan" aria-label={`Failure simulation for ${name}`}>
-        <IconButton icon="close" label="Hide the simulation" onClick={close} />
+      <section class="plan" aria-label={`Failover preview for ${name}`}>
+        <IconButton icon="close" label="Hide the preview" onClick={close} />
         <Moves host={host} plan={shown} />
         <ForecastTimes host={host} />
       </section>

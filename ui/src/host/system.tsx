@@ -6,6 +6,7 @@ import { pastRecords, records } from "../api/live";
 import { errorMessage } from "../api/errors";
 import { isPermitted } from "../api/role";
 import { call } from "../api/xenapi";
+import { Icon } from "../icon";
 import { PropertyList } from "../panel";
 import { formatBytes, linkTo, type HostView } from "../pool/view";
 import { TextWithCode } from "../text-with-code";
@@ -30,8 +31,8 @@ export function SystemTab({ host }: { host: HostView }) {
     ...Object.fromEntries(nics.map((pif) => [pif.device, `${pif.MAC}${pif.currently_attached ? "" : ", not connected"}`])),
     Storage: storage.length > 0 && storage.map((sr) => (
       <div key={sr.ref}>
-        <a href={linkTo({ sr: sr.uuid })}>{sr.name_label}</a>{" "}
-        {formatBytes(sr.physical_size - sr.physical_utilisation)} free of {formatBytes(sr.physical_size)}
+        <a href={linkTo({ sr: sr.uuid })}>{sr.name_label}</a>
+        <div class="detail">{formatBytes(sr.physical_size - sr.physical_utilisation)} free of {formatBytes(sr.physical_size)}</div>
       </div>
     )),
     Versions: versionsOf(host),
@@ -39,6 +40,7 @@ export function SystemTab({ host }: { host: HostView }) {
   return (
     <>
       {!pastRecords.value && host.live && isPermitted("host.get_findings") && <Diagnostics host={host} />}
+      <div class="section-heading"><h3>Hardware and software</h3></div>
       <PropertyList properties={properties} />
     </>
   );
@@ -63,13 +65,17 @@ function Diagnostics({ host }: { host: HostView }) {
     );
   }
   useEffect(runDiagnostics, [host.ref]);
+  const isRunning = !findings.value && !problem.value;
 
   return (
     <section aria-label={`Diagnostics for ${host.name_label}`}>
-      {!findings.value && !problem.value && <p role="status" class="detail">Running diagnostics…</p>}
+      <div class="section-heading">
+        <h3>Diagnostics</h3>
+        <button disabled={isRunning} onClick={runDiagnostics}><Icon name="reboot" />Run again</button>
+      </div>
+      {isRunning && <p role="status" class="row detail"><Icon name="spinner" />Running diagnostics…</p>}
       {problem.value && <p class="problem">{problem}</p>}
       {findings.value && <Findings findings={findings.value} />}
-      <button disabled={!findings.value && !problem.value} onClick={runDiagnostics}>Rerun diagnostics</button>
     </section>
   );
 }

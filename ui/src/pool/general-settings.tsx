@@ -22,10 +22,10 @@ const GENERAL_SETTINGS = declared.filter((setting) => !MAIL_SETTINGS.includes(se
 const SECTIONS: Record<string, Record<string, [title: string, unit?: string]>> = {
   "Placement and restarts": {
     balance: ["Load balancing"],
-    "balance-above": ["Overload threshold", "fraction"],
+    "balance-above": ["Overload threshold", "%"],
     "return-after-s": ["Failback delay", "seconds"],
     "guests-at-host-stop": ["VMs at host shutdown"],
-    "ha-storm-share": ["Mass failure threshold", "fraction"],
+    "ha-storm-share": ["Mass failure threshold", "%"],
   },
   "Replication to other hosts": {
     "replication-every-s": ["Replication interval", "seconds"],
@@ -61,9 +61,16 @@ const labelOf = (choice: string) => CHOICE_LABELS[choice] ?? choice.charAt(0).to
 
 const SUMMARY_AT = "mail-summary-at";
 
-function shownValue(key: string): string {
-  const value = pool.value?.other_config[key] ?? "";
-  return key === SUMMARY_AT ? withExplicitZone(value) : value;
+/** The settings that the pool stores as fractions and the form shows as percentages, each with its lowest percentage. */
+const PERCENT_MINIMUMS: Record<string, number> = { "balance-above": 50, "ha-storm-share": 0 };
+
+/** Multiply a number in text form, without the rounding errors of floating point. Empty text stays empty. */
+const scale = (text: string, factor: number) => text && String(Number((Number(text) * factor).toPrecision(12)));
+
+/** Return the value of a setting's field. A text field shows the default of a setting that is not set; a list has an option for it. */
+function shownValue({ key, choices, default: defaultValue }: Setting): string {
+  const value = pool.value?.other_config[key] || (choices.length > 0 ? "" : defaultValue);
+  return key === SUMMARY_AT ? withExplicitZone(value) : key in PERCENT_MINIMUMS ? scale(value, 100) : value;
 }
 
 /**
@@ -72,9 +79,11 @@ function shownValue(key: string): string {
  */
 export async function saveSettings(values: FormValues, settings: Setting[]): Promise<void> {
   const { ref } = pool.value!;
-  for (const { key } of settings) {
-    const value = values.text(key).trim();
-    if (!values.has(key) || value === shownValue(key)) continue;
+  for (const setting of settings) {
+    const { key } = setting;
+    const text = values.text(key).trim();
+    if (!values.has(key) || text === shownValue(setting)) continue;
+    const value = key in PERCENT_MINIMUMS ? scale(text, 0.01) : text;
     if (key !== SUMMARY_AT || !value) await setOtherConfig("pool", ref, key, value);
     // Replaced in one call: a key that is removed and added again would lose its time zone.
     else await call("pool.set_other_config", ref, { ...(await call<object>("pool.get_other_config", ref)), [key]: value });
@@ -84,7 +93,7 @@ export async function saveSettings(values: FormValues, settings: Setting[]): Pro
 export function SettingField({ setting }: { setting: Setting }) {
   const { key, takes, choices, default: defaultValue, meaning } = setting;
   const [title, unit] = titleOf(setting);
-  const value = shownValue(key);
+  const value = shownValue(setting);
   return (
     <label class="wide">
       <span title={`Key for the CLI: ${key}`}>{title}{unit && ` (${unit})`}</span>
@@ -92,6 +101,8 @@ export function SettingField({ setting }: { setting: Setting }) {
         <select name={key}>
           <Options initial={value} of={[["", labelOf(defaultValue || "default")], ...choices.filter((choice) => choice !== defaultValue || choice === value).map((choice): Option => [choice, labelOf(choice)])]} />
         </select>
+      ) : key in PERCENT_MINIMUMS ? (
+        <input name={key} type="number" min={PERCENT_MINIMUMS[key]} max="100" step="any" defaultValue={value} placeholder={scale(defaultValue, 100)} />
       ) : (
         <input name={key} defaultValue={value} placeholder={defaultValue} title={takes} />
       )}
@@ -105,7 +116,7 @@ export function GeneralSettings() {
   const shown = GENERAL_SETTINGS.flatMap((setting) => {
     const value = pool.value?.other_config[setting.key] || (MAIN_KEYS.includes(setting.key) ? setting.default : "");
     const [title, unit = ""] = titleOf(setting);
-    return value ? [[title, setting.choices.length > 0 ? labelOf(value) : `${value} ${unit.replace("seconds", "s").replace("fraction", "")}`]] : [];
+    return value ? [[title, setting.choices.length > 0 ? labelOf(value) : `${shownValue(setting)} ${unit.replace("seconds", "s")}`]] : [];
   });
 
   async function submit(values: FormValues, close: () => void) {

@@ -3,7 +3,7 @@
 import { useSignal } from "@preact/signals";
 import { useEffect, useRef } from "preact/hooks";
 import { watchDetails, pastRecords } from "../api/live";
-import { isScoped, isPermitted, role } from "../api/role";
+import { isScoped, isPermitted, role, userName } from "../api/role";
 import { connection, logOut } from "../api/xenapi";
 import { returnToPresent, isTimelineOpen } from "../history/moment";
 import { Icon, IconButton, Logo } from "../icon";
@@ -48,8 +48,9 @@ export function Header() {
         <Navigation onNavigate={closeRail} />
         <Summary />
         <div class="row">
+          <span class="user-name" title={`Logged in as ${userName.value}`}>{userName}</span>
           <IconButton icon="theme" label="Switch between light and dark" onClick={toggleTheme} />
-          <button class="quiet" onClick={() => void logOut().then(() => location.reload())}><Icon name="logOut" />Log out</button>
+          <IconButton icon="logOut" label="Log out" onClick={() => void logOut().then(() => location.reload())} />
         </div>
       </div>
     </header>

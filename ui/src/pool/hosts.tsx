@@ -24,14 +24,13 @@ import {
   linkTo,
   memoryOf,
   openVm,
-  pool,
   type HostView,
   formatCount,
 } from "./view";
 import { EmptyState, NoMatches } from "../card";
 import { Icon } from "../icon";
 import { lazy } from "../lazy";
-import { Badge } from "../severity";
+import { Badge, formatPercent } from "../severity";
 import { currentSection, SectionTabs } from "../tabs";
 import { PowerState } from "../vm/power-state";
 import { HostStatus } from "./host-status";
@@ -71,14 +70,14 @@ const dropHandlers = (action: Action | undefined) => ({
   },
 });
 
-const SECTIONS = { "": "Placement", table: "Table" };
+const SECTIONS = { "": "Placement", table: "List" };
 
 export function HostsView() {
   return (
     <>
       <div class="toolbar">
         <SectionTabs sections={SECTIONS} />
-        <AddMachine />
+        <AddHost />
       </div>
       <Recommendations />
       {currentSection(SECTIONS) ? <HostTable rows={hosts.value} /> : <HostGrid />}
@@ -107,15 +106,9 @@ function HostGrid() {
   );
 }
 
-/**
- * The "Add machine" button. Only a pool created by `vmpool pool init` tracks its machines and can
- * admit new ones. The button is hidden in other pools, while the history is shown, and without
- * permission.
- */
-function AddMachine() {
-  if (pastRecords.value || !isPermitted("pool.create_join_token") || Object.keys(pool.value?.machines ?? {}).length === 0) return null;
-  const add = () => void reportFailure("Add machine", import("../host/add-machine").then(({ addMachine }) => addMachine()));
-  return <button onClick={add}><Icon name="add" />Add machine…</button>;
+function AddHost() {
+  const add = () => void reportFailure("Add host", import("../host/add-host").then(({ addHost }) => addHost()));
+  return <button disabled={!!pastRecords.value || !isPermitted("pool.create_join_token")} onClick={add}><Icon name="add" />Add host…</button>;
 }
 
 function HostCard({ host }: { host: HostView }) {
@@ -154,7 +147,7 @@ function Meters({ host }: { host: HostView }) {
         <>
           <dt>CPU</dt>
           <dd class="bar">{cpu !== undefined && <span style={{ width: `${100 * cpu}%` }} />}</dd>
-          <dd>{cpu === undefined ? "–" : `${Math.round(100 * cpu)} %`}</dd>
+          <dd>{formatPercent(cpu)}</dd>
         </>
       )}
       <dt>Memory</dt>
@@ -204,6 +197,7 @@ function VmTiles({ vms, searchTerm }: { vms: Vm[]; searchTerm: string }) {
 function VmTile({ vm }: { vm: Vm }) {
   const activity = activityOf(vm);
   const isOpen = vm.uuid === openVm.value;
+  const load = vm.power_state === "Running" ? loadOfVm(vm.uuid) : undefined;
   return (
     <li>
       <a
@@ -219,8 +213,9 @@ function VmTile({ vm }: { vm: Vm }) {
       >
         <PowerState vm={vm} />
         <span class="name" title={vm.name_label}>{vm.name_label}</span>
+        {/* The usage is not part of the link's name, which would otherwise change every few seconds. */}
+        {load !== undefined && <span class="load" title="CPU usage" aria-hidden="true">{formatPercent(load)}</span>}
         {activity && <span class="activity">{activity}</span>}
-        <span class="load" style={{ width: `${100 * (loadOfVm(vm.uuid) ?? 0)}%` }} />
       </a>
       {!activity && !pastRecords.value && <Shortcut vm={vm} />}
     </li>

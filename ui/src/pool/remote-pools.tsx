@@ -14,7 +14,8 @@ import { REPLICA_OF, isRemoteReplica, remotePools } from "../vm/site-replication
 import { NumberField } from "../number-field";
 import { issueToken } from "./users";
 import { pluralize, guests, linkTo } from "./view";
-import { Card } from "../card";
+import { Card, EmptyState } from "../card";
+import { Table, type Column } from "../table";
 
 const ACCOUNT_VALIDITY_DAYS = 3_650;
 const ROWS_MAX = 50;
@@ -76,15 +77,32 @@ async function accept(text: string): Promise<void> {
   await call("pool.set_site_account", invitation.name, invitation.account);
 }
 
+const replicatedTo = (name: string) => [...records.vm.value.values()].filter((vm) => vm.site_replication.pool === name && !isRemoteReplica(vm) && !vm.is_a_snapshot);
+
+const COLUMNS: Column<string>[] = [
+  { label: "Pool", value: (name) => name },
+  { label: "Replicated VMs", value: (name) => replicatedTo(name).length, cell: (name) => pluralize(replicatedTo(name).length, "VM") },
+];
+
 export function RemotePools() {
   const replicas = guests.value.filter(isRemoteReplica);
   return (
-    <Card title="Remote pools" icon="replica">
-      <p class="detail">A remote pool holds VM replicas and can run them if this pool fails. To set up replication, select a VM.</p>
-      <ul class="devices">{remotePools().map((name) => <Account key={name} name={name} />)}</ul>
+    <section class="stack" aria-label="Remote pools">
+      <div class="toolbar">
+        <h2>Remote pools</h2>
+        {role.value === "pool-admin" && <PairingForms />}
+      </div>
+      <Table
+        label="Connected pools"
+        rows={remotePools()}
+        columns={COLUMNS}
+        keyOf={(name) => name}
+        nameOf={(name) => name}
+        actions={(name) => <DisconnectButton name={name} />}
+        empty={<EmptyState icon="replica" title="No remote pools">A remote pool holds VM replicas and can run them if this pool fails. To connect one, accept its invitation.</EmptyState>}
+      />
       {[...Map.groupBy(replicas, (vm) => vm.other_config[REPLICA_OF]!)].map(([source, vms]) => (
-        <section key={source} aria-label={`Replicas from ${source}`}>
-          <h3>Replicas from {source}</h3>
+        <Card key={source} title={`Replicas from ${source}`} icon="replica">
           <ul class="devices">
             {vms.slice(0, ROWS_MAX).map((vm) => (
               <li key={vm.ref}>
@@ -94,17 +112,15 @@ export function RemotePools() {
             ))}
           </ul>
           {vms.length > 1 && <FailoverAllButton vms={vms} />}
-        </section>
+        </Card>
       ))}
-      {!pastRecords.value && role.value === "pool-admin" && <PairingForms />}
-    </Card>
+    </section>
   );
 }
 
-function Account({ name }: { name: string }) {
-  const replicated = [...records.vm.value.values()].filter((vm) => vm.site_replication.pool === name && !isRemoteReplica(vm) && !vm.is_a_snapshot);
-
+function DisconnectButton({ name }: { name: string }) {
   async function disconnect() {
+    const replicated = replicatedTo(name);
     const detail = replicated.length ? `${pluralize(replicated.length, "VM")} will no longer be replicated, and their working snapshots will be deleted. Existing replicas in ${name} are kept.` : `Existing replicas in ${name} are kept.`;
     if (!(await showDialog({ title: `Disconnect ${name}`, detail, confirmLabel: "Disconnect", isDestructive: true }))) return;
     for (const vm of replicated) await call("VM.replicate_to_pool", vm.ref, "");
@@ -112,17 +128,9 @@ function Account({ name }: { name: string }) {
   }
 
   return (
-    <li>
-      <div>
-        <strong>{name}</strong>
-        <div class="detail">{pluralize(replicated.length, "replicated VM")}</div>
-      </div>
-      <RequirePermission method="pool.set_site_account">
-        <button class="danger" disabled={!!pastRecords.value} aria-label={`Disconnect ${name}`} onClick={() => reportFailure(`Disconnect ${name}`, disconnect())}>
-          Disconnect
-        </button>
-      </RequirePermission>
-    </li>
+    <RequirePermission method="pool.set_site_account">
+      <button class="danger" disabled={!!pastRecords.value} aria-label={`Disconnect ${name}`} onClick={() => reportFailure(`Disconnect ${name}`, disconnect())}>Disconnect…</button>
+    </RequirePermission>
   );
 }
 
@@ -134,7 +142,7 @@ function PairingForms() {
     reportFailure(title, action(new FormData(form)).then(close));
   };
   return (
-    <div class="actions">
+    <div class="row">
       <FormDialog label="Invite pool" method="subject.create_token">
         {(close, cancel) => (
           <form

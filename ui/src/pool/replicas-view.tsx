@@ -1,18 +1,24 @@
 // The Replicas view: the replication of this pool's VMs, and the remote pools with the replicas that they have sent.
 
 import "../main"; // see lazy.tsx
+import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { watchDetails } from "../api/live";
-import type { Vm } from "../api/records";
+import { isFullyLoaded, type Vm } from "../api/records";
 import { runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { EmptyState } from "../card";
+import { optionsOf, Select, type Option } from "../form";
+import { FormDialog, type FormControls } from "../form-dialog";
 import { Badge } from "../severity";
 import { forEachRow, Table, type BulkAction, type Column } from "../table";
 import { formatMoment } from "../time";
+import { HostReplicationForm } from "../vm/host-replication-form";
 import { replicaStatuses, type ReplicaStatus } from "../vm/replicas";
+import { isRemoteReplica, remotePools } from "../vm/site-replication";
+import { SiteReplicationForm } from "../vm/site-replication-form";
 import { RemotePools } from "./remote-pools";
-import { guests, linkTo } from "./view";
+import { guests, hosts, linkTo } from "./view";
 
 type Row = ReplicaStatus & { vm: Vm };
 
@@ -38,11 +44,35 @@ const BULK_ACTIONS: BulkAction<Row>[] = [
   },
 ];
 
+/** The choice of a VM and of the kind of destination, followed by the form that the VM's panel also uses. */
+function NewReplication({ close, cancel }: FormControls) {
+  const selected = useSignal("");
+  const kinds: Option[] = [["host", "Another host", hosts.value.length < 2], ["pool", "A remote pool", remotePools().length === 0]];
+  const kind = useSignal(kinds.find(([, , isDisabled]) => !isDisabled)?.[0]);
+  const vms = guests.value.filter((vm) => isFullyLoaded(vm) && !isRemoteReplica(vm));
+  const vm = vms.find(({ ref }) => ref === selected.value);
+  const PolicyForm = kind.value === "host" ? HostReplicationForm : SiteReplicationForm;
+  return (
+    <div class="settings">
+      {!kind.value ? <p>Replication requires a second host or a remote pool.</p> : (
+        <div class="fields">
+          <Select label="VM" value={selected} options={[["", "Select a VM"], ...optionsOf(vms)]} onPick={(ref) => (selected.value = ref)} />
+          <Select label="Replicate to" value={kind.value} options={kinds} onPick={(value) => (kind.value = value)} />
+        </div>
+      )}
+      {vm ? <PolicyForm key={vm.ref} vm={vm} onDone={close} /> : <div class="buttons">{cancel}</div>}
+    </div>
+  );
+}
+
 export function ReplicasView() {
   useEffect(watchDetails, []);
   return (
     <>
-      <div class="toolbar"><p>A replica is a regularly updated copy of a VM on another host or in another pool.</p></div>
+      <div class="toolbar">
+        <p>A replica is a regularly updated copy of a VM on another host or in another pool.</p>
+        <FormDialog label="Replicate a VM" icon="add" method="VM.replicate">{(close, cancel) => <NewReplication close={close} cancel={cancel} />}</FormDialog>
+      </div>
       <Table
         label="Replicas"
         rows={guests.value.flatMap((vm) => replicaStatuses(vm).map((status) => ({ ...status, vm })))}
@@ -50,7 +80,7 @@ export function ReplicasView() {
         keyOf={({ vm, place }) => `${vm.ref} ${place}`}
         nameOf={({ vm, place }) => `${vm.name_label} ${place}`}
         bulkActions={BULK_ACTIONS}
-        empty={<EmptyState icon="replica" title="No replicated VMs"><a href={linkTo({ view: "vms" })}>Open a VM</a>, and replicate it to another host or to a remote pool.</EmptyState>}
+        empty={<EmptyState icon="replica" title="No replicated VMs">A VM that has a replica can fail over even if its storage is lost.</EmptyState>}
       />
       <RemotePools />
     </>

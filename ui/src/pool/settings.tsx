@@ -1,4 +1,4 @@
-// The Pool view: high availability, software, settings, masters and notifications.
+// The Pool view: general properties, high availability, software, settings, masters and notifications.
 
 import "../main"; // see lazy.tsx
 import { useEffect } from "preact/hooks";
@@ -12,7 +12,7 @@ import { useQuery } from "../use-query";
 import { Explanation } from "../history/explanation";
 import { Notifications } from "./notifications";
 import { GeneralSettings } from "./general-settings";
-import { TimeZone } from "./time-zone";
+import { EditTimeZone, TimeZone } from "./time-zone";
 import { removeMasterOnlyMachine } from "../host/removal";
 import { rename } from "../rename";
 import { HighAvailability } from "./high-availability";
@@ -33,15 +33,14 @@ export function PoolSettings() {
   return (
     <div class="card-grid">
       <div class="stack">
+        <General />
         <HighAvailability />
         <DataProtectionSummary />
-        <Software masters={masters} />
       </div>
       <div class="stack">
-        <General />
         <Masters masters={masters} />
+        <Software masters={masters} />
         {isPermitted("pool.set_alert_secrets") && <Notifications />}
-        <TimeZone />
         <GeneralSettings />
       </div>
     </div>
@@ -49,15 +48,16 @@ export function PoolSettings() {
 }
 
 function General() {
-  const renameButton = (
-    <RequirePermission method="pool.set_name_label">
-      <button disabled={!!pastRecords.value} onClick={() => void rename("pool", pool.value!)}>Rename pool…</button>
-    </RequirePermission>
-  );
   return (
-    <Card title="General" icon="info" aside={renameButton}>
-      <PropertyList properties={{ Name: pool.value?.name_label, UUID: pool.value?.uuid }} />
-      <Shutdown />
+    <Card title="General" icon="info">
+      <PropertyList properties={{ Name: pool.value?.name_label || <span class="detail">Not set</span>, "Time zone": <TimeZone />, UUID: pool.value?.uuid }} />
+      <div class="actions">
+        <RequirePermission method="pool.set_name_label">
+          <button disabled={!!pastRecords.value} onClick={() => void rename("pool", pool.value!)}>Rename…</button>
+        </RequirePermission>
+        <EditTimeZone />
+        <Shutdown />
+      </div>
     </Card>
   );
 }

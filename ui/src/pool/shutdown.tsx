@@ -14,13 +14,11 @@ const runningVms = (): Vm[] => guests.value.filter((vm) => ["Running", "Paused"]
 
 export function Shutdown() {
   const progress = useSignal("");
-  const start = () => reportFailure("Shut down all machines", confirmShutdown((text) => (progress.value = text)).finally(() => (progress.value = "")));
+  const start = () => reportFailure("Shut down pool", confirmShutdown((text) => (progress.value = text)).finally(() => (progress.value = "")));
   return (
     <RequirePermission method="host.shutdown">
-      <div class="actions">
-        <button class="danger" disabled={!!pastRecords.value || progress.value !== ""} onClick={start}>Shut down all machines…</button>
-        {progress.value && <span role="status" class="detail">{progress}</span>}
-      </div>
+      <button class="danger" disabled={!!pastRecords.value || progress.value !== ""} onClick={start}>Shut down pool…</button>
+      {progress.value && <span role="status" class="detail">{progress}</span>}
     </RequirePermission>
   );
 }
@@ -33,7 +31,7 @@ async function fetchTiebreakers(): Promise<string[]> {
 
 async function confirmShutdown(onProgress: (progress: string) => void): Promise<void> {
   const detail = <ShutdownPreview vms={runningVms()} tiebreakers={await fetchTiebreakers()} />;
-  if (await showDialog({ title: "Shut down all machines", detail, confirmLabel: "Shut down", isDestructive: true })) await guardUnload(shutDownAll(onProgress));
+  if (await showDialog({ title: "Shut down pool", detail, confirmLabel: "Shut down", isDestructive: true })) await guardUnload(shutDownAll(onProgress));
 }
 
 /**
@@ -46,7 +44,7 @@ async function shutDownAll(onProgress: (progress: string) => void): Promise<void
   const vms = runningVms();
   // If any VM fails to shut down, all machines stay on so that an administrator can investigate.
   await Promise.all(vms.map((vm) => runTask("VM.clean_shutdown", vm.ref)));
-  onProgress("Shutting down machines.");
+  onProgress("Shutting down hosts.");
   // The leader goes last: it sends the commands to the others, and there is no leader once two masters are off.
   const live = hosts.value.filter((host) => host.live).sort((a, b) => Number(a.isLeader) - Number(b.isLeader));
   for (const host of live) await call("host.disable", host.ref, true, true);
@@ -57,10 +55,11 @@ async function shutDownAll(onProgress: (progress: string) => void): Promise<void
 function ShutdownPreview({ vms, tiebreakers }: { vms: Vm[]; tiebreakers: string[] }) {
   return (
     <>
+      <p class="attention">All hosts will be shut down. They cannot be powered on from the web UI.</p>
       <p>
         {vms.length === 0
           ? "No VMs are running."
-          : `${pluralize(vms.length, "VM")} will be shut down first. If any VM fails to shut down, all machines stay on. After the machines are powered on again, these VMs must be started manually:`}
+          : `${pluralize(vms.length, "VM")} will be shut down first. If any VM fails to shut down, all hosts stay on. After the hosts are powered on again, these VMs must be started manually:`}
       </p>
       <AffectedVms vms={vms} />
       {tiebreakers.length > 0 && (
@@ -68,7 +67,6 @@ function ShutdownPreview({ vms, tiebreakers }: { vms: Vm[]; tiebreakers: string[
           The pool cannot shut down tiebreakers. After the hosts are off, run <code>sudo poweroff</code> on {tiebreakers.join(" and ")}.
         </p>
       )}
-      <p>The machines cannot be powered on from the web UI.</p>
     </>
   );
 }

@@ -10,7 +10,7 @@ import { call } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { ExplainLink } from "../history/explanation";
 import { fetchEvacuationPlan, type Placements } from "../host/plan";
-import { compareNames, hosts, linkTo, nameOf, formatNames, pool, type HostView } from "./view";
+import { compareNames, hosts, linkTo, nameOf, formatNames, pool, type HostView, pluralize } from "./view";
 import { Checkbox, EditForm, type FormValues } from "../form";
 import { FormDialog } from "../form-dialog";
 import { FileField } from "../pickers";
@@ -62,10 +62,10 @@ export function Software({ masters }: { masters: Record<string, Master> }) {
   }
 
   return (
-    <Card title="Software" icon="upload">
+    <Card title="Software" icon="upload" aside={<span class="detail">{pluralize(machines.length, "machine")}</span>}>
       {remaining.length > 0 && (
-        <p role="status">
-          {machines.length - remaining.length} of {machines.length} machines run {target}.{" "}
+        <p role="status" class="row wrapping">
+          <span class="grow">{machines.length - remaining.length} of {machines.length} machines run {target}.</span>
           <progress aria-label="Updated machines" value={1 - remaining.length / machines.length} />
         </p>
       )}

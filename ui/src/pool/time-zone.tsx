@@ -1,4 +1,4 @@
-// The Time zone card, which also lists schedules in other time zones, and the form field for a time zone.
+// The pool's time zone: its dialog, the schedules in other time zones, and the form field for a time zone.
 
 import { useId } from "preact/hooks";
 import { pastRecords, records } from "../api/live";
@@ -8,7 +8,6 @@ import { FormDialog } from "../form-dialog";
 import { Field, Form } from "../form";
 import { zoneOf } from "../time";
 import { guests, formatNames, pool } from "./view";
-import { Card } from "../card";
 
 export const poolZone = (): string => pool.value?.time_zone ?? "UTC";
 
@@ -41,13 +40,13 @@ function schedulesInOtherZones(): { name_label: string }[] {
   return all.filter(([, zone]) => zone !== poolZone()).map(([name, zone]) => ({ name_label: `${name} (${zone})` }));
 }
 
-export function TimeZone() {
-  const others = schedulesInOtherZones();
-  const edit = (
+export function EditTimeZone() {
+  return (
     <FormDialog label="Edit time zone" method="pool.set_time_zone">
       {(close, cancel) => (
         <Form onValues={(values) => reportFailure("Set the time zone", call("pool.set_time_zone", pool.value!.ref, values.text("time_zone")).then(close))}>
-          <div class="fields"><TimeZoneField /></div>
+          <TimeZoneField />
+          <p class="detail">New schedules use this time zone. Existing schedules keep their zones.</p>
           <div class="buttons">
             {cancel}
             <button class="primary" disabled={!!pastRecords.value}>Save</button>
@@ -56,14 +55,18 @@ export function TimeZone() {
       )}
     </FormDialog>
   );
+}
+
+export function TimeZone() {
+  const others = schedulesInOtherZones();
   return (
-    <Card title="Time zone" label="Pool time zone" icon="clock" aside={edit}>
-      <p>New schedules use {poolZone()}.</p>
+    <>
+      {poolZone()}
       {others.length > 0 && (
         <p class="detail">
           These schedules keep their zones: {formatNames(others)}. To move a schedule, edit its time zone, or run <code>vmpool schedule move-all</code>.
         </p>
       )}
-    </Card>
+    </>
   );
 }

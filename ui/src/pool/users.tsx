@@ -57,7 +57,7 @@ export function UsersView() {
     <>
       <section class="stack" aria-label="Users">
         <div class="toolbar">
-          <p>Users, groups and API tokens, and their roles.</p>
+          <p>Users, groups and API tokens. Users in the masters' password files, such as root, are not listed.</p>
           <FormDialog label="Add user, group or token" icon="add" method="subject.create">{(close, cancel) => <NewUser roles={roles.value} close={close} cancel={cancel} />}</FormDialog>
         </div>
         <Table
@@ -72,7 +72,7 @@ export function UsersView() {
           empty={<EmptyState icon="user" title="No users yet">Only users in the masters' password files can log in.</EmptyState>}
         />
       </section>
-      <div class="card-grid">
+      <div class="card-grid even">
         <Authentication />
         {isPermitted("pool.enable_external_auth") && <Directory />}
       </div>

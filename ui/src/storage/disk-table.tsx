@@ -39,6 +39,7 @@ const NAME: Column<Vdi> = { label: "Name", value: diskName, cell: (vdi) => <Name
 const VM: Column<Vdi> = { label: "VM", kind: "text", value: (vdi) => formatNames(vmsOf(vdi)), cell: (vdi) => <Users vdi={vdi} /> };
 const STORAGE: Column<Vdi> = { label: "Storage", needs: "medium", value: (vdi) => nameOf(vdi.SR) };
 const SIZE: Column<Vdi> = { label: "Virtual size", kind: "numeric", value: (vdi) => vdi.virtual_size, cell: (vdi) => formatBytes(vdi.virtual_size) };
+const USED: Column<Vdi> = { label: "Used", kind: "numeric", needs: "medium", value: (vdi) => vdi.physical_utilisation, cell: (vdi) => formatBytes(vdi.physical_utilisation) };
 
 function Actions({ vdi }: { vdi: Vdi }) {
   return (
@@ -66,7 +67,7 @@ export function DiskTable({ sr }: { sr?: Sr }) {
     <Table
       label="Disks"
       rows={disks.sort((a, b) => Number(a.is_a_snapshot) - Number(b.is_a_snapshot) || byName(a, b))}
-      columns={sr ? [NAME, VM, SIZE] : [NAME, VM, STORAGE, SIZE]}
+      columns={sr ? [NAME, VM, SIZE, USED] : [NAME, VM, STORAGE, SIZE, USED]}
       keyOf={(vdi) => vdi.ref}
       nameOf={diskName}
       searchText={(vdi) => `${vdi.name_label} ${vdi.location} ${vdi.uuid}`}

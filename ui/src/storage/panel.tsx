@@ -33,9 +33,9 @@ const TABS: Record<string, Tab<{ sr: Sr }>> = {
 const LUN_TABS: typeof TABS = { ...TABS, paths: { label: "Paths", Content: Paths } };
 
 export function SrPanel({ sr }: { sr: Sr }) {
-  const kind = `${sr.shared ? "Shared" : "Local"}, type ${sr.type}${sr.ref === pool.value?.default_SR ? ", default storage" : ""}`;
+  const badges = <><Badge>{sr.shared ? "shared" : "local"}</Badge> <Badge title="Storage type">{sr.type}</Badge> {sr.ref === pool.value?.default_SR && <Badge tone="info" title="New disks are created here by default">default</Badge>}</>;
   const isOnLun = pbdsOf(sr.ref).some((pbd) => pbd.device_config.SCSIid);
-  return <Panel name={sr.name_label} icon="storage" status={kind} actions={<Actions sr={sr} />} tabs={isOnLun ? LUN_TABS : TABS} of={{ sr }} at={{ sr: sr.uuid }} />;
+  return <Panel name={sr.name_label} icon="storage" state={badges} status="" actions={<Actions sr={sr} />} tabs={isOnLun ? LUN_TABS : TABS} of={{ sr }} at={{ sr: sr.uuid }} />;
 }
 
 /** One button, which connects the first disconnected host or else rescans the SR, and a menu with all other actions. */
@@ -194,7 +194,8 @@ function Usage({ sr }: { sr: Sr }) {
           );
         })}
         {remainder > 0 && <li><span>Other <span class="detail">{used.length > SHOWN_MAX && "further VMs, "}metadata, and files that the pool does not manage</span></span><Share bytes={remainder} of={sr} /></li>}
-        {(used.length > 0 || remainder > 0) && <li><strong>Total</strong><strong>{formatBytes(sr.physical_utilisation - Math.min(0, remainder), { isPrecise: true })}</strong></li>}
+        {(used.length > 0 || remainder > 0) && <li><strong>Total used</strong><strong>{formatBytes(sr.physical_utilisation - Math.min(0, remainder), { isPrecise: true })}</strong></li>}
+        {sr.physical_size > 0 && <li><span>Free</span><span>{formatBytes(Math.max(0, sr.physical_size - sr.physical_utilisation), { isPrecise: true })}</span></li>}
       </ul>
       {used.length === 0 && remainder <= 0 && <p class="detail">No space is in use.</p>}
     </>

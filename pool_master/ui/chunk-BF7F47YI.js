@@ -1,1 +1,0 @@
-import{I as e,W as r}from"./chunk-XPOB2Z2J.js";var o=10;function i({vms:n}){return e("ul",{children:[n.slice(0,o).map(l=>e("li",{children:[e("strong",{children:l.name_label})," ",e("span",{class:"detail",children:r(l.resident_on)})]},l.ref)),n.length>o&&e("li",{children:["and ",n.length-o," more"]})]})}export{i as a};

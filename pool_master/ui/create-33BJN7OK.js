@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-FCTHMJMI.js";import"./chunk-BGWGKLT7.js";import"./chunk-G2FQOKTW.js";import"./chunk-UH4T5QIA.js";import"./chunk-UYPDGVBD.js";import"./chunk-XPOB2Z2J.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-7SJ3D5YZ.js";import"./chunk-EKMHYPVV.js";import"./chunk-C4IFQ5WK.js";import"./chunk-AH3XSPHK.js";import"./chunk-NKAKX3KQ.js";import"./chunk-XPOB2Z2J.js";export{a as UsersView,b as issueToken};
