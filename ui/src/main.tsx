@@ -1,6 +1,6 @@
 // The entry point of the web UI: login, event subscription and layout. All views except the dashboard and Hosts are loaded lazily.
 
-import { effect } from "@preact/signals";
+import { computed, effect } from "@preact/signals";
 import { render } from "preact";
 import { initialLoad, watchPool, pastRecords } from "./api/live";
 import { connection, session } from "./api/xenapi";
@@ -14,7 +14,7 @@ import { HostsView } from "./pool/hosts";
 import { pollLoad } from "./pool/load";
 import { LoginDialog } from "./pool/login";
 import { currentView, isPaletteOpen } from "./pool/navigation";
-import { isCreating, selectedHost, selectedSr, selectedVm } from "./pool/view";
+import { isCreating, route, selectedHost, selectedSr, selectedVm } from "./pool/view";
 import { Notices } from "./toasts";
 
 // Ordered by how soon users typically need them, which is also the preload order.
@@ -39,8 +39,12 @@ const VIEWS = {
   users: lazy(async () => (await import("./pool/users")).UsersView),
 };
 
+const isConsoleTab = computed(() => route.value.tab === "console");
+
 function App() {
   const hasPanel = selectedVm.value ?? selectedHost.value ?? selectedSr.value;
+  // A console hides the list, so the panel's container becomes the main landmark.
+  const hasConsole = !!hasPanel && isConsoleTab.value;
   const { view } = currentView.value;
   const View = VIEWS[view];
   return (
@@ -49,7 +53,7 @@ function App() {
         <div class="page">
           <Header />
           {isTimelineOpen.value && <Timeline />}
-          <div class={hasPanel ? "columns with-panel" : "columns"}>
+          <div class={`columns${hasPanel ? " with-panel" : ""}${hasConsole ? " with-console" : ""}`} role={hasConsole ? "main" : undefined}>
             {/* Panels precede the list in tab order, because the list may have hundreds of tab stops. */}
             {selectedVm.value && <VmPanel key={selectedVm.value.ref} vm={selectedVm.value} />}
             {selectedHost.value && <HostPanel key={selectedHost.value.ref} host={selectedHost.value} />}
