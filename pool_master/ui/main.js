@@ -1,1 +1,1 @@
-import"./chunk-ZI4A3KFN.js";
+import"./chunk-2MW752IU.js";

@@ -103,6 +103,25 @@ VIEWS: Final = (
     ("button", "History", "text=Return to present"),
     ("button", "New VM", "dialog[open]"),
 )
+# The tabs and panels that VIEWS omits, in the same form.
+FURTHER_VIEWS: Final = (
+    ("link", "Serial log", "aside [aria-current] >> text=Serial log"),
+    ("link", "Console", ".xterm-rows"),
+    ("link", "Close", "[aria-label='Host host1']"),
+    ("link", "Table", "table[aria-label='Hosts']"),
+    ("link", "VMs", "th >> text=read aloud"),
+    ("link", "Groups", "text=Add group…"),
+    ("link", "Snapshot schedules", "text=Add schedule…"),
+    ("link", "Templates", "section[aria-label='Templates']"),
+    ("link", "Tasks", "table[aria-label='Tasks']"),
+    ("link", "Job queue", "main .card.table"),
+    ("link", "Storage", "table[aria-label='Repositories']"),
+    ("link", "Disks", "main [aria-current] >> text=Disks"),
+    ("link", "Repositories", "table[aria-label='Repositories']"),
+    ("link", "Shared storage", "aside >> text=Storage usage"),
+    ("link", "Storage usage", "aside [aria-current] >> text=Storage usage"),
+    ("button", "Commands", "dialog.palette li"),
+)
 
 
 def test_a_vm_is_migrated_and_shut_down_by_dragging_it(
@@ -903,7 +922,16 @@ def test_on_a_phone_long_names_make_nothing_wider_than_the_screen(
         assert page.evaluate(TOO_WIDE) == [], view
 
 
-def test_the_web_ui_has_no_accessibility_barriers(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
+@pytest.mark.parametrize(
+    "views",
+    [
+        pytest.param(VIEWS, id="main"),
+        pytest.param(FURTHER_VIEWS, id="further", marks=pytest.mark.nightly),
+    ],
+)
+def test_the_web_ui_has_no_accessibility_barriers(
+    page: Any, xenapi: Any, make_vm: MakeVm, views: tuple[tuple[str, str, str], ...]
+) -> None:
     axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason="needs axe").Axe()
     vm = make_vm("read aloud")
     xenapi.VM.start(vm, False, False)
@@ -911,16 +939,17 @@ def test_the_web_ui_has_no_accessibility_barriers(page: Any, xenapi: Any, make_v
     page.emulate_media(color_scheme="light", reduced_motion="reduce")
     page.get_by_role("link", name="read aloud").click()
 
-    def serious() -> list[Any]:
+    def violations() -> list[tuple[str, str]]:
+        """Return the rule and the element of each violation, whatever its impact."""
         found = axe.run(page).response["violations"]
-        return [each for each in found if each["impact"] in {"serious", "critical"}]
+        return [(rule["id"], node["html"]) for rule in found for node in rule["nodes"]]
 
-    for role, name, shown in VIEWS:
+    for role, name, shown in views:
         page.get_by_role(role, name=name, exact=True).click()
         page.locator(shown).first.wait_for()
-        assert not serious(), name
+        assert not violations(), name
     page.emulate_media(color_scheme="dark")
-    assert not serious(), "in the dark"
+    assert not violations(), "in the dark"
     xenapi.message.destroy(alert)
 
 

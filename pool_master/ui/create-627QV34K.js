@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-L5XC7FAL.js";import"./chunk-SC2D4RKQ.js";import"./chunk-5R7MSHUA.js";import"./chunk-YRAI3EKG.js";import"./chunk-PA7HT2QZ.js";import"./chunk-O2M5CKPS.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-PY3DQSEB.js";import"./chunk-OEKYCIYV.js";import"./chunk-VLNJI2FO.js";import"./chunk-J4PE5ZZL.js";import"./chunk-JEVYDWGC.js";import"./chunk-ZI4A3KFN.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-U3EJLOWV.js";import"./chunk-SJGTIJZH.js";import"./chunk-NDA67CKX.js";import"./chunk-APZFRJ2V.js";import"./chunk-3BHAVMG5.js";import"./chunk-O2M5CKPS.js";export{a as UsersView,b as issueToken};

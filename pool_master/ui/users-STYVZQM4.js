@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-B6324OF2.js";import"./chunk-V6LLRLWM.js";import"./chunk-FCI5TWC7.js";import"./chunk-GLJSRMXT.js";import"./chunk-MDDNITVT.js";import"./chunk-ZI4A3KFN.js";export{a as UsersView,b as issueToken};
