@@ -35,15 +35,10 @@ def main() -> None:
 
 
 def _fill_pool(xenapi: Any, directory: Path) -> None:
-    (pool,) = xenapi.pool.get_all()
-    (host,) = xenapi.host.get_by_name_label("host3")
-    config = {"location": str(directory / "storage")}
-    sr = xenapi.SR.create(host, config, "0", "Shared storage", "", "file", "user", True, {})
-    xenapi.pool.set_default_SR(pool, sr)
     fill_with_typical(xenapi)
     occupy_disks(xenapi, directory)
     (web2,) = xenapi.VM.get_by_name_label("web2")
-    xenapi.VM.pool_migrate(web2, host, {})
+    xenapi.VM.pool_migrate(web2, xenapi.host.get_by_name_label("host3")[0], {})
 
 
 @contextmanager
