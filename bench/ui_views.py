@@ -16,8 +16,9 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 from bench.ui_pools import POOLS, add_incidents, occupy_disks
-from tests.support.browser import BROWSER, CHROMIUM, logged_in, running_browser
+from tests.support.browser import BROWSER, logged_in, running_browser
 from tests.support.pool import running_pool
+from tests.support.webdriver.drivers import CHROMIUM
 
 # Width, height and color schemes.
 SCREENS: Final = (
