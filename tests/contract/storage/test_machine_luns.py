@@ -106,7 +106,8 @@ class Host:
         """Run a script once, just before the next command that registers a key."""
         self.machine.check(f"""mkdir -p /run/wrappers; cat >/run/wrappers/sg_persist <<'END'
 #!/bin/bash
-if [[ $* == *register-ignore* ]]; then rm /run/wrappers/sg_persist; {script}; fi
+# The paths register concurrently, and only one of them can remove the wrapper.
+if [[ $* == *register-ignore* ]] && rm /run/wrappers/sg_persist 2>/dev/null; then {script}; fi
 exec /usr/bin/sg_persist "$@"
 END
 chmod +x /run/wrappers/sg_persist""")
