@@ -563,7 +563,7 @@ def test_a_pool_that_cannot_protect_all_vms_says_why(
     page.get_by_role("link", name="Pool", exact=True).click()
 
     availability = region(page, "High availability")
-    availability.get_by_text("cannot protect all VMs since").click()
+    availability.get_by_text("cannot protect all VMs · since").click()
     availability.get_by_text("host3 was disabled, and accepts no new VMs").wait_for()
     availability.get_by_text("enable host2, host3").wait_for()
 

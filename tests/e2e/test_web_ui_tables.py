@@ -67,7 +67,8 @@ def test_the_audit_log_looks_past_hidden_events_and_uses_labels_for_fields(
     log = region(page, "Audit log")
     log.get_by_text("The HA restart priority of audited was set to restart", exact=True).wait_for()
     assert not log.get_by_text("read the audit log").count()
-    log.get_by_label("Include audit log access").check()
+    # Repeated reads are recorded once an hour, so only a filter is certain to reach the entry.
+    log.get_by_label("Filter by category").select_option("data-access")
     log.get_by_text("read the audit log").first.wait_for(state="attached")
 
 
