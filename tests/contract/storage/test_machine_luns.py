@@ -449,6 +449,11 @@ async def test_a_lun_that_gets_the_number_of_the_srs_lun_is_not_used(
         links = (f"ln -s {PORTAL_GROUP}/lun/lun_{x} lun_{n}/lun" for n, x in enumerate(numbers))
         san.target.check("\n".join((f"cd {access}; rm lun_[01]/lun", *links)))
 
+    async def has_multipathd_failed_both_paths() -> bool:
+        # multipathd does not notice a shorter outage, and then does not check the LUN's identity.
+        states = host.machine.check("multipathd show paths raw format '%t %T'")
+        return states.count("failed faulty") == 2
+
     async def is_unmapped() -> bool:
         return not host.machine.check(f"ls /sys/block/$(basename $(realpath {DEVICE}))/slaves")
 
@@ -461,7 +466,7 @@ async def test_a_lun_that_gets_the_number_of_the_srs_lun_is_not_used(
     host.machine.check(f"dmsetup create volume --table '0 8 linear {DEVICE} 0'")
     if has_outage:
         host.machine.set_connected(*STORAGE_NETWORKS, is_connected=False)
-        await host.wait_for_paths(False, False)
+        await eventually(has_multipathd_failed_both_paths)
     map_luns(1, 0)
     try:
         host.machine.set_connected(*STORAGE_NETWORKS, is_connected=True)
