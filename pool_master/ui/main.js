@@ -1,1 +1,1 @@
-import"./chunk-2MW752IU.js";
+import"./chunk-LDIMOPYY.js";

@@ -12,7 +12,7 @@ import { TimeField } from "../pickers";
 import { NumberField } from "../number-field";
 import type { BackupSchedule as Schedule } from "./next-run";
 import { TimeZoneField } from "./time-zone";
-import { guests, pool } from "./view";
+import { formatNames, guests, pool } from "./view";
 
 /** The placeholder name of a schedule that is being created. */
 export const NEW = "\0";
@@ -30,6 +30,8 @@ export function ScheduleForm({ name, saved, close, cancel }: { name: string; sav
   const hasSecrets = (pool.value?.other_config["backup-secrets"] ?? "").split(" ").includes(name || "-");
   // The settings when the form was opened: only fields that differ from them are saved.
   const { value: original } = useSignal(saved);
+  const uuids = new Set(original.VMs?.split(","));
+  const selected = guests.value.filter((vm) => uuids.has(vm.uuid));
 
   async function save(form: HTMLFormElement) {
     const { called: scheduleName = isFirst ? "" : name, ...entered } = Object.fromEntries(new FormData(form)) as Schedule;
@@ -117,10 +119,10 @@ export function ScheduleForm({ name, saved, close, cancel }: { name: string; sav
         <TimeZoneField zone={saved.time_zone} />
         <label>
           VM tag filter
-          <input name="tags" list="tags" placeholder="all VMs" defaultValue={saved.tags} />
+          <input name="tags" list="tags" placeholder={original.VMs ? "No tags" : "All VMs"} defaultValue={saved.tags} />
           <datalist id="tags">{tags.map((tag) => <option key={tag} value={tag} />)}</datalist>
         </label>
-        {original.VMs && <Checkbox name="VMs" value={original.VMs} defaultChecked>Selected VMs ({original.VMs.split(",").length})</Checkbox>}
+        {original.VMs && <Checkbox isWide name="VMs" value={original.VMs} defaultChecked>Selected VMs: {formatNames(selected) || "none that still exists"}</Checkbox>}
       </div>
       <div class="fields">
         <NumberField name="keep_hourly" label="Keep hourly" value={Number(saved.keep_hourly ?? (interval.value === "24" ? "0" : "24"))} min={0} step="1" />

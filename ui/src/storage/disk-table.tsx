@@ -31,7 +31,7 @@ function Name({ vdi }: { vdi: Vdi }) {
 
 function Users({ vdi }: { vdi: Vdi }) {
   const vms = vmsOf(vdi);
-  if (vms.length === 0) return <span class="detail">{isIso(vdi) || vdi.is_a_snapshot ? "" : "unattached"}</span>;
+  if (vms.length === 0) return <span class="detail">{isIso(vdi) || vdi.is_a_snapshot ? "" : vdi.VBDs.length > 0 ? "snapshot or replica" : "unattached"}</span>;
   return <>{vms.map((vm) => <div key={vm.ref}><a href={linkTo({ vm: vm.uuid })}>{vm.name_label}</a></div>)}</>;
 }
 

@@ -14,8 +14,8 @@ import { withExplicitZone, zoneOf } from "../time";
 
 /** The text settings from shared/protocol/settings.py, as [key, label, placeholder]. */
 const TIME_FIELDS = [
-  ["start-at", "Start at", "never; e.g. Mon-Fri 07:00"],
-  ["stop-at", "Shut down at", "never; e.g. 19:00"],
+  ["start-at", "Start at", "Never"],
+  ["stop-at", "Shut down at", "Never"],
 ] as const;
 const READINESS_FIELDS = [
   ["ready-port", "Readiness port", "use the guest agent"],
@@ -74,7 +74,7 @@ export function ScheduleForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
   return (
     <EditForm label={`Schedule of ${vm.name_label}`} save={save} onDone={onDone}>
       <div class="fields long-placeholders">{TIME_FIELDS.map(([key, label, example]) => field([key, `${label} (${zoneFor(key)})`, example]))}</div>
-      <p class="detail">For another time zone, add its name: 07:00 {poolZone() === "UTC" ? "Europe/Berlin" : poolZone()}.</p>
+      <p class="detail">Enter a time such as 19:00 or Mon-Fri 07:00. For another time zone, add its name: 07:00 {poolZone() === "UTC" ? "Europe/Berlin" : poolZone()}.</p>
       <Select label="Snapshot schedule" name="vmss" disabled={!isPermitted("VM.set_snapshot_schedule")} initial={original.snapshot_schedule} options={[[NULL_REF, "none"], ...schedules]} />
       {dependencies.map(({ uuid, name_label }) => (
         <Checkbox key={uuid} name="needs" value={uuid} defaultChecked disabled={!canSetDependencies}>Depends on {name_label}</Checkbox>

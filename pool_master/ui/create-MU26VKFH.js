@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-LII7IMA5.js";import"./chunk-TDW44FFD.js";import"./chunk-SEQZRQGK.js";import"./chunk-U3ONM6F3.js";import"./chunk-DJX4H4MS.js";import"./chunk-2MW752IU.js";export{a as CreateVm,c as images,b as isos};

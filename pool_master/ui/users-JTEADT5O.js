@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-IL6GLOYC.js";import"./chunk-ZXV2EH2Z.js";import"./chunk-RZ3TBFLE.js";import"./chunk-AAE56F5S.js";import"./chunk-WDROBM76.js";import"./chunk-2MW752IU.js";export{a as UsersView,b as issueToken};
