@@ -165,7 +165,7 @@ def destroy_with_disks(client: PoolClient, vms: list[str]) -> None:
 
 
 def _destroy_with_disks(client: PoolClient, vm: str) -> None:
-    with ignore_deleted():
+    with ignore_deleted(vm):
         for vdi in client.call("VM.get_own_disks", vm):
             ensure_destroyed(client.call, "VDI", vdi)
         client.call("VM.destroy", vm)
@@ -184,7 +184,7 @@ def ensure_destroyed(call: Callable[[str, str], object], class_name: str, ref: s
         ApiError: The pool has refused the deletion, or the deletion has failed.
     """
     deadline = time.monotonic() + DELETION_TIMEOUT_S
-    with ignore_deleted():
+    with ignore_deleted(ref):
         while True:
             try:
                 call(f"{class_name}.destroy", ref)

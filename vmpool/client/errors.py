@@ -72,16 +72,16 @@ def undo_on_error(undo: Callable[..., object], *parameters: object) -> Iterator[
 
 
 @contextmanager
-def ignore_deleted() -> Iterator[None]:
+def ignore_deleted(ref: str = "") -> Iterator[None]:
     """Skip the rest of the block if an object that it uses no longer exists (HANDLE_INVALID).
 
     The pool deletes expired snapshots and replicas in the background, so they can disappear between
-    any two calls.
+    any two calls. With `ref`, only the absence of that object is ignored.
     """
     try:
         yield
     except ApiError as error:
-        if error.code != "HANDLE_INVALID":
+        if error.code != "HANDLE_INVALID" or (ref and ref not in error.description):
             raise
 
 

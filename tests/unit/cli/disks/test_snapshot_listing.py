@@ -47,3 +47,11 @@ def test_a_deletion_does_not_wait_for_other_operations() -> None:
 
     with pytest.raises(ApiError, match="OTHER_OPERATION_IN_PROGRESS"):
         ensure_destroyed(call, "VDI", "disk")
+
+
+def test_a_deletion_that_fails_because_another_object_is_gone_is_an_error() -> None:
+    def call(_method: str, _ref: str) -> None:
+        raise ApiError(["HANDLE_INVALID", "host", "removed"])
+
+    with pytest.raises(ApiError, match="HANDLE_INVALID"):
+        ensure_destroyed(call, "VDI", "disk")
