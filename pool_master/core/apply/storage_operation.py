@@ -14,13 +14,14 @@ from pool_master.core.apply.plugging import touched_by_disk
 from pool_master.core.apply.vm import put_vm
 from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import RecordedEvent, TaskFailed, TaskSucceeded
-from pool_master.core.rules.disks import layers_of, pbd_of
+from pool_master.core.rules.disks import destination_vdis, layers_of, pbd_of
 from pool_master.core.rules.merges import retried_image, updated_retry_state
 from pool_master.core.rules.unknown_disks import mark_changed_during_scan
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
+from pool_master.core.state.task import Operation
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fields import struct_from
@@ -218,10 +219,20 @@ def end_storage_operation(
 
 
 def schedule_scans_for_dead_host(pool: Pool, host: HostRef, now: datetime) -> None:
-    """Schedule scans of the SRs in which a host was changing disks when it was declared dead."""
+    """Schedule scans of the SRs in which a host was changing disks when it was declared dead.
+
+    That includes the first step of a migration, which creates the destination disks. The host may
+    still create them after another host has deleted their VDIs.
+    """
     for operation in pool.in_flight(StorageOperationRecord).values():
         if operation.host == host:
             _schedule_scans(pool, operation, now)
+    for migration in pool.in_flight(Operation).values():
+        is_creating = migration.host == host and migration.step == 0
+        for ref in destination_vdis(migration) if is_creating else ():
+            vdi = pool.vdis.get(ref)
+            if vdi is not None and (pbd := pbd_of(pool, vdi.config.SR, host)) is not None:
+                pool.put(with_changes(pbd, scan_due=now))
 
 
 def _schedule_scans(pool: Pool, operation: StorageOperationRecord, now: datetime) -> None:

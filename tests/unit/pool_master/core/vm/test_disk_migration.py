@@ -9,6 +9,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostSilent
 from pool_master.core.log.storage_events import VdiMeasured
 from pool_master.core.reconciler.commands import plan_commands
+from pool_master.core.reconciler.storage.scans import has_pending_scans
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.vm.disk_migration import STORAGE_MIGRATION_CAPABILITY
@@ -192,6 +193,15 @@ def test_a_partial_disk_on_a_dead_destination_is_deleted_when_it_returns(
     assert record(example, "VDI", NEW)["missing"] is True
     example.when_host_reports(inventory(number=2), number=2).then_apply()
     assert deleted(example) == [(NEW, HOST_2)]
+
+
+@pytest.mark.parametrize(("begin", "is_scanned"), [(migrating, True), (moving, False)])
+def test_a_destination_that_is_declared_dead_while_it_creates_the_disks_scans_its_sr(
+    begin: Callable[[], Example], is_scanned: bool
+) -> None:
+    """The host may finish a disk after another host of a shared SR has deleted its VDI."""
+    example = begin().when_lost(HOST_2).then_apply()
+    assert has_pending_scans(example.pool) is is_scanned
 
 
 def test_a_partial_disk_on_an_unreachable_destination_is_deleted_when_it_responds() -> None:
