@@ -196,6 +196,13 @@ def test_units_start_the_programs_that_are_installed() -> None:
         assert options[0] in {"--config", "backup"} or options == ["pool", "run"]
 
 
+def test_no_unit_owns_the_directory_with_the_agents_mounts_and_locks() -> None:
+    """systemd deletes a RuntimeDirectory when its unit stops, and changes its owner at a start."""
+    for path in (ROOT / "deploy" / "systemd").glob("*.service"):
+        for names in re.findall(r"^RuntimeDirectory=(.*)", path.read_text(), re.MULTILINE):
+            assert "vmpool" not in names.split(), path.name
+
+
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="systemd is not installed")
 def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     for path in (ROOT / "deploy" / "systemd").iterdir():
