@@ -203,10 +203,10 @@ def check_new_lun(lun: Lun, device_config: dict[str, str], own_keys: tuple[int, 
         LunError: The LUN is in use, has keys of other hosts, or is unreadable. Or the LUN holds
             data, and `device_config` does not ask to erase it.
     """
-    content = f", and holds {lun.description}" if lun.description else ""
     if lun.is_in_use:
-        reason = f"is mounted or otherwise in use on the host{content}; choose another LUN"
-    elif set(lun.reservation.keys) - set(own_keys):
+        raise lun_in_use_error(lun.scsi_id, lun.description)
+    content = f", and holds {lun.description}" if lun.description else ""
+    if set(lun.reservation.keys) - set(own_keys):
         reason = f"is reserved by other hosts{content}; detach it from them first"
     elif lun.content is LunContent.UNREADABLE:
         reason = "cannot be read; check that no other host has locked it"
@@ -218,6 +218,16 @@ def check_new_lun(lun: Lun, device_config: dict[str, str], own_keys: tuple[int, 
     else:
         return
     raise LunError(LunFault.IN_USE, f"The LUN {lun.scsi_id} {reason}")
+
+
+def lun_in_use_error(scsi_id: str, description: str, host: str = "the host") -> LunError:
+    """Return the error for a LUN that `host` has open. `description` names its content, if known."""
+    content = f", and holds {description}" if description else ""
+    return LunError(
+        LunFault.IN_USE,
+        f"The LUN {scsi_id} is mounted or otherwise in use on {host}{content}. Choose another LUN, "
+        "or unmount it and deactivate its volume group there (vgchange -an)",
+    )
 
 
 def is_scsi_id(text: str) -> bool:

@@ -8,7 +8,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from host_agent.shell.luns.programs import UDEV_TIMEOUT_S, poll, run, run_checked, write_attributes
+import anyio
+
+from host_agent.shell.luns.programs import (
+    SAN_TIMEOUT_S,
+    UDEV_TIMEOUT_S,
+    poll,
+    run,
+    run_checked,
+    write_attributes,
+)
 from shared.xenapi.errors import SrBackendFailure
 
 _BLOCK: Final = Path("/sys/block")
@@ -176,9 +185,16 @@ def hba_adapters() -> set[str]:
     return {path.name for directory in classes for path in _children(directory)}
 
 
-def is_in_use(disks: Iterable[Disk]) -> bool:
-    """Return whether a file system, swap space, a volume or an array uses one of the disks."""
-    return any(_is_claimed(_BLOCK / disk.name) for disk in disks)
+async def is_in_use(disks: Iterable[Disk]) -> bool:
+    """Return whether a file system, swap space, a volume or an array uses one of the disks.
+
+    Opening a disk blocks while its adapter recovers from an error, so a thread does it. A disk that
+    cannot be opened within SAN_TIMEOUT_S counts as in use.
+    """
+    nodes = [_BLOCK / disk.name for disk in disks]
+    with anyio.move_on_after(SAN_TIMEOUT_S):
+        return await anyio.to_thread.run_sync(any, map(_is_claimed, nodes), abandon_on_cancel=True)
+    return True
 
 
 def _is_claimed(node: Path) -> bool:

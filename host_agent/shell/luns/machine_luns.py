@@ -50,6 +50,7 @@ from shared.protocol.luns import (
     Reservation,
     is_scsi_id,
     lun_address,
+    lun_in_use_error,
 )
 from shared.protocol.probes import PROBE_TIMEOUT_S
 from shared.protocol.sr_locations import CHAP_PASSWORD
@@ -148,7 +149,7 @@ class MachineLuns:
         async with self._changing_sessions():
             others = (x for uuid, x in self._connections.items() if uuid != storage.sr_uuid)
             if all(connection.address.scsi_id != scsi_id for connection in others):
-                if storage.sr_uuid in self._connections and is_in_use(disks_of(scsi_id)):
+                if storage.sr_uuid in self._connections and await is_in_use(disks_of(scsi_id)):
                     reason = f"The LUN {scsi_id} still has active volumes on this host"
                     raise LunError(LunFault.IN_USE, reason)
                 await multipath.remove_device(scsi_id)
@@ -262,9 +263,9 @@ class MachineLuns:
             raise _unknown_lun(wanted.address)
         # The machine's own multipath device, which may hold its root, must not get an SR's settings.
         is_own = wanted.storage.sr_uuid in self._connections or multipath.is_configured(scsi_id)
-        if not (is_own and multipath_device(scsi_id)) and is_in_use(disks):
-            reason = f"The LUN {scsi_id} is mounted or otherwise in use on the host"
-            raise LunError(LunFault.IN_USE, reason)
+        if not (is_own and multipath_device(scsi_id)) and await is_in_use(disks):
+            content = await detect_content(disks[0].device, disks[0].size)
+            raise lun_in_use_error(scsi_id, content.description)
         try:
             device = await multipath.create_device(scsi_id)
         except LunError:
@@ -304,7 +305,7 @@ class MachineLuns:
             if not session.is_own or session.target in needed:
                 continue
             disks = [disk for disk in list_disks() if disk.session == session.name]
-            if not is_in_use(disks) and connected.isdisjoint(disk.scsi_id for disk in disks):
+            if connected.isdisjoint(disk.scsi_id for disk in disks) and not await is_in_use(disks):
                 unused.append(session)
         names = {session.name for session in unused}
         for scsi_id in {disk.scsi_id for disk in list_disks() if disk.session in names}:
@@ -428,7 +429,7 @@ async def _describe(disks: list[Disk], reservation: Reservation | None) -> Lun:
         content=content.kind,
         description=content.description,
         sr_uuid=content.sr_uuid,
-        is_in_use=is_in_use(disks),
+        is_in_use=await is_in_use(disks),
         reservation=reservation or Reservation(is_supported=False),
     )
 

@@ -1,7 +1,7 @@
 """Runs the programs that access a SAN.
 
-Everything that can wait for the SAN runs in a child process, including writes to sysfs. The agent
-stops waiting for a child after a timeout, even if the kernel cannot kill the child yet.
+Everything that can wait for the SAN runs in a child process or a thread, including writes to sysfs.
+The agent stops waiting after a timeout, even if the kernel cannot kill the child yet.
 """
 
 import asyncio
