@@ -1,5 +1,6 @@
 """A map in the masters' secret store, held in one NATS key that only masters can read."""
 
+import asyncio
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
@@ -12,6 +13,7 @@ from shared.xenapi.errors import OperationNotAllowed
 log = structlog.get_logger(__name__)
 
 STORE_TIMEOUT_S: Final = 5.0
+QUEUE_TIMEOUT_S: Final = 10.0
 ATTEMPTS_MAX: Final = 10
 
 Entry = TypeVar("Entry")
@@ -34,6 +36,8 @@ class SecretMap(Generic[Entry]):
     def __init__(self, key: KeyValue | None, entry_type: type[Entry]) -> None:
         self._key = key
         self._entry_type = entry_type
+        # Of concurrent updates, only one would succeed in each attempt.
+        self._update_lock = asyncio.Lock()
 
     async def read(self) -> dict[str, Entry]:
         """Return all entries. A corrupt stored value is logged and treated as empty.
@@ -53,6 +57,17 @@ class SecretMap(Generic[Entry]):
             SecretStoreUnavailable: ATTEMPTS_MAX attempts have conflicted, or the store does not
                 respond. In the second case, the change may have been stored.
         """
+        try:
+            async with asyncio.timeout(QUEUE_TIMEOUT_S):
+                await self._update_lock.acquire()
+        except TimeoutError:
+            raise SecretStoreUnavailable from None
+        try:
+            return await self._compare_and_set(change)
+        finally:
+            self._update_lock.release()
+
+    async def _compare_and_set(self, change: Callable[[dict[str, Entry]], Result]) -> Result:
         for _ in range(ATTEMPTS_MAX):
             revision, stored = await self._read()
             entries = dict(stored)

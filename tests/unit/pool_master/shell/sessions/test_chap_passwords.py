@@ -1,5 +1,6 @@
 """CHAP passwords reach the hosts, but never the event log or another iSCSI target."""
 
+import asyncio
 import random
 from types import SimpleNamespace
 from typing import Any, cast
@@ -49,6 +50,12 @@ async def test_the_next_leader_sends_the_password_to_a_host() -> None:
     sent = await ChapPasswords(key).add_to(AttachStorage(storage=storage, is_new=False))
     assert sent.storage.device_config == config | CHAP
     assert await hide(ChapPasswords(key), CHAP, HOUR_US) == config
+
+
+async def test_a_client_can_give_the_password_for_100_hosts_concurrently() -> None:
+    passwords = ChapPasswords(a_key())
+    configs = await asyncio.gather(*(hide(passwords, CHAP, now_us) for now_us in range(100)))
+    assert configs == [configs[0]] * 100
 
 
 async def test_the_passwords_in_a_record_and_of_other_sr_types_are_hidden_too() -> None:
