@@ -43,6 +43,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PoolWithSan]:
 def pool(running: PoolWithSan) -> Iterator[PoolWithSan]:
     with changing(running.san_file) as san:
         san.luns, san.failed_paths = {lun.scsi_id: lun for lun in (EMPTY, VMFS)}, {}
+        san.mounted_on = ""
     yield running
     with running.session() as api:
         for sr in api.SR.get_by_name_label("san"):
@@ -89,6 +90,18 @@ def test_xen_orchestras_form_creates_an_sr_and_its_password_is_stored_nowhere_el
     files = (file for file in pool.data.rglob("*") if file.is_file())
     holders = [file for file in files if PASSWORD.encode() in file.read_bytes()]
     assert all("/KV_" in str(file) for file in holders), holders
+
+
+def test_a_lun_that_another_host_has_mounted_is_not_erased(pool: PoolWithSan) -> None:
+    with changing(pool.san_file) as san:
+        san.mounted_on = "host2"
+    config = {"SCSIid": VMFS.scsi_id, "erase": VMFS.scsi_id}
+    with pool.session() as api:
+        (host,) = api.host.get_by_name_label("host1")
+        error = refusal(api.SR.create, host, config, "0", "san", "", "lvmohba", "user", True, {})
+    assert "in use on host2, and holds a VMFS datastore" in " ".join(error)
+    with changing(pool.san_file) as san:
+        assert san.luns[VMFS.scsi_id] == VMFS
 
 
 @pytest.mark.nightly

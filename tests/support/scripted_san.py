@@ -57,10 +57,12 @@ class San(Struct):
 
     Attributes:
         failed_paths: The portals that each host cannot reach, by the host's name.
+        mounted_on: The name of the host that has mounted all LUNs, or "".
     """
 
     luns: dict[str, Lun] = {}
     failed_paths: dict[str, list[str]] = {}
+    mounted_on: str = ""
 
 
 @contextmanager
@@ -190,6 +192,8 @@ class _ScriptedLuns:
             raise LunError(LunFault.UNREACHABLE, "No portal responds")
         if is_iscsi and password != PASSWORD:
             raise LunError(LunFault.LOGIN, "The target has refused the CHAP password")
+        if san.mounted_on == self._host:
+            return {x: msgspec.structs.replace(lun, is_in_use=True) for x, lun in san.luns.items()}
         return san.luns
 
 

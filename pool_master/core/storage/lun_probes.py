@@ -12,6 +12,7 @@ from pool_master.core.rules.luns import sr_on_lun
 from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.state.pool import Pool
 from shared.protocol.luns import (
+    ALL_TARGETS,
     ERASE,
     LUNS_MAX,
     TARGETS_MAX,
@@ -23,24 +24,28 @@ from shared.protocol.luns import (
     LunsFound,
     check_new_lun,
 )
-from shared.protocol.sr_locations import SCSI_ID, TARGET_IQN, host_and_port
+from shared.protocol.sr_locations import SCSI_ID, TARGET, TARGET_IQN, host_and_port
 from shared.xenapi.errors import PARAMETER_CHARACTERS_MAX, ReportedError
 from shared.xenapi.lun_uses import LunUse
 
 _XML_CHARACTERS_MAX: Final = PARAMETER_CHARACTERS_MAX - 100
 
 
-def lun_probe_xml(pool: Pool, address: LunAddress, found: LunsFound) -> str:
+def lun_probe_xml(pool: Pool, config: StringMap, address: LunAddress, found: LunsFound) -> str:
     """Return the result of SR.probe, which lists the SR on the LUN that `address` names.
 
     Raises:
         ReportedError: `address` is incomplete. The last parameter lists the targets or the LUNs.
     """
     if address.portals and not address.targets:
+        targets = [(*host_and_port(target.portal), target.iqn) for target in found.targets]
+        # Xen Orchestra shows only the rows with the address that the user has typed, which may be a
+        # host name or a list. As in XenServer, a row with that address stands for all targets.
+        if targets:
+            targets.append((config[TARGET], host_and_port(address.portals[0])[1], ALL_TARGETS))
         rows = (
-            {"Index": str(index), "IPAddress": host, "Port": port, "TargetIQN": target.iqn}
-            for index, target in enumerate(found.targets)
-            for host, port in [host_and_port(target.portal)]
+            {"Index": str(index), "IPAddress": host, "Port": port, "TargetIQN": iqn}
+            for index, (host, port, iqn) in enumerate(targets)
         )
         reason = "The request is missing or has an incorrect target IQN parameter"
         xml = list_xml("iscsi-target-iqns", "TGT", rows)

@@ -11,13 +11,13 @@ from xml.etree.ElementTree import Element, SubElement, tostring
 
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import host_of
-from pool_master.core.rules.luns import lun_access_error
+from pool_master.core.rules.luns import lun_access_error, same_initiators, sr_on_lun
 from pool_master.core.rules.sr_types import check_device_config, probe_address
 from pool_master.core.schema.datamodel import STRING, StringMap, record_of, set_of, shell_call
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.lun_probes import list_xml, lun_probe_records, lun_probe_xml, sr_stat
-from shared.protocol.luns import LUN_ERRORS, LunAddress, LunsFound
+from shared.protocol.luns import ERASE, LUN_ERRORS, LunAddress, LunsFound
 from shared.protocol.probes import ProbeStorage, StorageFound
 from shared.protocol.sr_locations import (
     SERVER,
@@ -25,7 +25,7 @@ from shared.protocol.sr_locations import (
     nfs_share_of,
     sr_location,
 )
-from shared.protocol.sr_types import type_named
+from shared.protocol.sr_types import type_named, type_or_default
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     ReportedError,
@@ -106,6 +106,32 @@ def plan_probe(pool: Pool, request: SrProbe) -> tuple[Host, ProbeStorage | LunAd
     return host, ProbeStorage(place=location)
 
 
+def plan_erase_probes(
+    pool: Pool, sr_type: object, device_config: StringMap
+) -> list[tuple[Host, LunAddress]]:
+    """Return the hosts that must not be using the LUN that SR.create is asked to erase.
+
+    The result is empty if no LUN is erased, or if the LUN already belongs to an SR of this pool.
+    Hosts that share an initiator name are left out, because their logins would end other sessions.
+
+    Raises:
+        XenApiError: `device_config` is invalid.
+    """
+    kind = type_or_default(str(sr_type))
+    if kind.transport is None or not device_config.get(ERASE):
+        return []
+    check_device_config(kind.name, device_config)
+    address = probe_address(kind, device_config)
+    if sr_on_lun(pool, address.scsi_id) is not None:
+        return []
+    return [
+        (host, address)
+        for host in pool.hosts.values()
+        if pool.is_reachable(host.ref) and lun_access_error(pool, host, kind) is None
+        if not (address.portals and same_initiators(pool, host))
+    ]
+
+
 def format_lun_result(pool: Pool, request: SrProbe, address: LunAddress, found: LunsFound) -> Any:
     """Return the targets or LUNs that a host has found, as the request's method defines it.
 
@@ -116,7 +142,7 @@ def format_lun_result(pool: Pool, request: SrProbe, address: LunAddress, found: 
         raise ReportedError(*found.error)
     if isinstance(request, SrProbeExt):
         return lun_probe_records(pool, request.device_config, address, found)
-    return lun_probe_xml(pool, address, found)
+    return lun_probe_xml(pool, request.device_config, address, found)
 
 
 def format_probe_result(request: SrProbe, probe: ProbeStorage, found: StorageFound) -> Any:

@@ -222,6 +222,10 @@ class ShellCallHandler(Protocol):
         """Return the result of a call in a session that shows a past state of the pool."""
         ...
 
+    async def check_new_sr(self, caller: Caller, services: LeaderServices) -> None:
+        """Raise a XenApiError if a call of SR.create would erase a LUN that any host uses."""
+        ...
+
     async def login(self, values: list[Any], peer: Peer, services: LeaderServices) -> Any:
         """Execute `session.login_with_password`, and return the new session's reference."""
         ...

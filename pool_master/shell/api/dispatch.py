@@ -306,6 +306,8 @@ class Api:
             case MethodKind.QUERY:
                 return await self._execute_query(caller, services, is_async=is_async)
             case _:
+                if caller.method == "SR.create":
+                    await self._shell_calls.check_new_sr(caller, services)
                 return await self._execute_command(caller, services, is_async=is_async)
 
     async def _execute_shell_call(

@@ -63,7 +63,7 @@ from pool_master.shell.api.login_calls import REQUESTS as LOGIN_REQUESTS
 from pool_master.shell.api.login_calls import LoginCalls
 from pool_master.shell.api.machine_actions import run_machine_action
 from pool_master.shell.api.migration_checks import handle_migration_check
-from pool_master.shell.api.probes import probe_storage
+from pool_master.shell.api.probes import assert_erased_lun_unused, probe_storage
 from pool_master.shell.api.requests import parse_request
 from pool_master.shell.api.slow_results import SlowResult
 from pool_master.shell.api.tickets import Tickets
@@ -196,6 +196,11 @@ class ShellCalls:
                 "this session shows a past state of the pool and is read-only"
             )
         return await self._audit.past.query_at(position, lambda pool: evaluate(pool, request))
+
+    async def check_new_sr(self, caller: Caller, services: LeaderServices) -> None:
+        """Raise a XenApiError if a call of SR.create would erase a LUN that any host uses."""
+        pool, passwords = services.writer.pool, services.chap_passwords
+        await assert_erased_lun_unused(self._hosts, pool, caller.values, passwords)
 
     async def _handle_host_query(
         self, caller: Caller, request: object, services: LeaderServices

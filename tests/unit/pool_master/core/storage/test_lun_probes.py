@@ -36,6 +36,13 @@ def listed(config: dict[str, str], found: LunsFound) -> tuple[str, str, list[dic
     return error.value.wire_code, f"{root.tag}/{root[0].tag}", rows
 
 
+@pytest.mark.parametrize("typed", ["san.example.com", "192.0.2.50,192.0.2.51"])
+def test_xen_orchestra_finds_a_target_for_the_address_that_was_typed(typed: str) -> None:
+    found = LunsFound(targets=(IscsiTarget(iqn=TARGET_IQN, portal="192.0.2.50:3260"),))
+    _, _, rows = listed({"target": typed}, found)
+    assert [row["TargetIQN"] for row in rows if row["IPAddress"] == typed] == ["*"]
+
+
 def test_a_probe_without_a_target_name_lists_the_targets() -> None:
     portals = ("192.0.2.50:3260", "[fd00::1]:3261")
     found = LunsFound(targets=tuple(IscsiTarget(iqn=TARGET_IQN, portal=x) for x in portals))
@@ -44,6 +51,7 @@ def test_a_probe_without_a_target_name_lists_the_targets() -> None:
     assert [(row["IPAddress"], row["Port"], row["TargetIQN"]) for row in rows] == [
         ("192.0.2.50", "3260", TARGET_IQN),
         ("fd00::1", "3261", TARGET_IQN),
+        (PORTAL["target"], "3260", "*"),
     ]
     (result,) = probe(PORTAL, found, SrProbeExt)
     assert (result["configuration"], result["complete"]) == (TARGET, False)
