@@ -41,6 +41,7 @@ class SrRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         holds_lock: An LVM process on the host may be changing the metadata.
         wants_lock: The host waits for the metadata lock.
         frees: The volumes that the host removes or resizes under that lock.
+        may_fence: The change that waits for the lock justifies the fencing of a dead host.
         is_leaving: The host detaches the SR, and wants to unregister its key.
     """
 
@@ -57,6 +58,7 @@ class SrRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     holds_lock: bool = False
     wants_lock: bool = False
     frees: tuple[str, ...] = ()
+    may_fence: bool = True
     is_leaving: bool = False
 
     @property

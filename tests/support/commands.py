@@ -1,5 +1,6 @@
 """A CommandRunner without an agent: its lease never expires, and progress is discarded."""
 
+from collections.abc import Callable
 from pathlib import Path
 
 from host_agent.shell.commands.handlers import Host
@@ -23,13 +24,17 @@ async def _nothing_to_report(_vm_uuid: str, _incarnation: int) -> None:
 
 
 def runner_on(
-    hypervisor: Hypervisor, storage: Storage, *, scripts: PostInstallScripts = NO_SCRIPTS
+    hypervisor: Hypervisor,
+    storage: Storage,
+    *,
+    scripts: PostInstallScripts = NO_SCRIPTS,
+    lease_losses: Callable[[], int] = lambda: 0,
 ) -> CommandRunner:
     """Return a runner that executes commands on this hypervisor and storage."""
     host = Host(
         hypervisor=hypervisor,
         domains_changed=Notifier(),
-        lease_losses=lambda: 0,
+        lease_losses=lease_losses,
         lease_left_s=lambda: 60.0,
         on_progress=lambda _command, _share: None,
         start_slots=StartSlots(1),

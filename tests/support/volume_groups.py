@@ -124,6 +124,9 @@ class CheckingCoordinator(LocalCoordinator):
     def claims(self) -> dict[str, tuple[str, ...]]:
         return {self._sr_uuid: tuple(self.claimed)}
 
+    def end_writes(self, sr_uuid: str, name: str) -> None:
+        self.claimed |= {x: False for x in self.claimed if x == name}
+
     async def release(self, sr_uuid: str, names: Collection[str]) -> None:
         active = {each.name for each in await self._lvm.list_active()}
         assert active.isdisjoint(names), "a volume is released while it is mapped"
@@ -131,7 +134,7 @@ class CheckingCoordinator(LocalCoordinator):
 
     @asynccontextmanager
     async def metadata_change(
-        self, storage: StorageConfig, *, frees: Collection[str] = ()
+        self, storage: StorageConfig, *, frees: Collection[str] = (), may_fence: bool = True
     ) -> AsyncIterator[None]:
         for name in self.used_elsewhere.intersection(frees):
             raise VdiInUse(name, "destroy")

@@ -78,7 +78,10 @@ async def _check_and_claim_space(
         SrFull: the merge does not fit.
     """
     await assert_no_other_users(storage, merge)
-    write = MergeWrite(above=merge.above, source=merge.top, target=merge.target)
+    exclusive = () if merge.vm_uuid else (merge.above, merge.target, *merge.siblings)
+    write = MergeWrite(
+        above=merge.above, source=merge.top, target=merge.target, exclusive=exclusive
+    )
     async with storage.claim_space(merge.storage, write, control) as guarded:
         yield guarded
 

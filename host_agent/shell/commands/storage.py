@@ -97,13 +97,38 @@ async def _(host: Host, pending: PendingCommand, make: MakeDisks) -> Result:
         if make.post_install is not None:
             return await _create_and_post_install(host, make.orders, make.post_install, control)
         # An incoming guest needs no new disks if it has none, or only shared ones.
-        created = await host.storage.create_disks(make.orders, control) if make.orders else None
+        created = await _create_disks(host, pending, make.orders, control) if make.orders else None
         await host.volumes.expect(vm_uuid, make.incoming)
         if created is None:
             return None
         host.incoming_disks.expect(pending.command.task, make.orders)
-        await _copy_vtpm(host, make.vtpm)
+        await _copy_vtpm(host, pending, make.vtpm, make.orders)
         return created
+
+
+async def _create_disks(
+    host: Host, pending: PendingCommand, specs: tuple[DiskSpec, ...], control: CommandControl
+) -> StorageObservation:
+    """Create disks. If they or their sources are on a shared LUN, stop when the lease is lost.
+
+    A fenced host can still read, but the extents of a source may belong to another disk by then.
+    The host also gets no new key, and its guests stay paused, while it has the source mapped.
+
+    Raises:
+        HostNotLive: the lease was lost.
+    """
+    srs = (sr for spec in specs for sr in (spec.storage, spec.source_storage) if sr is not None)
+    if not any(sr.kind.needs_fencing for sr in srs):
+        return await host.storage.create_disks(specs, control)
+    leased = CommandControl(
+        control.on_progress, lambda: control.is_cancelled() or host.has_lost_lease(pending)
+    )
+    try:
+        return await host.storage.create_disks(specs, leased)
+    except (XenApiError, OSError) as error:
+        if host.has_lost_lease(pending):
+            raise HostNotLive from error
+        raise
 
 
 async def _pin_source_address(spec: DiskSpec, make: MakeDisks) -> DiskSpec:
@@ -122,7 +147,7 @@ async def _(host: Host, pending: PendingCommand, copy: CopyLiveDisks) -> Result:
         made = await copy_live(
             host.storage, host.hypervisor, copy, control, is_resumed=pending.is_resumed
         )
-        await _copy_vtpm(host, copy.vtpm)
+        await _copy_vtpm(host, pending, copy.vtpm, copy.orders)
         return made
 
 
@@ -130,19 +155,27 @@ async def _(host: Host, pending: PendingCommand, copy: CopyLiveDisks) -> Result:
 async def _(host: Host, pending: PendingCommand, snapshot: SnapshotLiveDisks) -> Result:
     with _track_disk_creation(host, pending) as control:
         seen = await snapshot_live(host.storage, host.hypervisor, snapshot, control)
-        await _copy_vtpm(host, snapshot.vtpm)
+        created = (*snapshot.orders, *filter(None, [snapshot.memory]))
+        await _copy_vtpm(host, pending, snapshot.vtpm, created)
     await host.report_firmware_state(snapshot.vm_uuid, snapshot.incarnation)
     return seen
 
 
-async def _copy_vtpm(host: Host, copy: CopyVtpm | None) -> None:
-    """Copy a VM's TPM state, if requested. Call this after the disks have been created.
+async def _copy_vtpm(
+    host: Host, pending: PendingCommand, copy: CopyVtpm | None, created: tuple[DiskSpec, ...]
+) -> None:
+    """Copy a VM's TPM state, if requested, and delete the disks in `created` if that fails.
 
-    A failed command then leaves no copy of a secret. The slightly newer TPM state can still unlock
-    the disks.
+    The state is copied last, so that a failed command leaves no copy of a secret. The slightly newer
+    TPM state can still unlock the disks. A host that has lost its lease leaves the disks to a scan.
     """
-    if copy is not None:
-        await host.hypervisor.copy_vtpm(copy)
+    try:
+        if copy is not None:
+            await host.hypervisor.copy_vtpm(copy)
+    except (XenApiError, OSError):
+        if not host.has_lost_lease(pending):
+            await host.storage.roll_back_disks(created)
+        raise
 
 
 @contextmanager

@@ -35,12 +35,16 @@ class SrCoordinator(Protocol):
 
         Call this for every new user of a volume, even if the volume is already active, and before
         a volume that was claimed for reading is written. The volumes need not exist yet. Claims
-        are not counted: a volume stays writable until one `release` ends all its claims.
+        are not counted: a volume stays writable until `end_writes` or `release` is called once.
         """
         ...
 
     def claims(self) -> dict[str, tuple[str, ...]]:
         """Return the volumes that are claimed and not yet released, by the UUID of their SR."""
+        ...
+
+    def end_writes(self, sr_uuid: str, name: str) -> None:
+        """Turn a volume's claim into a claim for reading, after its last write has completed."""
         ...
 
     async def release(self, sr_uuid: str, names: Collection[str]) -> None:
@@ -51,7 +55,7 @@ class SrCoordinator(Protocol):
         ...
 
     def metadata_change(
-        self, storage: StorageConfig, *, frees: Collection[str] = ()
+        self, storage: StorageConfig, *, frees: Collection[str] = (), may_fence: bool = True
     ) -> AbstractAsyncContextManager[None]:
         """Hold the SR's metadata lock while the block runs, and until LVM has exited.
 
@@ -61,6 +65,7 @@ class SrCoordinator(Protocol):
             storage: the SR.
             frees: the volumes that the block removes, resizes or renames. No other host has them
                 active while the block runs.
+            may_fence: whether a dead host that is in the way is fenced. If not, the call fails.
 
         Raises:
             VdiInUse: another host uses a volume in `frees`. This is raised without a wait if a

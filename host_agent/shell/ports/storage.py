@@ -139,11 +139,16 @@ class CommandControl:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MergeWrite:
-    """A merge of the image `source` into `target`, complete once `above` has a new backing file."""
+    """A merge of the image `source` into `target`, complete once `above` has a new backing file.
+
+    Attributes:
+        exclusive: the images that an offline merge writes. No other process may be writing them.
+    """
 
     above: str
     source: str
     target: str
+    exclusive: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -30,12 +30,15 @@ class LocalCoordinator:
         """Return no claims, because they are not recorded."""
         return {}
 
+    def end_writes(self, sr_uuid: str, name: str) -> None:
+        """Do nothing, because claims are not recorded."""
+
     async def release(self, sr_uuid: str, names: Collection[str]) -> None:
         """Do nothing, because claims are not recorded."""
 
     @asynccontextmanager
     async def metadata_change(
-        self, storage: StorageConfig, *, frees: Collection[str] = ()
+        self, storage: StorageConfig, *, frees: Collection[str] = (), may_fence: bool = True
     ) -> AsyncIterator[None]:
         """Hold this agent's lock for the SR while the block runs."""
         async with self._locks[storage.sr_uuid]:

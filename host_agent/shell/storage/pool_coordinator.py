@@ -105,13 +105,18 @@ class PoolCoordinator:
         """Return the claimed volumes by the UUID of their SR."""
         return {uuid: tuple(x.claims) for uuid, x in self._sessions.items() if x.claims}
 
+    def end_writes(self, sr_uuid: str, name: str) -> None:
+        """Turn a claim into a claim for reading, and notify the leader in the background."""
+        if session := self._sessions.get(sr_uuid):
+            session.end_writes(name)
+
     async def release(self, sr_uuid: str, names: Collection[str]) -> None:
         """End the claims of the volumes, and notify the leader in the background."""
         if session := self._sessions.get(sr_uuid):
             session.release(names)
 
     def metadata_change(
-        self, storage: StorageConfig, *, frees: Collection[str] = ()
+        self, storage: StorageConfig, *, frees: Collection[str] = (), may_fence: bool = True
     ) -> AbstractAsyncContextManager[None]:
         """Hold the SR's metadata lock, which the event log records, while the block runs."""
-        return self._session(storage).metadata_change(frees)
+        return self._session(storage).metadata_change(frees, may_fence=may_fence)

@@ -70,6 +70,7 @@ class _Waiter:
 
     volumes: dict[str, bool] = field(default_factory=dict)
     error: tuple[str, ...] = _NO_LEADER
+    may_fence: bool = True
     is_granted: bool = False
     is_decided: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -126,6 +127,13 @@ class SrSession:
         finally:
             self._claimants.remove(waiter)
 
+    def end_writes(self, name: str) -> None:
+        """Turn the volume's claim, if it has one, into a claim for reading."""
+        if name in self.claims:
+            self.claims[name] = False
+        self._is_mapped_outdated = True
+        self.wake()
+
     def release(self, names: Collection[str]) -> None:
         """End the claims of these volumes. The leader is told once their mappings are gone."""
         self._mapped |= {name: self.claims.pop(name) for name in names if name in self.claims}
@@ -133,10 +141,12 @@ class SrSession:
         self.wake()
 
     @asynccontextmanager
-    async def metadata_change(self, frees: Collection[str]) -> AsyncIterator[None]:
+    async def metadata_change(
+        self, frees: Collection[str], *, may_fence: bool = True
+    ) -> AsyncIterator[None]:
         """Hold the SR's metadata lock during the block, and until LVM's process has exited."""
         error = _OWN_CHANGE if self._lockers or self._may_be_changing else _NO_LEADER
-        waiter = _Waiter(dict.fromkeys(frees, True), error)
+        waiter = _Waiter(dict.fromkeys(frees, True), error, may_fence)
         self._lockers.append(waiter)
         try:
             await self._wait(waiter, LOCK_TIMEOUT_S)
@@ -265,6 +275,7 @@ class SrSession:
             holds_lock=holds_lock,
             wants_lock=wanted is not None,
             frees=tuple(wanted.volumes) if wanted else self._frees if holds_lock else (),
+            may_fence=wanted is None or wanted.may_fence,
             is_leaving=self._leaver is not None,
         )
 

@@ -164,7 +164,8 @@ class _Decision:
     def _record_state(self) -> None:
         """Record the volumes and the lock that the host has released, and its key's registration.
 
-        A mapping that the log does not know is recorded too, unless the host's key is revoked.
+        Unless the host's key is revoked, this also records the mappings that the log does not know,
+        and the volumes that the host has stopped writing.
         """
         own, active, lun = self._own, self._request.active, self._request.lun
         if own is None:
@@ -179,6 +180,7 @@ class _Decision:
         if released := tuple(name for name in own.volumes if name not in active):
             self._draft.add(_event(aev.VolumesDeactivated, own, volumes=released))
         found = {name: writes for name, writes in active.items() if name not in own.volumes}
+        found |= {x: False for x, writes in active.items() if own.volumes.get(x) and not writes}
         if found and own.state is KeyState.VALID:
             self._draft.add(_event(aev.VolumesActivated, own, volumes=found))
         if own.holds_lock and not self._request.holds_lock:
@@ -341,7 +343,7 @@ class _Decision:
     # --- grants
 
     def _claim(self, volumes: dict[str, bool]) -> Verdict:
-        """Grant all of the volumes or none. A volume stays writable until it is released."""
+        """Grant all of the volumes or none. A claim for reading leaves a volume writable."""
         own = self._own
         assert own is not None
         if conflict := self._resolve(rules.claim_conflicts(self._pool, own, volumes)):
@@ -357,6 +359,10 @@ class _Decision:
         own, frees = self._own, self._request.frees
         assert own is not None
         conflicts = rules.lock_conflicts(self._pool, own, frees)
+        holders = (x.holder for x in conflicts if x.holder.state is not KeyState.FENCED)
+        dead = next((x for x in holders if rules.is_dead(self._pool, x)), None)
+        if dead is not None and not self._request.may_fence:
+            return _refusal(SrBusy(f"{self._name(dead.host)} is not fenced"), is_final=True)
         # A conflict about a volume is reported first, because it takes the host out of the queue.
         if conflict := self._resolve(sorted(conflicts, key=lambda x: not x.volume)):
             why = self._explain(conflict)

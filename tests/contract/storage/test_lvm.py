@@ -354,12 +354,19 @@ async def test_an_open_volume_is_not_deleted_shrunk_or_given_to_a_second_writer(
         with pytest.raises(DiskLocked):
             async with host.storage.activate(host.sr, {name: True}, is_exclusive=True):
                 pass
+        with pytest.raises(DiskLocked):
+            await host.storage.resize(host.sr, name, image_format="qcow2", size=32 * MIB)
+        merge = MergeWrite(above=name, source=name, target=name, exclusive=(name,))
+        with pytest.raises(DiskLocked):
+            async with host.storage.claim_space(host.sr, merge, calm()):
+                pass
         assert (await host.sizes())[name] == 20
 
         await host.storage.extend(host.sr, name, image_format="qcow2", size=0)
         assert guest.seek(0, os.SEEK_END) == (20 + 256) * MIB
         await host.storage.shrink(host.sr, name)  # The guest has switched to its overlay.
         assert guest.seek(0, os.SEEK_END) == 4 * MIB
+        assert not any(host.claims().values())
     assert name in await names_in(host.storage, host.sr)
 
 
@@ -407,6 +414,14 @@ async def test_a_scan_removes_only_the_drafts_that_no_host_is_filling(host: Grou
     assert await names_in(host.storage, host.sr) == [resumed.name]
     assert await host.sizes() == {elsewhere.name: 4, resumed.name: 20, here.name: 20}
     await host.storage.roll_back_disks((here,))
+
+
+@on_shared_groups
+async def test_a_deletion_succeeds_if_a_scan_removes_the_draft_first(host: GroupHost) -> None:
+    name, group = await host.create(), await host.groups.group(host.sr)
+    host.coordinator.before_grant = lambda: host.lvm.remove(group, name)
+    await host.storage.delete(host.sr, name)
+    assert await host.sizes() == {}
 
 
 @on_shared_groups

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from msgspec.structs import replace
 
 from host_agent.shell.commands.pending_command import PendingCommand
@@ -16,11 +17,21 @@ from shared.protocol.storage import (
     StorageAction,
     StorageConfig,
 )
+from shared.protocol.vtpm import CopyVtpm
+from shared.xenapi.errors import SrFull
 from tests.support.commands import runner_on
 from vmpool.simulator.world.virtual_time import virtual
 
 SR = StorageConfig(sr_uuid="sr", type="nfs", shared=True, device_config={"location": "/disks"})
+SAN = StorageConfig(sr_uuid="san", type="lvmohba", shared=True, device_config={"SCSIid": "1"})
 COPY_S = 1.0
+
+
+def pending_for(action: StorageAction) -> PendingCommand:
+    command = HostCommand(
+        command_id="c", task="t", term=1, vm_uuid="", incarnation=0, host_epoch=0, action=action
+    )
+    return PendingCommand(command=command, arrived_at=0.0)
 
 
 @virtual
@@ -71,17 +82,51 @@ async def test_a_disk_is_made_though_a_new_leader_sends_the_command_again_meanwh
     copy = replace(source, name="copy.raw", source=source.name, source_storage=SR)
     runner = runner_on(SimulatedHypervisor(SimulatedFabric(), "a"), storage)
 
-    def ordered(disk: DiskSpec) -> PendingCommand:
-        action = MakeDisks(orders=(disk,))
-        command = HostCommand(
-            command_id="c", task="t", term=1, vm_uuid="", incarnation=0, host_epoch=0, action=action
-        )
-        return PendingCommand(command=command, arrived_at=0.0)
-
-    await runner.run(ordered(source))
-    pending = ordered(copy)
+    await runner.run(pending_for(MakeDisks(orders=(source,))))
+    pending = pending_for(MakeDisks(orders=(copy,)))
     async with asyncio.TaskGroup() as group:
         copying = group.create_task(runner.run(pending))
         await asyncio.sleep(COPY_S / 2)
         pending.command = replace(pending.command, term=2)
     assert isinstance(copying.result(), CommandSucceeded)
+
+
+@pytest.mark.parametrize(("source_sr", "target_sr"), [(SAN, SR), (SR, SAN)])
+@virtual
+async def test_a_copy_from_or_to_a_san_is_rolled_back_when_the_lease_is_lost(
+    source_sr: StorageConfig, target_sr: StorageConfig
+) -> None:
+    storage, losses = SimulatedStorage({}, "a", copy_s=COPY_S), 0
+    for sr in (SR, SAN):
+        await storage.attach(sr, is_new=True)
+    source = DiskSpec(storage=source_sr, name="source.raw", size=1, format="raw")
+    copy = replace(
+        source, storage=target_sr, name="copy.raw", source=source.name, source_storage=source_sr
+    )
+    hypervisor = SimulatedHypervisor(SimulatedFabric(), "a")
+    runner = runner_on(hypervisor, storage, lease_losses=lambda: losses)
+    await runner.run(pending_for(MakeDisks(orders=(source,))))
+
+    copying = asyncio.create_task(runner.run(pending_for(MakeDisks(orders=(copy,)))))
+    await asyncio.sleep(COPY_S / 2)
+    losses += 1
+
+    outcome = await copying
+    assert isinstance(outcome, CommandFailed)
+    assert (outcome.code, await storage.has_all((copy,))) == ("HOST_NOT_LIVE", False)
+
+
+@virtual
+async def test_new_disks_are_deleted_if_the_tpm_state_cannot_be_copied() -> None:
+    storage = SimulatedStorage({}, "a")
+    await storage.attach(SR, is_new=True)
+    disk = DiskSpec(storage=SR, name="disk.raw", size=1, format="raw")
+    hypervisor = SimulatedHypervisor(
+        SimulatedFabric(), "a", faults=lambda point: SrFull(4, 0) if point == "copy_vtpm" else None
+    )
+    action = MakeDisks(orders=(disk,), vtpm=CopyVtpm(source="vm", target="snapshot"))
+
+    outcome = await runner_on(hypervisor, storage).run(pending_for(action))
+
+    assert isinstance(outcome, CommandFailed)
+    assert (outcome.code, await storage.has_all((disk,))) == ("SR_FULL", False)

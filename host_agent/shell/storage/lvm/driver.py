@@ -92,7 +92,8 @@ class LvmStorage(WithoutFiles):
     async def scan(self, storage: StorageConfig) -> StorageObservation:
         """Return the SR's sizes and disks, without activating any volume of a shared LUN.
 
-        The scan also extends the SR if its LUN has grown, and removes abandoned drafts.
+        The scan also extends the SR if its LUN has grown, and removes abandoned drafts. It leaves
+        the drafts of a dead host that is not fenced, because fencing would pause its guests.
         """
         try:
             await grow_group(self._groups, storage)
@@ -103,7 +104,7 @@ class LvmStorage(WithoutFiles):
             async with asyncio.timeout(_CLEANUP_TIMEOUT_S):
                 for name in drafts:
                     with suppress(XenApiError):  # A host is still filling the draft.
-                        await self._groups.remove(storage, name, only_draft=True)
+                        await self._groups.remove(storage, name, only_draft=True, may_fence=False)
         return await self._observe(storage, None)
 
     async def _observe(
@@ -262,6 +263,7 @@ class LvmStorage(WithoutFiles):
         observed = await self._observe(storage, [validate_image_name(location)])
         if observed.disks[0].virtual_size >= size:
             return observed
+        await self._groups.wait_until_closed(storage, [location], ignores_readers=True)
         async with self._hold_chains(storage, {location: True}):
             await self.extend(storage, location, image_format=image_format, size=size)
             if _is_qcow2(location):
@@ -421,10 +423,12 @@ class LvmStorage(WithoutFiles):
 
         Raises:
             SrFull: The target cannot be extended.
+            DiskLocked: A killed guest's write to an image of an offline merge is still queued.
         """
         if not isinstance(write, MergeWrite):
             yield control
             return
+        await self._groups.wait_until_closed(storage, write.exclusive, ignores_readers=True)
         volumes = {write.source: False, write.above: True, write.target: True}
         is_commit = write.target != write.above
         async with self._hold_chains(storage, volumes) as (metadata, headers):

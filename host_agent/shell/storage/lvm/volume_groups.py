@@ -160,7 +160,9 @@ class VolumeGroups:
         volume = (await self._active(storage)).get(name)
         return volume is not None and volume.is_open and volume.is_writable
 
-    async def wait_until_closed(self, storage: StorageConfig, names: Collection[str]) -> None:
+    async def wait_until_closed(
+        self, storage: StorageConfig, names: Collection[str], *, ignores_readers: bool = False
+    ) -> None:
         """Wait briefly until no process of this host has one of the volumes open.
 
         QEMU's image locks do not help, because libvirt gives each guest its own device nodes.
@@ -171,15 +173,20 @@ class VolumeGroups:
         busy = list[str]()
         for _ in range(_CLOSE_POLLS_MAX):
             active = await self._active(storage)
-            if not (busy := [name for name in names if name in active and active[name].is_open]):
+            opened = (active[name] for name in names if name in active and active[name].is_open)
+            if not (busy := [x.name for x in opened if x.is_writable or not ignores_readers]):
                 return
             await asyncio.sleep(_CLOSE_POLL_INTERVAL_S)
         why = "a process on this host still has the volume open, or its last write is still queued"
         raise DiskLocked(busy[0], why)
 
     async def end_writes(self, storage: StorageConfig, name: str) -> None:
-        """Record that this host only reads an active volume from now on."""
-        if name in await self._active(storage):
+        """Record that this host only reads an active volume from now on, unless it is held.
+
+        Other hosts may then read the volume, even if a backup keeps it active here.
+        """
+        if name in await self._active(storage) and not self._holds[storage.sr_uuid, name, True]:
+            self.coordinator(storage).end_writes(storage.sr_uuid, name)
             await self.lvm.record_access(_group_name(storage), {name: False})
 
     async def _deactivate(self, storage: StorageConfig, names: Collection[str] | None) -> None:
@@ -297,16 +304,19 @@ class VolumeGroups:
             await self.lvm.resize(group, name, volume.size)
         return volume
 
-    async def remove(self, storage: StorageConfig, name: str, *, only_draft: bool = False) -> None:
+    async def remove(
+        self, storage: StorageConfig, name: str, *, only_draft: bool = False, may_fence: bool = True
+    ) -> None:
         """Discard and remove a volume, if it exists.
 
         The volume first becomes a draft, so that no host opens it while it is partly discarded.
+        Without `may_fence`, the removal fails if a dead host must be fenced first.
 
         Raises:
             VdiInUse: This host or another host uses the volume. It is unchanged.
         """
         group, coordinator = await self.group(storage), self.coordinator(storage)
-        async with coordinator.metadata_change(storage, frees=(name,)):
+        async with coordinator.metadata_change(storage, frees=(name,), may_fence=may_fence):
             metadata = await self.read(storage)
             is_complete = name in complete_volumes(metadata)
             if is_complete and only_draft:
@@ -320,6 +330,9 @@ class VolumeGroups:
             # A deleted disk no longer exists once it is a draft. A scan is removing that draft
             # concurrently, or a later scan will.
             if not is_complete:
+                raise
+        except SrBackendFailure:
+            if name in (await self.read(storage)).volumes:  # Otherwise a scan has removed it.
                 raise
 
     async def _remove_draft(self, storage: StorageConfig, name: str, *, exists: bool) -> None:

@@ -115,6 +115,7 @@ class San:
         verdict = response.claims[0] if response.claims else response.access
         assert verdict is not None
         if verdict == GRANTED:
+            writes |= self.active[number].get(name, False)
             self.active[number] = {**self.active[number], name: writes}
         return verdict
 
@@ -189,6 +190,15 @@ def test_a_read_claim_does_not_downgrade_a_volume_that_may_have_writes_in_flight
     assert san.claim(1, writes=False) == GRANTED
     san.ask(1)
     assert san.claim(2).error
+
+
+def test_a_base_image_that_a_backup_keeps_mapped_can_be_read_once_its_writes_have_ended() -> None:
+    san = San()
+    san.claim(1)
+    assert san.claim(2, writes=False).error
+    san.ask(1, active={DISK: False})
+    assert san.claim(2, writes=False) == GRANTED
+    assert san.lock(3, DISK).error
 
 
 def test_only_the_two_hosts_of_a_live_migration_write_together() -> None:
@@ -285,6 +295,18 @@ def test_a_dead_host_keeps_its_key_while_nothing_waits_for_it() -> None:
     san.given(lost(1))
     assert [san.claim(2, OTHER_DISK), san.lock(2)] == [GRANTED, GRANTED]
     assert san.ask(2).preempt == ()
+
+
+def test_a_dead_host_is_not_fenced_for_an_optional_cleanup() -> None:
+    san = San()
+    san.claim(1)
+    san.given(lost(1))
+    verdict = san.ask(2, wants_lock=True, frees=(DISK,), may_fence=False).lock
+    assert verdict is not None
+    assert (verdict.is_final, san.state(1)) == (True, KeyState.VALID)
+    san.lock(2, DISK)
+    san.obey(2)
+    assert san.ask(2, wants_lock=True, frees=(DISK,), may_fence=False).lock == GRANTED
 
 
 def test_a_host_is_not_fenced_for_the_disk_of_a_guest_that_it_may_still_run() -> None:
