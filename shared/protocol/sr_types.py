@@ -63,6 +63,9 @@ class SrType:
         formats: The supported disk formats, the default first.
         is_shared: Whether such SRs are shared; None if the user chooses.
         is_thick: Disks are thick-provisioned, that is, fully allocated when they are created.
+        needs_activation: A host must activate a disk before it can open the disk.
+        needs_fencing: A dead host's writes can still arrive until it is fenced from the SR. The
+            event log records where the disks of such an SR are active.
         transport: How hosts reach the SR's shared LUN; None if the SR is not on one.
         host_capability: The capability that a host needs to attach such an SR; "" for none.
     """
@@ -74,6 +77,8 @@ class SrType:
     formats: tuple[str, ...] = (RAW,)
     is_shared: bool | None = None
     is_thick: bool = False
+    needs_activation: bool = False
+    needs_fencing: bool = False
     transport: LunTransport | None = None
     host_capability: str = ""
 
@@ -96,19 +101,6 @@ class SrType:
     def has_overlays(self) -> bool:
         """Return whether a disk can be an overlay on another image of the SR."""
         return QCOW2 in self.formats
-
-    @property
-    def needs_activation(self) -> bool:
-        """Return whether a host must activate a disk before it can open the disk."""
-        return self.driver is SrDriver.LVM
-
-    @property
-    def needs_fencing(self) -> bool:
-        """Return whether a dead host's writes can still arrive until it is fenced from the SR.
-
-        The event log records where the disks of such an SR are active.
-        """
-        return self.transport is not None
 
 
 _SCSI_ID_DOC: Final = "the SCSI id of the LUN"
@@ -143,6 +135,7 @@ _TYPES: Final = (
         formats=(QCOW2, RAW),
         is_shared=False,
         is_thick=True,
+        needs_activation=True,
     ),
     SrType(
         name=RBD,
@@ -177,6 +170,8 @@ _TYPES: Final = (
         formats=(QCOW2, RAW),
         is_shared=True,
         is_thick=True,
+        needs_activation=True,
+        needs_fencing=True,
         transport=LunTransport.ISCSI,
         host_capability=ISCSI_CAPABILITY,
     ),
@@ -188,6 +183,8 @@ _TYPES: Final = (
         formats=(QCOW2, RAW),
         is_shared=True,
         is_thick=True,
+        needs_activation=True,
+        needs_fencing=True,
         transport=LunTransport.HBA,
         host_capability=HBA_CAPABILITY,
     ),

@@ -16,7 +16,7 @@ from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import RecordedEvent, TaskFailed, TaskSucceeded
 from pool_master.core.rules.disks import destination_vdis, layers_of, pbd_of
 from pool_master.core.rules.merges import retried_image, updated_retry_state
-from pool_master.core.rules.unknown_disks import mark_changed_during_scan
+from pool_master.core.rules.unknown_disks import mark_changed_during_scan, may_have_left_disks
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool, Touched
@@ -26,7 +26,6 @@ from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fields import struct_from
 from shared.xenapi.enums import StorageOperation, VdiOperation, VmOperation
-from shared.xenapi.errors import HostNotLive
 from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, TaskRef, VdiRef, VmRef
 
 Mark = TypeVar("Mark")
@@ -199,14 +198,14 @@ def end_storage_operation(
 ) -> Touched:
     """Record the end of a storage operation, and remove it from all `current_operations`.
 
-    HOST_NOT_LIVE schedules a scan of the SRs that the operation may have changed, and a failed
+    A failure with an unknown result schedules a scan of the operation's SRs, and a failed
     merge updates the image's `merge_retry`. A scheduled scan is cleared if it succeeded, and
     otherwise rescheduled. Scans in flight are told that the operation's new images have changed.
     """
     has_succeeded, now = isinstance(event, TaskSucceeded), datetime_from_us(recorded.time_us)
     record_scan_result(pool, operation, now, has_succeeded=has_succeeded)
-    if isinstance(event, TaskFailed) and event.error_info[:1] == (HostNotLive.code,):
-        # The host lost its lease and stopped tracking the operation, so the result is unknown.
+    error_code = "".join(event.error_info[:1]) if isinstance(event, TaskFailed) else ""
+    if may_have_left_disks(pool, operation, error_code):
         _schedule_scans(pool, operation, now)
     if isinstance(event, TaskFailed) and (image := retried_image(pool, operation)):
         pool.put(

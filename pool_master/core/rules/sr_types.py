@@ -38,7 +38,7 @@ from shared.protocol.sr_types import (
     type_named,
     type_or_default,
 )
-from shared.xenapi.errors import InvalidValue, SrOperationNotSupported
+from shared.xenapi.errors import InvalidValue, OperationNotAllowed, SrOperationNotSupported
 from shared.xenapi.refs import PbdRef, SrRef
 
 _CONFIG: Final = "device_config:"
@@ -47,6 +47,8 @@ _VERSION, _OPTIONS = "nfsversion", "options"
 _VERSIONS: Final = ("", "4", "4.0", "4.1", "4.2")
 # The prefix of XenServer's keys with which a host authenticates the target.
 _MUTUAL_CHAP: Final = "incoming_chap"
+# The default size of LVM's extents.
+_EXTENT_BYTES: Final = 4 << 20
 
 
 def type_of(sr: Sr | None) -> SrType:
@@ -78,6 +80,21 @@ def new_disk_format(pool: Pool, new_disk: NewDisk) -> str:
     formats = formats_of(pool, pool.srs.get(new_disk.config.SR))
     wanted = new_disk.config.sm_config.get("type", formats[0]) if source is None else source.format
     return wanted if wanted in formats else formats[0]
+
+
+def assert_can_mirror_to(pool: Pool, new_disk: NewDisk) -> None:
+    """Check that the new disk can have exactly the size of its source, which QEMU's mirror needs.
+
+    Raises:
+        OperationNotAllowed: LVM would round up the size of a raw disk.
+    """
+    size, kind = new_disk.config.virtual_size, type_of(pool.srs.get(new_disk.config.SR))
+    if kind.has_block_devices and new_disk_format(pool, new_disk) == RAW and size % _EXTENT_BYTES:
+        raise OperationNotAllowed(
+            f"the raw disk {new_disk.config.name_label} cannot move to a volume group while its VM "
+            "runs, because its size is not a multiple of 4 MiB; resize it to "
+            f"{size + -size % _EXTENT_BYTES} bytes, or shut the VM down"
+        )
 
 
 def assert_holds_vm_disks(pool: Pool, sr: SrRef) -> None:
@@ -147,6 +164,8 @@ def _check_directory(kind: SrType, device_config: StringMap) -> None:
         _check(device_config, SERVER_PATH, is_valid=False)
     within = f"{mount_point_of(share)}/" if share else "/"
     is_within = location.startswith(within) and location.strip("/") != ""
+    # Hosts treat every path below /dev as a block device.
+    is_within &= not f"{location}/".lstrip("/").startswith("dev/")
     _check(device_config, LOCATION, is_valid=is_within and is_directory_path(location))
 
 

@@ -10,16 +10,29 @@ from collections.abc import Iterator
 from typing import Final
 
 from pool_master.core.log.storage_events import VdiCreated, VdiRebased
+from pool_master.core.rules.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, StorageOperationRecord, StorageTask, VdiConfig
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.names import is_image_format
 from shared.protocol.storage import DiskObservation, StorageObservation
+from shared.xenapi.errors import HostNotLive, SrBackendFailure, SrBusy
 from shared.xenapi.refs import NULL_VDI, SrRef, VdiRef, derive, derive_ref
 
 SCANNING_TASKS: Final = (StorageTask.SCAN, StorageTask.INTRODUCE)
 # Stored format: do not reword.
 BASE_COPY: Final = "base copy"
+
+
+def may_have_left_disks(pool: Pool, operation: StorageOperationRecord, error_code: str) -> bool:
+    """Return whether a failed operation may have changed its SRs, so that they need a scan.
+
+    A host that has lost its lease no longer tracks the operation. A host that cannot reach a shared
+    LUN, or gets no lock for it, cannot remove the volumes that it has created.
+    """
+    is_on_lun = any(type_of(pool.srs.get(x.config.SR)).needs_fencing for x in operation.new_disks)
+    is_outage = error_code in {SrBackendFailure.code, SrBusy.code}
+    return error_code == HostNotLive.code or (is_on_lun and is_outage)
 
 
 def mark_changed_during_scan(pool: Pool, sr: SrRef, name: str) -> None:

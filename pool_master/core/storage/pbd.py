@@ -313,12 +313,17 @@ def _plug_on_other_hosts(
 def _on_attach_failed(
     pool: Pool, operation: StorageOperationRecord, _result: CommandFailed
 ) -> list[ev.Event]:
-    """Return the events that mark a lost SR as detached, and retry an automatic plug."""
+    """Return the events that mark a lost SR as detached, and retry the plug of a shared LUN.
+
+    A user's plug is retried only if another host uses the LUN, which shows that the SR is valid.
+    """
     pbd = pbd_of(pool, operation.sr, operation.host)
     if pbd is None:
         return []
     events: list[ev.Event] = [sev.PbdDetached(pbd=pbd.ref)] if _is_lost(pool, pbd) else []
-    if pbd.plug_due != EPOCH:
+    pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", pbd.SR))
+    is_used_by_others = not pbd.currently_attached and any(x.currently_attached for x in pbds)
+    if pbd.plug_due != EPOCH or (is_used_by_others and type_of(pool.srs[pbd.SR]).transport):
         events.append(sev.PbdPlugScheduled(pbd=pbd.ref, failures=pbd.plug_failures + 1))
     return events
 

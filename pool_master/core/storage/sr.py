@@ -99,8 +99,8 @@ def create(
     a directory that all hosts have mounted under the same path (location). Type "rbd" is a pool of
     a Ceph cluster, and is always shared (device_config: hosts, pool, and for cephx also user and
     secret, the UUID of a libvirt secret on every host). Type "lvm" is a volume group on one host
-    (device_config: vg, or device to create the group, or both). Disks of the types rbd and lvm are
-    raw. Type "iso" is a directory, or an NFS share given as SERVER:/PATH (device_config: location),
+    (device_config: vg, or device to create the group, or both). Disks of the type rbd are raw.
+    Type "iso" is a directory, or an NFS share given as SERVER:/PATH (device_config: location),
     whose .iso files can be inserted into the CD drives of VMs.
 
     Types "lvmoiscsi" (device_config: target, targetIQN, SCSIid, and optionally port, chapuser and

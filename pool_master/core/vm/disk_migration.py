@@ -27,7 +27,7 @@ from pool_master.core.rules.disks import (
 )
 from pool_master.core.rules.lookup import host_of, sr_of, vdi_of, vm_of
 from pool_master.core.rules.replicas import MatchingBases, matching_bases
-from pool_master.core.rules.sr_types import new_disk_format, new_disk_location
+from pool_master.core.rules.sr_types import assert_can_mirror_to, new_disk_format, new_disk_location
 from pool_master.core.rules.vm_operations import operation_error
 from pool_master.core.rules.vtpms import has_shared_vtpm_state
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, operation
@@ -337,6 +337,7 @@ def _accept_live_move(
     for number, (vbd, sr) in enumerate(moves):
         vdi = pool.vdis[vbd.config.VDI]
         disk = _destination_disk(context, vdi, sr, number)
+        assert_can_mirror_to(pool, disk)
         vdis[vdi.ref] = disk.vdi
         created.append(
             sev.VdiCreated(

@@ -12,6 +12,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.disks import backing_locations
 from pool_master.core.rules.sr_types import new_disk_format, new_disk_location, type_of
+from pool_master.core.rules.unknown_disks import may_have_left_disks
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, StorageOperationRecord, StorageTask, Vdi
@@ -55,7 +56,6 @@ from shared.protocol.storage import (
     StorageObservation,
 )
 from shared.xenapi.enums import OnBoot
-from shared.xenapi.errors import HostNotLive
 from shared.xenapi.refs import NULL_VDI, HostRef
 
 # --- host actions
@@ -220,15 +220,16 @@ def _on_host_lost(pool: Pool, operation: StorageOperationRecord) -> list[ev.Even
 def _on_failure(
     pool: Pool, operation: StorageOperationRecord, failure: CommandFailed
 ) -> list[ev.Event]:
-    """Return the events for a failed step. A host that has lost its lease may have left images."""
-    return [*record_abandoned_clones(pool, operation)] if failure.code == HostNotLive.code else []
+    """Return the events for a failed step, which record the images that the host may have left."""
+    has_leftovers = may_have_left_disks(pool, operation, failure.code)
+    return [*record_abandoned_clones(pool, operation)] if has_leftovers else []
 
 
 def _on_live_snapshot_failure(
     pool: Pool, operation: StorageOperationRecord, failure: CommandFailed
 ) -> list[ev.Event]:
     assert isinstance(operation.arguments, args.Snapshot | args.LiveDisk)
-    if operation.step == 0 and failure.code == HostNotLive.code:
+    if operation.step == 0 and may_have_left_disks(pool, operation, failure.code):
         return [*record_abandoned_overlays(pool, operation, operation.arguments.places)]
     return _on_failure(pool, operation, failure)
 

@@ -78,6 +78,7 @@ def test_a_new_volume_group_needs_no_name() -> None:
         ("nfs", "server", {"server": "a b", "location": "/srv/x"}),
         ("nfs", "location", {"server": "nas", "serverpath": "/x", "location": "/etc"}),
         ("file", "location", {"location": "nas:/x"}),
+        ("file", "location", {"location": "/dev/shm/disks"}),
         ("lvm", "vg", {}),
         ("lvm", "vg", {"vg": "../sda"}),
         ("lvm", "device", {"vg": "vg0", "device": "/etc/passwd"}),

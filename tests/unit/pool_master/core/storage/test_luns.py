@@ -6,13 +6,17 @@ import pytest
 
 from pool_master.core.log import storage_events as sev
 from pool_master.core.reconciler.storage.luns import decide_plugs
+from pool_master.core.reconciler.storage.scans import has_pending_scans
 from pool_master.core.rules.luns import attachments
 from pool_master.core.state.storage import Pbd
+from pool_master.core.state.with_changes import with_changes
+from pool_master.core.vm.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from shared.protocol import messages
 from shared.protocol.luns import LunPath
 from shared.xenapi.refs import SrRef, derive_ref
-from tests.support.facts import HOST, host_described, host_ref, live_host
+from tests.support.facts import HOST, host_described, host_ref, live_host, vm_created, vm_started
 from tests.support.luns import (
+    CAPABILITIES,
     ISCSI,
     SCSI_ID,
     a_san_pool,
@@ -22,7 +26,18 @@ from tests.support.luns import (
     sr_create,
 )
 from tests.support.spec import Example, Outcome, given
-from tests.support.storage import SR, SR_UUID, action_of, an_sr, record, storage_observation
+from tests.support.storage import (
+    SR,
+    SR_UUID,
+    VDI,
+    action_of,
+    an_sr,
+    host_failed,
+    record,
+    storage_observation,
+    vbd_created,
+    vdi_created,
+)
 
 NO_STORAGE = "PBD_PLUG_FAILED_ON_SERVER_START"
 UNREACHABLE = ("SR_BACKEND_FAILURE_141", "", "The portal does not respond", "")
@@ -158,6 +173,41 @@ def test_a_host_that_boots_before_the_san_retries_with_backoff() -> None:
     assert finish_plugs(example.after(300)) == [2]
     assert pbd_on(example, 2).currently_attached
     assert (alerts(example, NO_STORAGE), finish_plugs(example.after(300))) == ([], [])
+
+
+@pytest.mark.parametrize(("attached", "retried"), [((1,), [2]), ((), [])])
+def test_a_users_plug_is_retried_if_another_host_uses_the_lun(
+    attached: tuple[int, ...], retried: list[int]
+) -> None:
+    example = with_sr(1, 2)
+    for number in {1, 2}.difference(attached):
+        example.and_given(sev.PbdDetached(pbd=pbd_on(example, number).ref))
+    example.when_called("PBD.plug", pbd_on(example, 2).ref).then_apply()
+    assert finish_plugs(example, UNREACHABLE) == [2]
+    assert finish_plugs(example.after(300)) == retried
+
+
+@pytest.mark.parametrize(("code", "is_unknown"), [("SR_BACKEND_FAILURE", True), ("SR_FULL", False)])
+def test_the_volumes_of_a_clone_that_an_outage_has_interrupted_are_collected(
+    code: str, is_unknown: bool
+) -> None:
+    example = with_sr(1).and_given(vdi_created()).when_called("VDI.clone", VDI, {}).then_apply()
+    host_failed(example, 1, code).then_apply()
+    abandoned = [vdi for vdi in example.pool.vdis.values() if vdi.is_incomplete]
+    assert (has_pending_scans(example.pool), len(abandoned)) == (is_unknown, 2 * is_unknown)
+
+
+@pytest.mark.parametrize(("size", "is_accepted"), [(12 << 20, True), (10 << 20, False)])
+def test_a_raw_disk_moves_live_only_if_a_volume_can_have_its_size(
+    size: int, is_accepted: bool
+) -> None:
+    files = SrRef(derive_ref("files", "SR"))
+    disk = with_changes(vdi_created(sr=files, virtual_size=size), format="raw")
+    host = san_host(1, capabilities=(*CAPABILITIES, STORAGE_MIGRATION_CAPABILITY))
+    example = with_sr(1).and_given(host, *an_sr(1, sr=files), disk)
+    example.and_given(vm_created(), vbd_created(), vm_started())
+    outcome = example.when_called("VDI.pool_migrate", VDI, SR, {})
+    assert outcome.refusal is None if is_accepted else f"to {12 << 20} bytes" in error_of(outcome)
 
 
 def test_an_unplug_ends_the_retries() -> None:
