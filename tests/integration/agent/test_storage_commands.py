@@ -122,7 +122,9 @@ async def test_new_disks_are_deleted_if_the_tpm_state_cannot_be_copied() -> None
     await storage.attach(SR, is_new=True)
     disk = DiskSpec(storage=SR, name="disk.raw", size=1, format="raw")
     hypervisor = SimulatedHypervisor(
-        SimulatedFabric(), "a", faults=lambda point: SrFull(4, 0) if point == "copy_vtpm" else None
+        SimulatedFabric(),
+        "a",
+        faults=lambda point: SrFull("4", "0") if point == "copy_vtpm" else None,
     )
     action = MakeDisks(orders=(disk,), vtpm=CopyVtpm(source="vm", target="snapshot"))
 
