@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable, MigrationStatus
-from host_agent.shell.simulated.fabric import SimulatedFabric
+from host_agent.shell.simulated.fabric import SimulatedFabric, after_disk_error
 from host_agent.shell.simulated.fabric_store import DirectoryStore
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from shared.protocol.messages import DomainChange, DomainConfig, DomainState, MigrateDomain
@@ -402,3 +402,20 @@ async def test_a_move_that_was_cut_by_a_crash_has_arrived(tmp_path: Path) -> Non
     assert (running.host, running.state) == ("b", DomainState.PAUSED)
     assert await b.migration_status(guest.vm_uuid, 1) == "here"
     assert await a.migration_status(guest.vm_uuid, 1) == "not_here"
+
+
+@in_every_fabric
+async def test_committing_a_migration_clears_the_disk_error_of_the_resumed_guest(kind: str) -> None:
+    # A storage migration within one host commits a guest that a disk error may have paused.
+    async with running_cluster(kind) as cluster:
+        guest = config(1)
+        await cluster.a.start(guest, paused=False)
+        cluster.fabric.change("a", guest.vm_uuid, lambda x: x and after_disk_error(x, "vda"))
+        assert await cluster.a.stalled_guests()
+
+        await cluster.a.settle_incoming(guest.vm_uuid, 1)
+
+        assert cluster.whereabouts == [("a", "running")]
+        paused_by_user = await cluster.a.pause(guest.vm_uuid, 1)
+        assert paused_by_user.disk_error == ""
+        assert not await cluster.a.stalled_guests()

@@ -627,8 +627,7 @@ class SimulatedHypervisor:
                 return None
             if domain.config.incarnation != incarnation or domain.state is not DomainState.PAUSED:
                 return domain
-            arrived = require_started(domain, vm_uuid, incarnation)
-            return record_change(replace(arrived, state=DomainState.RUNNING), DomainChange.RESUMED)
+            return after_resume(require_started(domain, vm_uuid, incarnation))
 
         domain = self._change(vm_uuid, resume_or_remove)
         if domain is None or domain.config.incarnation != incarnation or domain.domid < 0:
