@@ -6,7 +6,11 @@ from typing import Final
 
 import pytest
 
+from host_agent.shell.ports.hypervisor import MergeDisk
 from pool_master.core.state.savepoint import decode_pool, encode_pool
+from shared.protocol.messages import DetachDisk
+from shared.xenapi.errors import OperationNotAllowed
+from tests.contract.storage.test_storage_contract import calm
 from vmpool.simulator.forecast.cases import find_case
 from vmpool.simulator.forecast.outcomes import forecast_case
 from vmpool.simulator.runs.incident import Incident, save_incident
@@ -67,6 +71,26 @@ def test_a_seed_runs_on_a_real_pool_with_a_san(tmp_path: Path) -> None:
 
     assert any("LateWrite" in str(x) or "PathLoss" in str(x) for x in outcome.faults)
     assert not outcome.violations, str(outcome)
+
+
+def test_a_merge_is_refused_if_its_disk_has_been_unplugged() -> None:
+    scenario = read_scenario(POOL.format(reservations="true"), "pool.toml")
+
+    async def run(loop: SimulationLoop) -> None:
+        played = _ScenarioRun(loop, scenario, recovers=False)
+        assert (await played.run(0.0)).is_passed
+        cluster = played.cluster
+        hypervisor = cluster.hypervisor_of(next(x for x in cluster.hosts if x.name == "host2"))
+        (guest,) = await hypervisor.inventory()
+        unplug = DetachDisk(device="vda", timeout_s=1)
+        await hypervisor.change(guest.vm_uuid, guest.incarnation, unplug)
+
+        job = MergeDisk(device="vda", top="top.qcow2", base="base.qcow2")
+        with pytest.raises(OperationNotAllowed, match="the guest has no vda"):
+            await hypervisor.run_disk_job(guest.vm_uuid, guest.incarnation, job, calm())
+
+    with suppress_logging():
+        run_world(run)
 
 
 @pytest.mark.nightly

@@ -15,6 +15,7 @@ from host_agent.shell.ports.hypervisor import (
     GrowDisk,
     HypervisorUnavailable,
     LiveChange,
+    MergeDisk,
     UseMirror,
     UseOverlays,
 )
@@ -362,10 +363,11 @@ def assert_has_disks(domain: SimulatedDomain, disks: tuple[DiskConfig, ...]) -> 
 
 
 def assert_has_job_disks(domain: SimulatedDomain, job: DiskJob) -> None:
-    """Raise OperationNotAllowed if the domain lacks a disk that a copy or grow job needs."""
+    """Raise OperationNotAllowed if the domain lacks a disk that a copy, merge or resize needs."""
     if isinstance(job, CopyDisks):
         assert_has_disks(domain, job.targets)
-    if isinstance(job, GrowDisk) and job.device not in {x.device for x in domain.config.disks}:
+    devices = {disk.device for disk in domain.config.disks}
+    if isinstance(job, GrowDisk | MergeDisk) and job.device not in devices:
         raise OperationNotAllowed(f"the guest has no {job.device}")
 
 

@@ -29,7 +29,7 @@ from shared.protocol.storage import (
     SnapshotLiveDisks,
     StorageConfig,
 )
-from shared.xenapi.errors import OperationNotAllowed, SrFull, VmBadPowerState
+from shared.xenapi.errors import OperationNotAllowed, SrBackendFailure, SrFull, VmBadPowerState
 from tests.contract.hypervisors import (
     EMBEDDED,
     MEMORY,
@@ -233,6 +233,10 @@ async def test_a_guest_continues_in_overlays_and_its_snapshots_share_the_earlier
             base=sources[0],
         )
         await storage.roll_back_disks((more.orders[0],))
+        # The disk may have been unplugged since the merge was accepted, and its name reused.
+        for device, error in (("vdz", OperationNotAllowed), ("vdb", SrBackendFailure)):
+            with pytest.raises(error):
+                await merge_live(storage, hypervisor, replace(merge, device=device), calm())
         for _ in range(2):
             seen = await merge_live(storage, hypervisor, merge, calm())
             assert [disk.backing for disk in seen.disks] == [sources[0], ""]
