@@ -16,7 +16,11 @@ from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import RecordedEvent, TaskFailed, TaskSucceeded
 from pool_master.core.rules.disks import destination_vdis, layers_of, pbd_of
 from pool_master.core.rules.merges import retried_image, updated_retry_state
-from pool_master.core.rules.unknown_disks import mark_changed_during_scan, may_have_left_disks
+from pool_master.core.rules.unknown_disks import (
+    mark_changed_during_scan,
+    may_have_changed_volume,
+    may_have_left_disks,
+)
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool, Touched
@@ -211,6 +215,8 @@ def end_storage_operation(
         pool.put(
             with_changes(image, merge_retry=updated_retry_state(pool, image, event.error_info, now))
         )
+    elif may_have_changed_volume(pool, operation, error_code):
+        _schedule_delayed_scan(pool, operation, now)
     for new_disk in operation.new_disks:
         for uuid in (new_disk.uuid, new_disk.base):
             mark_changed_during_scan(pool, new_disk.config.SR, uuid)
@@ -248,6 +254,17 @@ def _schedule_scans(pool: Pool, operation: StorageOperationRecord, now: datetime
         if (pbd := pbd_of(pool, sr, operation.host)) is not None:
             built_on = tuple(sorted(below.union(pbd.maybe_built_on)))
             pool.put(with_changes(pbd, scan_due=now, maybe_built_on=built_on))
+
+
+def _schedule_delayed_scan(pool: Pool, operation: StorageOperationRecord, now: datetime) -> None:
+    """Schedule a scan of the operation's SR on its host, unless one is already scheduled.
+
+    On that host, the scan waits for an LVM command that is still running. The scan is delayed
+    because it can start the same deletion again, which would otherwise fail in a tight loop.
+    """
+    pbd = pbd_of(pool, operation.sr, operation.host)
+    if pbd is not None and pbd.scan_due == EPOCH:
+        pool.put(with_changes(pbd, scan_due=now + SCAN_RETRY_DELAY))
 
 
 def record_scan_result(

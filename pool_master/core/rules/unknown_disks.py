@@ -22,6 +22,7 @@ from shared.xenapi.refs import NULL_VDI, SrRef, VdiRef, derive, derive_ref
 SCANNING_TASKS: Final = (StorageTask.SCAN, StorageTask.INTRODUCE)
 # Stored format: do not reword.
 BASE_COPY: Final = "base copy"
+_OUTAGE_CODES: Final = (SrBackendFailure.code, SrBusy.code)
 
 
 def may_have_left_disks(pool: Pool, operation: StorageOperationRecord, error_code: str) -> bool:
@@ -31,8 +32,18 @@ def may_have_left_disks(pool: Pool, operation: StorageOperationRecord, error_cod
     LUN, or gets no lock for it, cannot remove the volumes that it has created.
     """
     is_on_lun = any(type_of(pool.srs.get(x.config.SR)).needs_fencing for x in operation.new_disks)
-    is_outage = error_code in {SrBackendFailure.code, SrBusy.code}
-    return error_code == HostNotLive.code or (is_on_lun and is_outage)
+    return error_code == HostNotLive.code or (is_on_lun and error_code in _OUTAGE_CODES)
+
+
+def may_have_changed_volume(pool: Pool, operation: StorageOperationRecord, error_code: str) -> bool:
+    """Return whether a failed deletion or resize on a shared LUN may still have taken effect.
+
+    An LVM command that has timed out is not killed, and can complete later. An outage can also
+    interrupt the operation between two of its LVM commands.
+    """
+    is_change = operation.kind in {StorageTask.DESTROY, StorageTask.RESIZE}
+    is_on_lun = type_of(pool.srs.get(operation.sr)).needs_fencing
+    return is_change and is_on_lun and error_code in _OUTAGE_CODES
 
 
 def mark_changed_during_scan(pool: Pool, sr: SrRef, name: str) -> None:

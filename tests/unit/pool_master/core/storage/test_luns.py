@@ -4,9 +4,10 @@ from typing import Any
 
 import pytest
 
+from pool_master.core.apply.storage_operation import SCAN_RETRY_DELAY
 from pool_master.core.log import storage_events as sev
 from pool_master.core.reconciler.storage.luns import decide_plugs
-from pool_master.core.reconciler.storage.scans import has_pending_scans
+from pool_master.core.reconciler.storage.scans import decide_scans, has_pending_scans
 from pool_master.core.rules.luns import attachments
 from pool_master.core.state.storage import Pbd
 from pool_master.core.state.with_changes import with_changes
@@ -195,6 +196,18 @@ def test_the_volumes_of_a_clone_that_an_outage_has_interrupted_are_collected(
     host_failed(example, 1, code).then_apply()
     abandoned = [vdi for vdi in example.pool.vdis.values() if vdi.is_incomplete]
     assert (has_pending_scans(example.pool), len(abandoned)) == (is_unknown, 2 * is_unknown)
+
+
+@pytest.mark.parametrize("call", [("VDI.destroy", VDI), ("VDI.resize", VDI, str(64 << 30))])
+@pytest.mark.parametrize(("code", "scans"), [("SR_BACKEND_FAILURE", 1), ("VDI_IN_USE", 0)])
+def test_the_sr_is_scanned_after_an_outage_has_interrupted_the_change_of_a_volume(
+    call: tuple[str, ...], code: str, scans: int
+) -> None:
+    example = with_sr(1).and_given(vdi_created()).when_called(*call).then_apply()
+    host_failed(example, 1, code).then_apply()
+    assert not decide_scans(example.pool, example.next_context("scans"))
+    example.after(SCAN_RETRY_DELAY.total_seconds())
+    assert len(decide_scans(example.pool, example.next_context("scans"))) == scans
 
 
 @pytest.mark.parametrize(("size", "is_accepted"), [(12 << 20, True), (10 << 20, False)])
