@@ -30,6 +30,7 @@ from pool_master.core.rules.disks import (
     is_reset_for,
     layers_of,
     may_have_unknown_child,
+    persistent_disk_error,
     vbds_of_vdi,
 )
 from pool_master.core.rules.internal_errors import contain_errors
@@ -60,7 +61,7 @@ from pool_master.core.storage.vdi_copies import snapshot
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.storage import COALESCING
 from shared.xenapi.enums import StorageOperation, VbdMode
-from shared.xenapi.errors import XenApiError
+from shared.xenapi.errors import VdiInUse, XenApiError
 from shared.xenapi.refs import NULL_VDI, NULL_VM, HostRef, PbdRef, SrRef, VdiRef
 
 LABEL: Final = "VDI.merge"
@@ -202,13 +203,16 @@ def _snapshot_source(pool: Pool, vm: Vm) -> Vm:
 def _is_start_or_move_pending(pool: Pool, vm: Vm) -> bool:
     """Return whether the pool is about to restart, evacuate or fail over a VM.
 
-    For a snapshot, its source VM is checked.
+    For a snapshot, its source VM is checked. A restart does not count while another VM uses one
+    of the disks, because that can last indefinitely.
     """
     owner = _snapshot_source(pool, vm)
     if owner.power_state in ALIVE:
         return pool.is_host_offline(owner) or _is_being_evacuated(pool, owner.resident_on)
     restart = pool.restarts.get(owner.ref)
-    return restart is not None and not restart.is_given_up
+    if restart is None or restart.is_given_up:
+        return False
+    return not isinstance(persistent_disk_error(pool, owner), VdiInUse)
 
 
 def _is_being_evacuated(pool: Pool, host: HostRef) -> bool:

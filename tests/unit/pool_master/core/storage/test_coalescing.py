@@ -198,6 +198,18 @@ def test_a_scheduled_start_waits_until_the_host_of_the_merge_is_declared_lost() 
     assert starts()
 
 
+def test_a_restart_that_waits_for_the_disk_of_a_running_guest_does_not_block_merges() -> None:
+    example = chain(0, 0).and_given(
+        vm_started(),
+        vbd_created(OTHER_VBD, vm=OTHER_VM),
+        ev.VmRestartDue(vm=OTHER_VM, reason="7:00", is_owed=True),
+    )
+    assert not is_idle(example)
+    assert not running_merge(coalesce(example)).is_cancelling
+    example.and_given(ev.VmHalted(vm=VM, reason="shutdown"))
+    assert running_merge(coalesce(example)).is_cancelling
+
+
 def test_a_failing_merge_is_retried_with_backoff_and_raises_one_alert() -> None:
     example = chain(0, 0)
     for delay_s in (0.5, 10, 20, 40):
