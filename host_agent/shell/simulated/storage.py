@@ -157,6 +157,16 @@ def merge_content(
     )
 
 
+def matches_merge(merge: MergeImages, above: SimulatedDisk, top: SimulatedDisk) -> bool:
+    """Return whether the backing files of `merge.above` and `merge.top` allow an offline merge.
+
+    A real host merges the chain that the event log has. Either header may skip the next image,
+    because an earlier merge has relinked it without being recorded.
+    """
+    below_top = (merge.base, *merge.layers, "")[:2]
+    return above.backing in {merge.top, merge.base} and top.backing in below_top
+
+
 def read_content(disks: Mapping[str, bytes], key: str) -> str:
     """Return the content of the uppermost image that has any in the chain of the disk `key`.
 
@@ -413,7 +423,7 @@ class SimulatedStorage(AlwaysActive):
         control.check()
         self._verify_marker(storage)
         above, top = (self._read(storage, name) for name in (merge.above, merge.top))
-        if above.backing not in {merge.top, merge.base} or top.backing != merge.base:
+        if not matches_merge(merge, above, top):
             raise SrBackendFailure("", "", f"{merge.above} is not based on {merge.top}")
         keys = (self._key(storage, name) for name in (merge.top, merge.target))
         merge_content(self._disks, *keys, is_pull=merge.is_pull)

@@ -111,6 +111,20 @@ async def test_only_images_that_the_command_names_may_depend_on_a_merge(
             qemu_io(tmp_path / "sr" / sibling, *READS[:4], "read -P 2 512k 128k")
 
 
+@KINDS
+async def test_an_image_is_committed_after_an_unrecorded_pull_into_it(
+    kind: str, tmp_path: Path
+) -> None:
+    """A disk was snapshotted after a pull whose end was never reported."""
+    async with an_sr(kind, tmp_path) as (storage, sr):
+        commit = await a_chain(storage, sr, has_data=kind == FILES)
+        pull = replace(commit, above=commit.top, top=commit.base, base="", is_pull=True)
+        await storage.merge(sr, pull, calm(), lambda: 60.0)
+        await run_merge(storage, commit)
+        if kind == FILES:
+            qemu_io(tmp_path / "sr" / commit.above, *READS)
+
+
 @needs_qemu
 async def test_a_header_is_no_proof_that_a_killed_guest_finished_its_merge(tmp_path: Path) -> None:
     async with an_sr(FILES, tmp_path) as (storage, sr):

@@ -15,6 +15,7 @@ from host_agent.shell.ports.storage import CommandControl, ImageOptions, MergeWr
 from host_agent.shell.simulated.storage import (
     Faults,
     SimulatedDisk,
+    matches_merge,
     merge_content,
     read_chain,
     read_content,
@@ -404,8 +405,7 @@ class MemoryVolumeImages:
         relinked = [above, *(_key_of(directory / name) for name in merge.siblings)]
 
         def apply() -> None:
-            is_linked = self._read(above).backing in {merge.top, merge.base}
-            if not is_linked or self._read(top).backing != merge.base:
+            if not matches_merge(merge, self._read(above), self._read(top)):
                 raise SrBackendFailure("", "", f"{merge.above} is not based on {merge.top}")
             merge_content(self._disks, top, target, is_pull=merge.is_pull)
             for key in relinked:
