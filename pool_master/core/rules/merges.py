@@ -87,7 +87,8 @@ def plan_merge(pool: Pool, lower: Vdi, *, is_live: bool) -> MergePlan | None:
     Both images must be qcow2. `is_live` is whether a running guest uses the chain. The active image
     is never committed, and libvirt can pull only into the active image. Between two backing images,
     the plan is a commit, unless the chain is at rest and a pull copies less than half as much and
-    has not failed repeatedly.
+    has not failed repeatedly. A live merge of backing images is a pull only to complete an earlier
+    one (`_may_be_pulled`).
     """
     upper = only_child(pool, lower)
     if upper is None or (lower.format, upper.format) != (QCOW2, QCOW2):
@@ -99,10 +100,25 @@ def plan_merge(pool: Pool, lower: Vdi, *, is_live: bool) -> MergePlan | None:
         return MergePlan(lower=lower, upper=upper, is_pull=True) if is_worthwhile else None
     if not children_of(pool, upper.ref) or may_have_unknown_child(pool, upper):
         return None
+    if is_live:
+        return MergePlan(lower=lower, upper=upper, is_pull=_may_be_pulled(lower, upper))
     # A commit that was not logged has already changed a header, and the host then refuses the pull.
     is_refused = _failures(lower) >= _failures(upper) + FAILURES_TOLERATED
-    is_pull = not (is_live or is_refused) and 2 * lower_bytes < upper_bytes
+    is_pull = not is_refused and 2 * lower_bytes < upper_bytes
     return MergePlan(lower=lower, upper=upper, is_pull=is_pull)
+
+
+def _may_be_pulled(lower: Vdi, upper: Vdi) -> bool:
+    """Return whether a guest may already have pulled `lower` into `upper`, without a logged result.
+
+    A snapshot can have turned `upper` into a backing image since then. The guest's QEMU has closed
+    `lower`, so every commit fails. A repeated pull copies nothing: the host verifies that `upper`
+    has all data, or refuses the pull if QEMU still uses `lower`. Pulls and commits then alternate.
+    """
+    pull, commit = lower.merge_retry, upper.merge_retry
+    if pull is None or commit is None or _failures(upper) < FAILURES_TOLERATED:
+        return False
+    return pull.is_interrupted or pull.ended_at < commit.ended_at
 
 
 def _failures(image: Vdi) -> int:

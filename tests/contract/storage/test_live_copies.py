@@ -469,3 +469,35 @@ async def test_a_guest_merges_its_chain_into_one_image(
         assert await names_in(storage, sr) == [merge.above]
         if storage_kind == FILES:
             at_rest.qemu_io(path, *at_rest.READS)
+
+
+@COPYING
+@pytest.mark.parametrize("has_pulled", [False, True])
+async def test_a_pull_into_a_backing_image_succeeds_only_if_it_has_already_finished(
+    kind: str, storage_kind: str, has_pulled: bool, tmp_path: Path
+) -> None:
+    async with (
+        an_sr(storage_kind, tmp_path) as (storage, sr),
+        hypervisor_beside(storage, kind) as hypervisor,
+    ):
+        pull = await at_rest.a_chain(storage, sr, has_data=storage_kind == FILES)
+        path = Path(sr.device_config["location"], pull.above)
+        guest = config(disks=(DiskConfig(device="vda", source=str(path), format="qcow2"),))
+        await hypervisor.start(guest, paused=False)
+        pull = replace(pull, vm_uuid=guest.vm_uuid, incarnation=1, device="vda", is_pull=True)
+        if has_pulled:
+            await merge_live(storage, hypervisor, pull, calm())
+        overlays, action = snapshots(sr, guest, [pull.above])
+        await storage.create_disks(overlays, calm())
+        await snapshot_live(storage, hypervisor, action, calm())
+
+        if has_pulled:
+            await merge_live(storage, hypervisor, pull, calm())
+            await storage.delete(sr, pull.top)
+        else:
+            with pytest.raises(OperationNotAllowed):
+                await merge_live(storage, hypervisor, pull, calm())
+
+        await hypervisor.destroy(guest.vm_uuid, 1)
+        if storage_kind == FILES:
+            at_rest.qemu_io(path.with_name(overlays[0].name), *at_rest.READS)

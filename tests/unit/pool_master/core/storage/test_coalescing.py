@@ -98,6 +98,24 @@ def test_an_offline_merge_copies_the_smaller_image() -> None:
     assert (action.top, action.target, action.base) == ("0", "1", "")
 
 
+@pytest.mark.parametrize("has_pulled", [True, False])
+def test_a_live_pull_that_was_not_logged_is_completed_after_a_snapshot(has_pulled: bool) -> None:
+    example = coalesce(chain(0, is_written=True).and_given(vm_started()))
+    report_result(example, "SR_BACKEND_FAILURE").and_given(
+        an_image("1", "0"), sev.VdiRebased(vdi=VDI, parent=VdiRef("1"), is_found=False)
+    )
+    # If the guest's QEMU has closed image "0", the host refuses to commit into that image.
+    for _ in range(FAILURES_TOLERATED):
+        assert not next_action(coalesce(example.after(60))).is_pull
+        report_result(example, "OPERATION_NOT_ALLOWED")
+    pull = next_action(coalesce(example.after(60)))
+    assert (pull.top, pull.target) == ("0", "1")
+    if not has_pulled:
+        report_result(example, "OPERATION_NOT_ALLOWED").after(60)
+    assert settle(example) == (("1",) if has_pulled else ("0",))
+    assert alerts(example, MERGE_FAILED) == []
+
+
 def test_a_live_commit_that_a_shutdown_hid_from_the_log_is_completed_offline() -> None:
     example = coalesce(chain(10 * MIB, 120 * MIB).and_given(vm_started()))
     report_result(example, "VM_BAD_POWER_STATE").and_given(ev.VmHalted(vm=VM, reason="shutdown"))
