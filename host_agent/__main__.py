@@ -87,6 +87,7 @@ from shared.messaging.login import nats_credentials
 from shared.messaging.nats_bus import NatsBus, connect
 from shared.messaging.topics import Topics
 from shared.process import event_loop
+from shared.process.files import write_atomically
 from shared.process.logs import log_as_json
 from shared.process.priority import reset_priority_on_fork
 from shared.process.settings import ConfigError
@@ -146,9 +147,7 @@ def with_identity(config: AgentConfig) -> AgentConfig:
     host_uuid = config.host_uuid
     if not host_uuid:
         if not uuid_file.exists():
-            draft = uuid_file.with_suffix(".new")
-            draft.write_text(str(uuid.uuid4()))
-            draft.rename(uuid_file)
+            write_atomically(uuid_file, str(uuid.uuid4()).encode())
         host_uuid = uuid_file.read_text().strip()
     return replace(config, host_uuid=host_uuid, address=config.address or host_name())
 

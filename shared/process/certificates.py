@@ -68,8 +68,8 @@ def ensure_certificate(directory: Path, names: Iterable[str]) -> CertificateFile
         certificate, key = _create_self_signed([*names, *LOOPBACK_NAMES])
         # The certificate is written last, so it exists only if its key does.
         files.certificate.unlink(missing_ok=True)
-        write_atomically(files.key, key, mode=0o600, fsync=True)
-        write_atomically(files.certificate, certificate, mode=0o644, fsync=True)
+        write_atomically(files.key, key, mode=0o600)
+        write_atomically(files.certificate, certificate, mode=0o644)
     # The caller reports unreadable files. A certificate that another key has signed is left alone.
     with contextlib.suppress(OSError, ValueError):
         _renew_if_due(files)
@@ -85,7 +85,7 @@ def _renew_if_due(files: CertificateFiles) -> None:
         key = load_pem_private_key(files.key.read_bytes(), password=None)
         if isinstance(key, ec.EllipticCurvePrivateKey):
             renewed = renew_self_signed(current, key, now=now).public_bytes(Encoding.PEM)
-            write_atomically(files.certificate, renewed, mode=0o644, fsync=True)
+            write_atomically(files.certificate, renewed, mode=0o644)
 
 
 def renew_self_signed(

@@ -5,20 +5,17 @@ import os
 from pathlib import Path
 
 
-def write_atomically(
-    path: Path, content: bytes, *, mode: int | None = None, fsync: bool = False
-) -> None:
+def write_atomically(path: Path, content: bytes, *, mode: int | None = None) -> None:
     """Replace a file atomically, by writing a temporary file next to it and renaming that.
 
-    A symbolic link at the temporary path is not followed. Concurrent writes to one path are not
-    supported.
+    The content is flushed before the rename, so a power failure leaves either the old or the new
+    content. A symbolic link at the temporary path is not followed. Concurrent writes to one path
+    are not supported.
 
     Args:
         path: The file to create or replace.
         content: The new content.
         mode: The permissions, which apply from creation. By default the umask decides.
-        fsync: Flush the content to disk before the rename, so that a power failure cannot leave an
-            empty file.
 
     Raises:
         OSError: The write failed, and the file is unchanged.
@@ -31,9 +28,8 @@ def write_atomically(
         if mode is not None:
             os.fchmod(file.fileno(), mode)
         file.write(content)
-        if fsync:
-            file.flush()
-            os.fsync(file.fileno())
+        file.flush()
+        os.fsync(file.fileno())
     temporary.replace(path)
 
 

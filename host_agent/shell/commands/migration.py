@@ -127,7 +127,7 @@ class MigrationRun:
                 action = await pin_destination(self._action)
                 for drive in action.drives:
                     await self._hypervisor.change(*self._pending.domain, ChangeMedium(disk=drive))
-                with self._foreign_cas.trust(
+                async with self._foreign_cas.trust(
                     self._vm_uuid, self._action.authority, keep_trusted=False
                 ):
                     await self._hypervisor.migrate(

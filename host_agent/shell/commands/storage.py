@@ -90,10 +90,11 @@ async def _(host: Host, pending: PendingCommand, make: MakeDisks) -> Result:
         return await host.libraries.create(make.orders[0])  # VDI.create requests one disk.
     vm_uuid = pending.command.vm_uuid
     make = replace(make, orders=tuple([await _pin_source_address(x, make) for x in make.orders]))
-    with (
-        _track_disk_creation(host, pending) as control,
-        host.foreign_cas.trust(vm_uuid, make.authority, keep_trusted=True),
-    ):
+    async with AsyncExitStack() as stack:
+        control = stack.enter_context(_track_disk_creation(host, pending))
+        await stack.enter_async_context(
+            host.foreign_cas.trust(vm_uuid, make.authority, keep_trusted=True)
+        )
         if make.post_install is not None:
             return await _create_and_post_install(host, make.orders, make.post_install, control)
         # An incoming guest needs no new disks if it has none, or only shared ones.

@@ -11,14 +11,17 @@ no longer expects the VM.
 import asyncio
 import fcntl
 import os
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Final
 
+import anyio
+import anyio.to_thread
 import structlog
 
 from host_agent.shell.ports.storage import TLS_DIRECTORY
+from shared.process.files import write_atomically
 from shared.process.tls import CRL_NAME, GUESTS_CA_FILE, LIBVIRT_CRL_NAME, TlsSettings
 from shared.protocol.authorities import validate_authority
 from shared.protocol.certificate import HostCa
@@ -96,9 +99,12 @@ class ForeignAuthorities:
         self._tls, self._data, self._root = tls, data, root
         self._in_use: list[str] = []
         self._unexpected: set[str] = set()
+        self._update_lock = asyncio.Lock()
 
-    @contextmanager
-    def trust(self, vm_uuid: str, authority: HostCa, *, keep_trusted: bool) -> Iterator[None]:
+    @asynccontextmanager
+    async def trust(
+        self, vm_uuid: str, authority: HostCa, *, keep_trusted: bool
+    ) -> AsyncIterator[None]:
         """Trust `authority` for the migration of a VM while the block runs.
 
         With `keep_trusted`, the CA remains trusted afterwards, until the leader no longer expects
@@ -113,12 +119,12 @@ class ForeignAuthorities:
         name = validate(vm_uuid, is_uuid, "uuid")
         self._in_use.append(name)
         try:
-            self._update({name: encode(validate_authority(authority))})
+            await self._update({name: encode(validate_authority(authority))})
             yield
         finally:
             self._in_use.remove(name)
             if not keep_trusted:
-                self._update({name: b""})
+                await self._update({name: b""})
 
     async def run_cleanup(self, query_arrivals: QueryArrivals) -> None:
         """Call `remove_stale` every CLEANUP_INTERVAL_S, until cancelled."""
@@ -133,15 +139,23 @@ class ForeignAuthorities:
         retained while a `trust` block uses it, or if no leader responds.
         """
         unexpected = set()
-        for name in _read_trusted_cas(self._data):
+        async with self._update_lock:  # A file that is being written would count as corrupt.
+            names = list(_read_trusted_cas(self._data))
+        for name in names:
             if name not in self._in_use and await query_arrivals(name) == ():
                 unexpected.add(name)
         stale = unexpected & self._unexpected - {*self._in_use}
         if stale:
-            self._update(dict.fromkeys(stale, b""))
+            await self._update(dict.fromkeys(stale, b""))
         self._unexpected = unexpected
 
-    def _update(self, files: Mapping[str, bytes]) -> None:
+    async def _update(self, files: Mapping[str, bytes]) -> None:
+        """Call `_write_files` in a thread, because a slow disk must not delay lease renewals."""
+        with anyio.CancelScope(shield=True):
+            async with self._update_lock:
+                await anyio.to_thread.run_sync(self._write_files, files)
+
+    def _write_files(self, files: Mapping[str, bytes]) -> None:
         """Store the encoded CA of each VM, and rewrite the files of libvirt and QEMU.
 
         `files` is keyed by VM UUID. The value b"" removes the VM's CA. Each CA file is replaced
@@ -162,18 +176,10 @@ class ForeignAuthorities:
                 texts[GUESTS_CA_FILE.with_name(CRL_NAME)] = libvirt_crl_file.read_bytes()
             additions = _additions(self._data)
             for path, text in texts.items():
-                _replace_atomically(
-                    self._root / path.relative_to(ROOT), text + additions[path.relative_to(ROOT)]
-                )
+                relative = path.relative_to(ROOT)
+                write_atomically(self._root / relative, text + additions[relative], mode=0o644)
         log.info("foreign_authorities.changed", vms=[*files])
 
 
 # For a host without the migration proxy, where libvirt accepts migrations directly.
 NO_FOREIGN_CAS: Final = ForeignAuthorities(TlsSettings(), Path())
-
-
-def _replace_atomically(file: Path, content: bytes) -> None:
-    temporary = file.with_name(f".{file.name}.added")
-    temporary.write_bytes(content)
-    temporary.chmod(0o644)
-    temporary.rename(file)

@@ -106,7 +106,7 @@ async def create_device(scsi_id: str) -> MultipathDevice:
         product=_attribute_pattern(scsi_id, "model"),
     )
     _CONFIGURATION.mkdir(parents=True, exist_ok=True)
-    write_atomically(file, settings.encode(), fsync=True)
+    write_atomically(file, settings.encode())
     running = [disk for disk in disks_of(scsi_id) if disk.is_running]
     await run("multipath", "-a", running[0].device if running else scsi_id)
     await _multipathd("reconfigure")

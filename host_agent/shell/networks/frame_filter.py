@@ -294,7 +294,7 @@ class FrameFilter:
                 write_atomically(self._directory / STATUS_FILE, msgspec.json.encode(status))
             if state != self._stored_state:
                 content = msgspec.json.encode(state)
-                write_atomically(self._directory / STATE_FILE, content, fsync=True)
+                write_atomically(self._directory / STATE_FILE, content)
                 self._stored_state = state
         except OSError as error:
             log.warning("frame_filter.not_stored", why=str(error))

@@ -246,7 +246,7 @@ def write_private_file(path: Path, contents: bytes) -> None:
 
     This is safe even if other users can write to the file's directory.
     """
-    write_atomically(path, contents, mode=0o600, fsync=True)
+    write_atomically(path, contents, mode=0o600)
 
 
 def swtpm_directory(uri: str) -> Path:

@@ -44,15 +44,15 @@ class NfsMounts:
     """Maintains the mounts of the NFS shares that contain this host's disks.
 
     These are the `configured` share and the shares of plugged SRs. The latter are persisted in
-    `file`, if it is given.
+    `file`, if it is given. A damaged file is ignored. The next scan of an SR then mounts and
+    records its share again.
     """
 
     def __init__(self, file: Path | None = None, configured: str = "") -> None:
         self._file, self._configured = file, configured
         # The share of each plugged SR, by the SR's UUID.
-        self._plugged: dict[str, str] = {}
-        if file is not None and file.exists():
-            self._plugged = msgspec.json.decode(file.read_bytes(), type=dict[str, str])
+        self._plugged = _read_shares(file) if file is not None else {}
+        self._file_lock = anyio.Lock()
 
     async def plug(self, storage: StorageConfig) -> None:
         """Mount and record the NFS share that contains the SR's disks, if there is one.
@@ -64,13 +64,11 @@ class NfsMounts:
             await anyio.to_thread.run_sync(
                 mount, share, Path(mount_point_of(share)), DISK_MOUNT_OPTIONS
             )
-            self._save({**self._plugged, storage.sr_uuid: share})
+            await self._record(storage.sr_uuid, share)
 
     async def unplug(self, storage: StorageConfig) -> None:
         """Forget the SR's share, and unmount it unless it is configured or another SR uses it."""
-        self._save(
-            {uuid: share for uuid, share in self._plugged.items() if uuid != storage.sr_uuid}
-        )
+        await self._record(storage.sr_uuid, None)
         share = _disk_share(storage)
         if share and share not in self._known_shares:
             await anyio.to_thread.run_sync(unmount, Path(mount_point_of(share)))
@@ -115,10 +113,27 @@ class NfsMounts:
                 log.warning("share.not_mounted", share=share, why=str(error))
         return has_mounted
 
-    def _save(self, plugged: dict[str, str]) -> None:
-        if plugged != self._plugged and self._file is not None:
-            write_atomically(self._file, msgspec.json.encode(plugged))
-        self._plugged = plugged
+    async def _record(self, sr_uuid: str, share: str | None) -> None:
+        """Store the share of an SR, or remove it if `share` is None."""
+        if self._plugged.get(sr_uuid) == share:
+            return
+        async with self._file_lock:
+            plugged = {uuid: x for uuid, x in (self._plugged | {sr_uuid: share}).items() if x}
+            if self._file is not None:
+                content = msgspec.json.encode(plugged)
+                await anyio.to_thread.run_sync(write_atomically, self._file, content)
+            self._plugged = plugged
+
+
+def _read_shares(file: Path) -> dict[str, str]:
+    """Return the recorded share of each SR, or nothing if the file is missing or damaged."""
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=dict[str, str])
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError, msgspec.DecodeError) as error:
+        log.warning("share.list_damaged", file=str(file), why=str(error))
+        return {}
 
 
 def _disk_share(storage: StorageConfig) -> Share | None:

@@ -3,6 +3,8 @@
 import os
 from pathlib import Path
 
+import pytest
+
 from shared.process.files import write_atomically
 
 
@@ -22,6 +24,20 @@ def test_a_symlink_at_the_temporary_path_is_not_followed(tmp_path: Path) -> None
     other.write_bytes(b"of others")
     (tmp_path / ".file.new").symlink_to(other)
 
-    write_atomically(tmp_path / "file", b"content", fsync=True)
+    write_atomically(tmp_path / "file", b"content")
 
     assert (other.read_bytes(), (tmp_path / "file").read_bytes()) == (b"of others", b"content")
+
+
+def test_the_content_is_flushed_before_it_replaces_the_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "file"
+    flushed: list[tuple[int, bool]] = []
+    monkeypatch.setattr(
+        os, "fsync", lambda fd: flushed.append((os.fstat(fd).st_size, path.exists()))
+    )
+
+    write_atomically(path, b"content")
+
+    assert flushed == [(len(b"content"), False)]

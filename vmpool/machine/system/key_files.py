@@ -89,7 +89,7 @@ class KeyFiles:
             replaced |= {*machine.serials} - {serial_of(x.certificate) for x in keys.values()}
         journal = _Journal(dict(keys), sorted(replaced))
         self._in_use_at = None
-        write_atomically(self._root / JOURNAL, msgspec.json.encode(journal), mode=0o600, fsync=True)
+        write_atomically(self._root / JOURNAL, msgspec.json.encode(journal), mode=0o600)
         fsync_path(self._root / ETC)
         self.recover()
 
@@ -136,7 +136,7 @@ class KeyFiles:
     def _apply(self, journal: _Journal) -> None:
         if journal.replaced:
             serials = format_serials(journal.replaced)
-            write_atomically(self._root / REPLACED, serials, mode=0o600, fsync=True)
+            write_atomically(self._root / REPLACED, serials, mode=0o600)
         for service, pair in journal.keys.items():
             self._write(service, pair)
 
@@ -147,7 +147,7 @@ class KeyFiles:
             # The certificate is last, because services reload both files when it changes.
             files = ((key, pair.key, key_mode), (certificate, pair.certificate, 0o644))
             for path, text, mode in files:
-                write_atomically(self._root / path, text.encode(), mode=mode, fsync=True)
+                write_atomically(self._root / path, text.encode(), mode=mode)
                 os.chown(self._root / path, -1, group)
                 fsync_path((self._root / path).parent)
 

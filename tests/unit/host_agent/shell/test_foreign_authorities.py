@@ -51,10 +51,10 @@ def accepts(folder: Path) -> set[bool]:
     return found
 
 
-def test_another_pool_is_accepted_only_while_its_guest_is_sent_there(
+async def test_another_pool_is_accepted_only_while_its_guest_is_sent_there(
     foreign: ForeignAuthorities, tmp_path: Path
 ) -> None:
-    with foreign.trust(VM_UUID, FOREIGN, keep_trusted=False):
+    async with foreign.trust(VM_UUID, FOREIGN, keep_trusted=False):
         assert accepts(tmp_path) == {True}
         with foreign_ca_additions(
             tmp_path / "own"
@@ -73,7 +73,7 @@ async def test_another_pool_is_accepted_until_the_leader_does_not_expect_its_gue
 
         return expected
 
-    with foreign.trust(VM_UUID, FOREIGN, keep_trusted=True):
+    async with foreign.trust(VM_UUID, FOREIGN, keep_trusted=True):
         for _ in range(2):
             await foreign.remove_stale(answering(()))  # Its disks are still copied.
     for answer in ((IncomingVmPermit(vm_uuid=VM_UUID, source="far"),), None, ()):
@@ -92,12 +92,10 @@ async def test_another_pool_is_accepted_until_the_leader_does_not_expect_its_gue
     ],
     ids=["no certificate", "somebody else's list", "a list that fills the log"],
 )
-def test_an_invalid_ca_is_not_written_to_any_file(
+async def test_an_invalid_ca_is_not_written_to_any_file(
     foreign: ForeignAuthorities, tmp_path: Path, other: HostCa
 ) -> None:
-    with (
-        pytest.raises(InvalidValue, match="authority"),
-        foreign.trust(VM_UUID, other, keep_trusted=False),
-    ):
-        pytest.fail("it was accepted")
+    with pytest.raises(InvalidValue, match="authority"):
+        async with foreign.trust(VM_UUID, other, keep_trusted=False):
+            pytest.fail("it was accepted")
     assert accepts(tmp_path) == {False}

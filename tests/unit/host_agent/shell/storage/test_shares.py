@@ -51,3 +51,23 @@ async def test_a_share_with_disks_is_remounted_after_a_boot_until_it_is_unplugge
     await NfsMounts(kept).mount_after_boot()
     assert not is_mounted(folder)
     folder.rmdir()  # noqa: ASYNC240
+
+
+@pytest.mark.parametrize("damage", [b"", b'{"sr": "na', b"[1]", b'{"\xff": ""}'])
+async def test_a_damaged_list_of_shares_is_ignored_and_rewritten(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: bytes
+) -> None:
+    server, file = tmp_path / "server", tmp_path / "shares.json"
+    fake_nfs_mount(server, monkeypatch)
+    (server / tmp_path.name).mkdir(parents=True)
+    config = {"server": "nas", "serverpath": f"/{tmp_path.name}"}
+    directory = Path(sr_location("nfs", config))
+    file.write_bytes(damage)
+
+    await NfsMounts(file).plug(
+        StorageConfig(sr_uuid="sr", type="nfs", shared=True, device_config=config)
+    )
+
+    unmount(directory)
+    directory.rmdir()  # noqa: ASYNC240
+    assert file.read_text() == f'{{"sr":"nas:/{tmp_path.name}"}}'
