@@ -108,15 +108,16 @@ def running_san(
     *,
     hosts: int = 2,
     lun_sizes: tuple[int, ...] = (4 << 30,),
+    packages: tuple[str, ...] = (),
 ) -> Iterator[San]:
     """Yield a SAN with empty LUNs of these sizes in bytes, and hosts named host1, host2 and so on.
 
-    The block runs inside `private_networks`.
+    The block runs inside `private_networks`. All machines have the additional `packages`.
 
     Raises:
         LinuxUnavailable: A required package or tool is not available.
     """
-    layer = package_layer(default_cache(), PACKAGES)
+    layer = package_layer(default_cache(), (*PACKAGES, *packages))
     directory.mkdir(parents=True, exist_ok=True)
     luns = tuple(directory / f"lun{number}.img" for number in range(len(lun_sizes)))
     for lun, size in zip(luns, lun_sizes, strict=True):

@@ -4,6 +4,7 @@ The hosts have the files and default settings of an installed pool, and no share
 only master and its nats-server run on the test machine, where they are ten times faster.
 """
 
+import json
 import re
 import subprocess
 import xmlrpc.client
@@ -60,7 +61,7 @@ _RING_BLOCKS: Final = 16
 # The loop stands in for systemd, which restarts the agent.
 _HOST_SERVICES: Final = """\
 mkdir -p /var/lib/vmpool/storage /var/lib/vmpool/iso
-libvirtd --daemon
+libvirtd --daemon --listen
 setsid sh -c 'while :; do {agent}; sleep 1; done' >>{log} 2>&1 &
 """
 
@@ -146,6 +147,12 @@ class SanPool:
         """Return whether a host has a QEMU process for the guest, whatever the pool believes."""
         return host.run(f"kill -0 $(</run/libvirt/qemu/{domain_name(guest.uuid)}.pid)").code == 0
 
+    def preemption_times(self) -> list[float]:
+        """Return the duration in seconds of each preemption of a key, oldest first."""
+        logs = ((self.shared / f"{host.name}.log").read_text() for host in self.san.hosts)
+        entries = [json.loads(x) for log in logs for x in log.splitlines() if "key_preempted" in x]
+        return [entry["took_s"] for entry in sorted(entries, key=lambda x: x["timestamp"])]
+
     def create_sr(self, lun: int = 0) -> str:
         """Create an iSCSI SR on a LUN, wait until all hosts use it, and return its reference."""
         config = {
@@ -229,9 +236,11 @@ class SanPool:
         member, libvirt = self.files.machine(host.name), host.directory / "libvirt"
         names = {other.name: other.address() for other in self.san.hosts}
         write_host_files(libvirt, uuid=member.uuid, address=member.address, addresses_by_name=names)
+        # The lab's keepalive timeout of 4 s would abort migrations between these slow machines.
         host.check(
             f"cp -r {self.files.directory / host.name}/etc/. /etc; cp {libvirt}/hosts /etc\n"
-            f"cp {libvirt}/etc/*.conf /etc/libvirt; : >/etc/resolv.conf; sync"
+            f"cp {libvirt}/etc/*.conf /etc/libvirt; sed -i /^keepalive_/d /etc/libvirt/qemu.conf\n"
+            ": >/etc/resolv.conf; sync"
         )
         self._start_host_services(host)
         self.wait_for_master()
@@ -283,9 +292,13 @@ def _write_files(directory: Path, san: San) -> PoolOnOneMachine:
 
 
 @contextmanager
-def running_san_pool(directory: Path, *, hosts: int = 2) -> Iterator[SanPool]:
+def running_san_pool(
+    directory: Path, *, hosts: int = 2, packages: tuple[str, ...] = ()
+) -> Iterator[SanPool]:
     """Yield a pool whose hosts are live, and a SAN with two empty LUNs that no host uses yet."""
-    with running_san(directory, hosts=hosts, lun_sizes=(4 << 30, 1 << 30)) as san:
+    with running_san(
+        directory, hosts=hosts, lun_sizes=(4 << 30, 1 << 30), packages=packages
+    ) as san:
         files = _write_files(directory / "pool", san)
         pool = SanPool(san=san, files=files, shared=san.target.shared)
         with ExitStack() as stack:
