@@ -93,12 +93,14 @@ def store_identity(*, confirmed_s: int = 0) -> MachineIdentity:
 
 
 def _stored_identity() -> MachineIdentity:
-    """Return the identity stored on disk. If there is none, store the current hardware first."""
-    return (
-        msgspec.json.decode(IDENTITY_FILE.read_bytes(), type=MachineIdentity)
-        if IDENTITY_FILE.exists()
-        else store_identity()
-    )
+    """Return the identity stored on disk. If it is missing or damaged, store the current one.
+
+    The leader still compares the hardware with the one that it has recorded for the host.
+    """
+    try:
+        return msgspec.json.decode(IDENTITY_FILE.read_bytes(), type=MachineIdentity)
+    except (FileNotFoundError, msgspec.DecodeError):
+        return store_identity()
 
 
 def _hardware() -> Hardware:
