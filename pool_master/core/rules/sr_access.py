@@ -20,7 +20,7 @@ from pool_master.core.rules.disks import held_vdis_of, layers_of, vbds_of_vm
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import KeyState, SrAccess
-from pool_master.core.state.storage import StorageOperationRecord
+from pool_master.core.state.storage import StorageOperationRecord, Vdi
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from shared.protocol.disk_names import boot_image
@@ -77,6 +77,14 @@ def lock_conflicts(pool: Pool, own: SrAccess, frees: Collection[str]) -> list[Co
 def is_dead(pool: Pool, access: SrAccess) -> bool:
     """Return whether the record's host was declared dead or removed, or has booted again (I42)."""
     return pool.is_lost(access.host) or not is_current_boot(pool, access)
+
+
+def is_mapped_by_dead_host(pool: Pool, vdi: Vdi) -> bool:
+    """Return whether the removal of a disk's volume would have to fence a dead host."""
+    return any(
+        vdi.location in each.volumes and each.state is not KeyState.FENCED and is_dead(pool, each)
+        for each in pool.sr_access.get(pool.srs[vdi.config.SR].uuid, ())
+    )
 
 
 def is_current_boot(pool: Pool, access: SrAccess) -> bool:

@@ -23,6 +23,7 @@ from pool_master.core.rules.disks import (
     hosts_with_access,
     may_have_unknown_child,
 )
+from pool_master.core.rules.sr_access import is_mapped_by_dead_host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.disk_configs import storage_config
@@ -106,6 +107,8 @@ def collect_unused_images(
 
     An unmanaged image is unused if it has no child, neither in the event log nor in the scan's
     result. An image is retained if another host may have created a child that is not recorded.
+    An abandoned volume is retained while a dead host has it mapped, because fencing would pause
+    that host's guests. The host scans the SR when it returns.
     """
     used = {disk.backing for disk in observed.disks}
     vdis = [pool.vdis[VdiRef(ref)] for ref in pool.linked_refs("SR.VDIs", scan.sr)]
@@ -114,5 +117,6 @@ def collect_unused_images(
         for vdi in vdis
         if not (vdi.managed or vdi.location in used or children_of(pool, vdi.ref))
         and not may_have_unknown_child(pool, vdi, except_host=scan.host)
+        and not (vdi.is_incomplete and is_mapped_by_dead_host(pool, vdi))
     ]
     return delete_images(pool, unused, scan.identity)

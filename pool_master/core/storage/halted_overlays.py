@@ -68,14 +68,22 @@ def record_overlay(
     ]
 
 
-def record_abandoned_clones(pool: Pool, operation: StorageOperationRecord) -> list[sev.VdiCreated]:
-    """Return the events that record the overlays and clones of an interrupted operation."""
-    return [
-        record_abandoned_image(operation, f"abandoned/{location}", new_disk.config, location)
-        for new_disk in planned_disks(pool, operation)
-        if needs_overlay(pool, new_disk)
-        for location in (_overlay_location(new_disk), new_disk_location(pool, new_disk))
-    ]
+def record_abandoned_volumes(pool: Pool, operation: StorageOperationRecord) -> list[sev.VdiCreated]:
+    """Return the events that record the volumes which an interrupted operation may have created.
+
+    A scan then deletes them. It would otherwise record them as disks without a name, which take
+    space and keep their base images from being merged.
+    """
+    events = []
+    for new_disk in planned_disks(pool, operation):
+        locations = [_overlay_location(new_disk)] if needs_overlay(pool, new_disk) else []
+        if locations or type_of(pool.srs.get(new_disk.config.SR)).needs_fencing:
+            locations.append(new_disk_location(pool, new_disk))
+        events += [
+            record_abandoned_image(operation, f"abandoned/{location}", new_disk.config, location)
+            for location in locations
+        ]
+    return events
 
 
 def _overlay_location(new_disk: NewDisk) -> str:

@@ -320,13 +320,13 @@ def record_abandoned_overlays(
 def record_abandoned_image(
     operation: StorageOperationRecord, purpose: str, config: VdiConfig, location: str
 ) -> VdiCreated:
-    """Return the event that records a qcow2 image which may exist, so that a scan deletes it."""
+    """Return the event that records an image which may exist, so that a scan deletes it."""
     return VdiCreated(
         vdi=VdiRef(derive_ref(operation.identity, purpose)),
         uuid=derive(operation.identity, purpose),
         config=with_changes(config, name_label=BASE_COPY, read_only=True),
         location=location,
-        format=QCOW2,
+        format=location.rpartition(".")[2],
         managed=False,
         is_incomplete=True,
     )

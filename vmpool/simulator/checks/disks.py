@@ -17,6 +17,7 @@ from host_agent.shell.simulated.storage import MARKER, SimulatedDisk, disk_key, 
 from pool_master.core.ha.planner import ALIVE
 from pool_master.core.rules.disks import children_of, layers_of, vbds_of_vdi
 from pool_master.core.rules.merges import merges_in_flight
+from pool_master.core.rules.sr_types import type_of
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vdi
 from shared.protocol.codec import decode
 from shared.xenapi.enums import PowerState
@@ -108,6 +109,12 @@ class DiskChecks:
         known = {vdi.location for vdi in pool.vdis.values() if not vdi.missing}
         partial = {key.partition("|")[2] for key in stored if self._is_partial(key)}
         unusable = {vdi.location for vdi in pool.vdis.values() if vdi.is_incomplete}
+        leftovers = [
+            vdi.location
+            for vdi in pool.vdis.values()
+            if vdi.managed and not vdi.config.name_label
+            if type_of(pool.srs.get(vdi.config.SR)).needs_fencing
+        ]
         suspended = [vm for vm in pool.vms.values() if vm.power_state is PowerState.SUSPENDED]
         lost = [vm.uuid for vm in suspended if vm.suspend_VDI not in {NULL_VDI, *pool.vdis}]
         return [
@@ -119,6 +126,7 @@ class DiskChecks:
                 f"the disk {name} is in the event log, but not on the storage"
                 for name in sorted(known - present)
             ),
+            *(f"an interrupted operation has left the volume {name}" for name in leftovers),
             *(f"the suspend image of {vm_uuid} is missing" for vm_uuid in lost),
             *(f"the base image of {name} is missing" for name in self._images_without_base()),
             *(f"the chain of {name} has an unnecessary image" for name in self._unmerged_chains()),

@@ -22,7 +22,7 @@ from pool_master.core.storage.halted_overlays import (
     needs_overlay,
     overlay_spec,
     planned_disks,
-    record_abandoned_clones,
+    record_abandoned_volumes,
     record_overlay,
 )
 from pool_master.core.storage.live_disks import (
@@ -208,13 +208,13 @@ def _on_live_snapshot_host_lost(pool: Pool, operation: StorageOperationRecord) -
     abandoned = (
         record_abandoned_overlays(pool, operation, operation.arguments.places)
         if operation.step == 0
-        else record_abandoned_clones(pool, operation)
+        else record_abandoned_volumes(pool, operation)
     )
     return [*abandoned, *fail_host_offline(pool, operation)]
 
 
 def _on_host_lost(pool: Pool, operation: StorageOperationRecord) -> list[ev.Event]:
-    return [*record_abandoned_clones(pool, operation), *fail_host_offline(pool, operation)]
+    return [*record_abandoned_volumes(pool, operation), *fail_host_offline(pool, operation)]
 
 
 def _on_failure(
@@ -222,7 +222,7 @@ def _on_failure(
 ) -> list[ev.Event]:
     """Return the events for a failed step, which record the images that the host may have left."""
     has_leftovers = may_have_left_disks(pool, operation, failure.code)
-    return [*record_abandoned_clones(pool, operation)] if has_leftovers else []
+    return [*record_abandoned_volumes(pool, operation)] if has_leftovers else []
 
 
 def _on_live_snapshot_failure(
@@ -373,7 +373,12 @@ CREATE_DISKS: Final = StorageSaga(
     on_failure=_on_failure,
     on_host_lost=_on_host_lost,
 )
-COPY_LIVE: Final = StorageSaga(steps=(_live_copy_action,), on_success=_on_disks_created)
+COPY_LIVE: Final = StorageSaga(
+    steps=(_live_copy_action,),
+    on_success=_on_disks_created,
+    on_failure=_on_failure,
+    on_host_lost=_on_host_lost,
+)
 SNAPSHOT_LIVE: Final = StorageSaga(
     steps=(_create_overlays_action, _live_snapshot_action),
     on_success=_on_live_snapshot_result,

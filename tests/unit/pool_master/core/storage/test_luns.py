@@ -9,8 +9,9 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.reconciler.storage.luns import decide_plugs
 from pool_master.core.reconciler.storage.scans import decide_scans, has_pending_scans
 from pool_master.core.rules.luns import attachments
-from pool_master.core.state.storage import Pbd
+from pool_master.core.state.storage import Pbd, StorageOperationRecord, StorageTask
 from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from pool_master.core.vm.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from shared.protocol import messages
 from shared.protocol.luns import LunPath
@@ -34,6 +35,7 @@ from tests.support.storage import (
     action_of,
     an_sr,
     host_failed,
+    host_succeeded,
     record,
     storage_observation,
     vbd_created,
@@ -196,6 +198,26 @@ def test_the_volumes_of_a_clone_that_an_outage_has_interrupted_are_collected(
     host_failed(example, 1, code).then_apply()
     abandoned = [vdi for vdi in example.pool.vdis.values() if vdi.is_incomplete]
     assert (has_pending_scans(example.pool), len(abandoned)) == (is_unknown, 2 * is_unknown)
+
+
+@pytest.mark.parametrize("is_host_lost", [False, True])
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("call", [("VDI.snapshot", VDI, {}), ("VDI.copy", VDI, SR)])
+def test_the_volume_of_an_interrupted_snapshot_or_copy_does_not_become_a_disk(
+    call: tuple[Any, ...], is_running: bool, is_host_lost: bool
+) -> None:
+    host = san_host(1, capabilities=(*CAPABILITIES, LIVE_SNAPSHOT_CAPABILITY))
+    example = with_sr(1).and_given(host, vdi_created(), vm_created(), vbd_created())
+    example.and_given(*[vm_started()] * is_running).when_called(*call).then_apply()
+    (operation,) = example.pool.in_flight(StorageOperationRecord).values()
+    if operation.kind is StorageTask.SNAPSHOT_LIVE:
+        host_succeeded(example, 1).then_apply()  # The overlay exists, and has been recorded.
+    if is_host_lost:
+        example.when_lost(HOST).then_apply()
+    else:
+        host_failed(example, 1, "SR_BACKEND_FAILURE").then_apply()
+    abandoned = [x.location for x in example.pool.vdis.values() if x.is_incomplete]
+    assert f"{operation.new_disks[0].uuid}.qcow2" in abandoned
 
 
 @pytest.mark.parametrize("call", [("VDI.destroy", VDI), ("VDI.resize", VDI, str(64 << 30))])

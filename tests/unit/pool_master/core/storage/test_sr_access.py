@@ -14,11 +14,14 @@ from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.sr_access import access_of
 from pool_master.core.state.sr_access import KeyState
 from pool_master.core.state.storage import StorageOperationRecord
+from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.deletion import collect_unused_images
 from pool_master.core.storage.sr_access import decide_sr_request
 from shared.protocol.luns import Reservation
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.sr_access import CLEAR_KEYS, HEARTBEAT_VOLUME, SrRequest, SrResponse, Verdict
 from shared.xenapi.enums import VmOperation
+from shared.xenapi.refs import VdiRef, derive_ref
 from tests.support.facts import (
     OTHER_VM,
     OTHER_VM_UUID,
@@ -38,6 +41,7 @@ from tests.support.storage import (
     SR_UUID,
     an_sr,
     pbd_ref,
+    storage_observation,
     vbd_created,
     vdi_created,
 )
@@ -608,3 +612,17 @@ def test_an_sr_that_is_forgotten_retains_only_the_records_of_possible_writers() 
     san.claim(1)
     san.given(sev.SrForgotten(sr=SR))
     assert [x.host for x in san.pool.sr_access[SR_UUID]] == [host_ref(1)]
+
+
+@pytest.mark.parametrize("is_mapped", [False, True])
+def test_a_scan_does_not_fence_a_dead_host_to_delete_an_abandoned_volume(is_mapped: bool) -> None:
+    san, image = San(), vdi_created(VdiRef(derive_ref("abandoned", "VDI")))
+    abandoned = with_changes(image, managed=False, is_incomplete=True)
+    san.given(abandoned)
+    if is_mapped:
+        assert san.claim(2, abandoned.location) == GRANTED
+    san.given(lost(2), lost(3))
+    san.example.when_called("SR.scan", SR).then_apply()
+    (scan,) = san.pool.in_flight(StorageOperationRecord).values()
+    deletions = collect_unused_images(san.pool, scan, storage_observation())
+    assert len(deletions) == (0 if is_mapped else 1)
