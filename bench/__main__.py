@@ -26,6 +26,7 @@ from bench import (
     operations,
     replication,
     restarts,
+    san,
 )
 from bench.results import BenchmarkResult, results_table
 
@@ -39,7 +40,7 @@ def main() -> None:
     # Use short names, because the path of QEMU's socket is limited to 107 characters.
     with tempfile.TemporaryDirectory(prefix="v") as directory:
         data = Path(directory)
-        for name in ("log", "simulated", "large", "disks", "copied", "commands", *"abfmp"):
+        for name in ("log", "simulated", "large", "disks", "copied", "commands", *"abfmps"):
             (data / name).mkdir()
         console.print("append…")
         results.append(append.measure_append(data / "log"))
@@ -69,6 +70,8 @@ def main() -> None:
         results += first_run.measure_first_run(data / "f")
         console.print("VM replication…")
         results += replication.measure_replication(data / "copied")
+        console.print("SAN…")
+        results += san.measure_san(data / "s")
     console.print(results_table(results))
     if arguments.json:
         rows = [dataclasses.asdict(result) | {"ratio": result.ratio} for result in results]

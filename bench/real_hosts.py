@@ -61,9 +61,15 @@ def define_twin(uri: str, domain: str, disk: Path, file: Path) -> None:
 
     `domain` must have exactly one disk. The XML definition is left in `file`.
     """
-    xml = run("virsh", "-c", uri, "dumpxml", domain, "--migratable")
+    file.write_text(
+        twin_xml(run("virsh", "-c", uri, "dumpxml", domain, "--migratable"), domain, disk)
+    )
+    run("virsh", "-c", uri, "define", file)
+
+
+def twin_xml(xml: str, domain: str, disk: Path) -> str:
+    """Return the definition of TWIN, given the definition `xml` of `domain`."""
     xml = re.sub(r"<(metadata|channel).*?</\1>", "", xml, flags=re.DOTALL)
     xml = re.sub(r"<uuid>.*?</uuid>", f"<uuid>{uuid.uuid4()}</uuid>", xml)
-    xml = re.sub(r"<source file='[^']*'", f"<source file='{disk}'", xml, count=1)
-    file.write_text(xml.replace(domain, TWIN))
-    run("virsh", "-c", uri, "define", file)
+    xml = re.sub(r"<source (file|dev)='[^']*'", rf"<source \1='{disk}'", xml, count=1)
+    return xml.replace(domain, TWIN)
