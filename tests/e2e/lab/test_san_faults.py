@@ -1,7 +1,9 @@
 """Guests on a SAN keep their data when a host loses its paths, its network, both or its power.
 
+They also keep running when the master, its nats-server or an agent crashes during an operation.
+
 The hosts are User Mode Linux machines with real iSCSI, multipath, LVM, libvirt and QEMU. Each guest
-verifies its disk every second. A round takes about five minutes.
+verifies its disk every second. A round takes about three minutes.
 """
 
 import random
@@ -22,6 +24,7 @@ from tests.support.linux.machine import LinuxMachine
 from tests.support.linux.network import STORAGE_NETWORKS, Network
 from tests.support.linux.san import scsi_id
 from tests.support.linux.san_pool import CheckingGuest, SanPool, running_san_pool, wait_until
+from vmpool.machine.config.one_machine import AGENT_SERVICE, MASTER_SERVICE, NATS_SERVER
 
 pytestmark = [
     pytest.mark.lab,
@@ -207,6 +210,15 @@ class Stage:
             assert guest.boot_count() == boot_count, f"the guest {guest.uuid} was restarted"
         assert self.problems() == []
 
+    def crash_during(self, activity: Activity, service: str) -> None:
+        """Kill a service during an activity, and check that the protected guest continues."""
+        boot_count = self.protected.boot_count()
+        host = self.reach(activity, random.Random(f"{activity} {service}"))
+        self.pool.crash_service(service, host)
+        self.wait_for_recovery(host)
+        assert self.protected.boot_count() == boot_count, "the protected guest was restarted"
+        assert self.problems() == []
+
     def collect_garbage(self) -> None:
         """Delete all snapshots, and wait until each guest has one image and no other is left."""
         pool, guests = self.pool, (self.protected, *self.unprotected.values())
@@ -254,6 +266,15 @@ def test_no_block_is_wrong_and_guests_continue(
     stage: Stage, number: int, fault: Fault, activity: Activity
 ) -> None:
     stage.run_round(number, fault, activity)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("activity", [x for x in Activity if x is not Activity.NOTHING])
+@pytest.mark.parametrize("service", [AGENT_SERVICE, MASTER_SERVICE, NATS_SERVER])
+def test_a_crash_of_a_service_stops_no_guest(
+    stage: Stage, service: str, activity: Activity
+) -> None:
+    stage.crash_during(activity, service)
 
 
 @pytest.mark.nightly

@@ -221,6 +221,16 @@ class SanPool:
         service.kill()
         service.wait()
 
+    def crash_service(self, name: str, host: LinuxMachine) -> None:
+        """Kill the master, its nats-server or the agent of `host`, and start it again."""
+        if name == AGENT_SERVICE:
+            agent = " ".join(self.files.command_lines(host.name)[AGENT_SERVICE])
+            host.check(join(("pkill", "-KILL", "--exact", "--full", agent)))
+        else:
+            self.kill_service(name)
+            self.start_service(name)
+        self.wait_for_master()
+
     def wait_for_master(self) -> None:
         """Wait until the master answers."""
 
