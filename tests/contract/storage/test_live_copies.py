@@ -198,6 +198,15 @@ def snapshots(
     return overlays, action
 
 
+async def assert_refused_for_other_devices(
+    storage: Storage, hypervisor: Hypervisor, merge: MergeImages
+) -> None:
+    """The disk may have been unplugged since the merge was accepted, and its name reused."""
+    for device, error in (("vdz", OperationNotAllowed), ("vdb", SrBackendFailure)):
+        with pytest.raises(error):
+            await merge_live(storage, hypervisor, replace(merge, device=device), calm())
+
+
 @COPYING
 async def test_a_guest_continues_in_overlays_and_its_snapshots_share_the_earlier_images(
     kind: str, storage_kind: str, tmp_path: Path
@@ -233,10 +242,7 @@ async def test_a_guest_continues_in_overlays_and_its_snapshots_share_the_earlier
             base=sources[0],
         )
         await storage.roll_back_disks((more.orders[0],))
-        # The disk may have been unplugged since the merge was accepted, and its name reused.
-        for device, error in (("vdz", OperationNotAllowed), ("vdb", SrBackendFailure)):
-            with pytest.raises(error):
-                await merge_live(storage, hypervisor, replace(merge, device=device), calm())
+        await assert_refused_for_other_devices(storage, hypervisor, merge)
         for _ in range(2):
             seen = await merge_live(storage, hypervisor, merge, calm())
             assert [disk.backing for disk in seen.disks] == [sources[0], ""]
