@@ -136,6 +136,8 @@ def multipath_device(scsi_id: str) -> MultipathDevice | None:
 
 async def scan_adapters(adapters: Collection[str]) -> None:
     """Search SCSI adapters such as host1 for new LUNs, and wait until udev has examined them."""
+    # On a machine without SCSI disks, udev would load the disk driver only after the scan.
+    await run("modprobe", "sd_mod")
     await write_attributes((Path("/sys/class/scsi_host", x, "scan") for x in adapters), "- - -")
     numbers = tuple(f"{adapter.removeprefix('host')}:" for adapter in adapters)
 

@@ -26,9 +26,9 @@ LIO: Final = "/sys/kernel/config/target"
 PORTAL_GROUP: Final = f"{LIO}/iscsi/{TARGET_IQN}/tpgt_1"
 _SERIAL: Final = "5a0e1d7c-9b1f-4f5e-8e77-0a1b2c3d4e5f"
 
-# systemd starts these daemons on a real host.
+# systemd starts these daemons on a real host. sd_mod is not loaded, as on a host without SCSI disks.
 _HOST_SERVICES: Final = """\
-modprobe -a sd_mod sg iscsi_tcp dm-mod dm-multipath dm-service-time dm-round-robin
+modprobe -a sg iscsi_tcp dm-mod dm-multipath dm-service-time dm-round-robin
 mkdir -p /etc/multipath /run/lock/iscsi
 echo InitiatorName={initiator} >/etc/iscsi/initiatorname.iscsi
 setsid iscsid --foreground >/var/log/iscsid.log 2>&1 &
