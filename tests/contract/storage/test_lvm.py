@@ -609,9 +609,11 @@ async def test_the_machines_archive_of_metadata_is_not_pruned(host: GroupHost) -
     for version in versions:
         version.touch()
         os.utime(version, (0, version.stat().st_mtime - 86_400))
+    # Earlier tests have changed a group of the same name with the machine's LVM settings.
+    before = set(archive.glob(f"{group}_*"))  # noqa: ASYNC240
     try:
         await host.create()
-        assert set(archive.glob(f"{group}_*")) == versions  # noqa: ASYNC240
+        assert set(archive.glob(f"{group}_*")) == before  # noqa: ASYNC240
     finally:
         for version in versions:
             version.unlink(missing_ok=True)
