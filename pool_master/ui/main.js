@@ -1,1 +1,1 @@
-import"./chunk-LDIMOPYY.js";
+import"./chunk-BOMNGWDT.js";

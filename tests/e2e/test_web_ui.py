@@ -214,6 +214,40 @@ def test_console_input_reaches_the_guest(
     page.get_by_role("region", name="Console log").get_by_text("hello").wait_for()
 
 
+# Chooses the serial console, and leaves it while its viewer loads. Preact runs and cleans up effects
+# after a frame and a timer, so the script controls both.
+LEAVE_WHILE_LOADING: Final = """async () => {
+  const { requestAnimationFrame, setTimeout } = window;
+  const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+  const click = (name) => [...document.querySelectorAll("button")].find((x) => x.textContent === name).click();
+  const held = [];
+  const runEffects = () => ["frame", "timer"].forEach(() => held.splice(0).forEach((run) => run()));
+  await sleep(200);
+  window.requestAnimationFrame = (callback) => void held.push(callback);
+  window.setTimeout = (callback, ms) => (ms > 100 ? setTimeout(callback, ms) : void held.push(callback));
+  click("Serial");
+  await sleep(0);
+  runEffects();
+  click("Graphical");
+  await sleep(500);
+  Object.assign(window, { requestAnimationFrame, setTimeout });
+  runEffects();
+}"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="a login needs root")
+def test_a_console_that_is_left_while_it_loads_is_not_opened(page: Any) -> None:
+    page.get_by_role("link", name="host1", exact=True).click()
+    page.get_by_role("link", name="Console").click()
+    page.locator(".xterm").wait_for()
+    page.get_by_role("button", name="Graphical", exact=True).click()
+    page.get_by_role("button", name="Ctrl+Alt+Del").wait_for()
+
+    page.evaluate(LEAVE_WHILE_LOADING)
+
+    assert page.locator(".xterm").count() == 0  # the fixture also fails on a browser error
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="a login needs root")
 def test_the_keyboard_of_a_phone_types_to_a_screen(
     browser: Any, simulated_pool: RunningPool

@@ -105,14 +105,10 @@ function ChartFrame({ chart, times }: { chart: Chart; times: number[] }) {
   });
 
   useEffect(() => {
-    let isMounted = true;
     void loadChart().then(({ drawChart }) => {
-      if (isMounted) handle.current = drawChart(frame.current!, chart, times);
+      if (frame.current) handle.current = drawChart(frame.current, chart, times);
     });
-    return () => {
-      isMounted = false;
-      handle.current?.destroy();
-    };
+    return () => handle.current?.destroy();
   }, []);
   useEffect(() => handle.current?.update(chart, times), [chart, times, themeChanges.value]);
 

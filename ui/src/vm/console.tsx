@@ -78,17 +78,17 @@ function Connection({ console, vm }: { console: ConsoleRecord; vm: Vm }) {
   const state = useSignal<keyof typeof STATES>("connecting");
   const keys = useMemo(() => releaseKeyHandlers(() => buttons.current?.querySelector("button")?.focus()), []);
 
-  async function connect(isCurrent: () => boolean) {
+  async function connect() {
     // The master that serves the web UI may have just failed.
     const viewerModule = await KINDS[console.protocol].load().catch(() => undefined);
     const hasLog = viewerModule && console.protocol === "vt100" && !vm.is_control_domain;
     const earlierOutput = hasLog ? await fetchConsoleLog(vm.ref).catch(() => "") : "";
-    if (!isCurrent()) return;
     if (!viewerModule) return void (state.value = "refused");
     const address = `${server.peek().replace("http", "ws")}/console`;
     const parameters = new URLSearchParams({ ref: console.ref, session_id: await currentSession() });
+    if (!frame.current) return; // the user has left the console
     state.value = "connecting";
-    viewer.value = viewerModule.open(frame.current!, `${address}?${parameters}`, (newState) => {
+    viewer.value = viewerModule.open(frame.current, `${address}?${parameters}`, (newState) => {
       state.value = newState === "ended" && state.peek() === "connecting" ? "refused" : newState;
     });
     viewer.value.showText?.(earlierOutput);
@@ -96,12 +96,8 @@ function Connection({ console, vm }: { console: ConsoleRecord; vm: Vm }) {
   }
 
   useEffect(() => {
-    let isMounted = true;
-    void connect(() => isMounted);
-    return () => {
-      isMounted = false;
-      viewer.peek()?.close();
-    };
+    void connect();
+    return () => viewer.peek()?.close();
   }, []);
 
   return (
@@ -110,7 +106,7 @@ function Connection({ console, vm }: { console: ConsoleRecord; vm: Vm }) {
       <div class="actions" ref={buttons}>
         {STATES[state.value] && <span role="status" class="detail">{STATES[state.value]}</span>}
         {(state.value === "refused" || state.value === "ended") && (
-          <button class="primary" onClick={() => (viewer.value?.close(), void connect(() => true))}>Reconnect</button>
+          <button class="primary" onClick={() => (viewer.value?.close(), void connect())}>Reconnect</button>
         )}
         {viewer.value?.sendCtrlAltDel && <button onClick={() => viewer.value?.sendCtrlAltDel?.()}>Ctrl+Alt+Del</button>}
         {viewer.value?.openKeyboard && <button class="for-touch" onClick={() => viewer.value?.openKeyboard?.()}>Keyboard</button>}

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-IV6KDALB.js";import"./chunk-W6YDXQKU.js";import"./chunk-KKVSWB4Y.js";import"./chunk-FUWW2O5T.js";import"./chunk-3NOL2IJT.js";import"./chunk-LDIMOPYY.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-5KP46SEF.js";import"./chunk-OVYJWYO7.js";import"./chunk-YMFBPWHH.js";import"./chunk-SS2XFIPF.js";import"./chunk-PWUZIAC7.js";import"./chunk-LDIMOPYY.js";export{a as UsersView,b as issueToken};
