@@ -436,6 +436,7 @@ class Watchdog:
             self.listen(pause_s)
             if time.monotonic() - slept_at > pause_s + STALL_THRESHOLD_S:
                 log(f"was stopped for {time.monotonic() - slept_at:.1f} s")
+                self.read_orders(0.0)  # the stall may have begun after the last read
             must_kill = self.must_kill()
             if must_kill:
                 self.kill()
