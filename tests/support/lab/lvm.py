@@ -11,7 +11,10 @@ from typing import Final
 import pytest
 
 SIZE: Final = 1 << 30
-_HAS_LVM: Final = Path("/dev/mapper/control").exists() and shutil.which("lvm") is not None
+# LVM creates /dev/mapper/control even if the kernel has no device mapper.
+_HAS_LVM: Final = (
+    "device-mapper" in Path("/proc/misc").read_text() and shutil.which("lvm") is not None
+)
 needs_lvm = pytest.mark.skipif(not _HAS_LVM, reason="needs lvm2 and the kernel's device mapper")
 
 

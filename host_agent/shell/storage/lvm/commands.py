@@ -37,9 +37,14 @@ STATE_DIRECTORY: Final = Path("/run/vmpool/lvm")
 # The ring buffer for metadata. It holds at least three versions of a group with 10,000 volumes.
 _METADATA_SIZE: Final = "32m"
 # By default LVM retains 30 days of metadata versions, and replication creates several per minute.
-_COMMON_SETTINGS: Final = "backup/retain_days=0 backup/retain_min=100 devices/issue_discards=0"
+# With the command log, Debian 13's default for JSON, errors would not be written to stderr.
+_COMMON_SETTINGS: Final = (
+    "backup/retain_days=0 backup/retain_min=100 devices/issue_discards=0 log/report_command_log=0"
+)
 # A local group may also be the machine's. That limit must not prune the machine's own versions.
 _LOCAL_SETTINGS: Final = f'{_COMMON_SETTINGS} backup/archive_dir="/etc/lvm/archive/vmpool"'
+# LVM's exit code for a missing volume group, and for most other failures.
+_COMMAND_FAILED: Final = "5"
 _REPORTS: Final = {
     "vg": "vg_size,vg_free,vg_extent_size",
     "pv": "pv_size,dev_size,pe_start",
@@ -76,10 +81,16 @@ class LvmCommands:
         try:
             output = await self._run(self._lvm(group, "fullreport", *form, *fields, group.name))
         except SrBackendFailure as error:
-            if f'Volume group "{group.name}" not found' in error.parameters[-1]:
+            if error.parameters[0] == _COMMAND_FAILED and not await self._exists(group):
                 return None
             raise
         return _parse_report(json.loads(output)["report"][0], group)
+
+    async def _exists(self, group: Group) -> bool:
+        """Return whether LVM lists the volume group, even as one that this host may not use."""
+        options = ("--reportformat", "json", "--foreign", "--shared", "-o", "vg_name")
+        output = await self._run(self._lvm(group, "vgs", *options))
+        return any(row["vg_name"] == group.name for row in json.loads(output)["report"][0]["vg"])
 
     async def read_headers(self, group: Group, volumes: Sequence[Volume]) -> dict[str, Qcow2Header]:
         """Read the headers with direct I/O, because another host may have rewritten them."""
