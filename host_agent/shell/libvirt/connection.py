@@ -134,11 +134,13 @@ class LibvirtConnection:
 
         libvirt may report KVM as available even if it cannot run a guest.
         """
-        expand = libvirt.VIR_CONNECT_BASELINE_CPU_EXPAND_FEATURES
+        flags = libvirt.VIR_CONNECT_BASELINE_CPU_EXPAND_FEATURES
+        # A guest that requires `invtsc`, which most servers have, can neither migrate nor suspend.
+        flags |= libvirt.VIR_CONNECT_BASELINE_CPU_MIGRATABLE
         with contextlib.suppress(libvirt.libvirtError):
             capabilities = self._connection.getDomainCapabilities(None, None, None, KVM)
             if cpu := host_model(capabilities):
-                arguments = (None, None, None, KVM, [cpu], expand)
+                arguments = (None, None, None, KVM, [cpu], flags)
                 model = read_guest_cpu(self._connection.baselineHypervisorCPU(*arguments))
                 return model | read_offered_enlightenments(capabilities)
         return {}
