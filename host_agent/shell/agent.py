@@ -202,6 +202,7 @@ class Agent:
                     self._volumes.sweep_idle,
                     partial(self._volumes.expire_arrivals, self.lease.query_arrivals),
                     self._disk_errors.run,
+                    partial(self._hypervisor.cleanups.run, self._reporter.report),
                     self._hypervisor.clocks.correct_after_pauses,
                     *self._machine_watches(),
                     self._coordinate_shared_luns,

@@ -144,6 +144,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         background_loops=(
             vtpm_volumes.start,
             hypervisor.vtpms.run,
+            hypervisor.quiescer.run,
             *[maintain_forwarding_rules] * (uri == SYSTEM_URI),
             *[partial(remove_obsolete_pools, hypervisor)] * (uri == SYSTEM_URI),
         ),

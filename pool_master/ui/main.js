@@ -1,1 +1,1 @@
-import"./chunk-BOMNGWDT.js";
+import"./chunk-NVISNO7M.js";

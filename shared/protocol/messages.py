@@ -16,6 +16,7 @@ from typing import ClassVar, Final
 from msgspec import Struct, field
 
 from shared.protocol.action import Action
+from shared.protocol.cleanups import CleanupChanged as CleanupChanged
 from shared.protocol.devices import AttachDisk as AttachDisk
 from shared.protocol.devices import AttachedDisk as AttachedDisk
 from shared.protocol.devices import AttachNic as AttachNic
@@ -494,6 +495,7 @@ ReportBody = (
     | DirectoryUsage
     | SpaceExhausted
     | MachineStops
+    | CleanupChanged
 )
 # A leader discards a whole batch if it cannot decode one report. An agent therefore sends a new type
 # of report only if the leader's version includes it. Version 1 adds RtcOffsetSeen.

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from shared.protocol.retention import Retention
+from shared.xenapi.enums import Quiescence
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 
 SEQUENCE_MAX: Final = 10**15
@@ -37,6 +38,7 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
         damage: Why it cannot be restored; empty if no damage is known.
         unreadable: Whether its description is unreadable, so that its dependencies are unknown.
         stored: The bytes that its own images occupy in the target; 0 if unknown.
+        quiescence: Whether the guest's file systems were quiesced, or why not.
     """
 
     made: str
@@ -47,6 +49,7 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
     damage: Annotated[str, Meta(max_length=DAMAGE_CHARACTERS_MAX)] = ""
     unreadable: bool = False
     stored: Annotated[int, Meta(ge=0)] = 0
+    quiescence: Quiescence = Quiescence.UNKNOWN
 
     @property
     def moment(self) -> datetime:

@@ -10,6 +10,7 @@ from shared.protocol.certificate import HostCa
 from shared.protocol.sr_locations import RbdAccess, sr_location
 from shared.protocol.sr_types import SrType, type_named
 from shared.protocol.vtpm import CopyVtpm
+from shared.xenapi.enums import Quiescence
 
 # The capability of hosts that know all fields of MergeImages, and fence their offline merges.
 COALESCING: Final = "coalescing"
@@ -145,12 +146,14 @@ class StorageObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         disks: The disks that the command affected, or all disks after a scan.
         skipped: Up to SKIPPED_MAX images that a scan found but did not read.
+        quiescence: The result of the freeze that a live snapshot has requested, if any.
     """
 
     physical_size: int
     physical_utilisation: int
     disks: tuple[DiskObservation, ...] = ()
     skipped: tuple[str, ...] = ()
+    quiescence: Quiescence | None = None
 
 
 class ConfiguredStorage(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -273,6 +276,7 @@ class SnapshotLiveDisks(Action, frozen=True, kw_only=True):
             becomes read-only.
         memory: An image that receives the guest's memory as of the same moment, provided that its
             size is free in the SR.
+        quiesce: Freeze the guest's file systems during the switch. Ignored with `memory`.
     """
 
     needs_lease: ClassVar[bool] = True
@@ -283,6 +287,7 @@ class SnapshotLiveDisks(Action, frozen=True, kw_only=True):
     orders: tuple[DiskSpec, ...]
     memory: DiskSpec | None = None
     vtpm: CopyVtpm | None = None
+    quiesce: bool = False
 
 
 class MergeImages(Action, frozen=True, kw_only=True):

@@ -448,3 +448,14 @@ class CertificateType(StrEnum):
     CA = "ca"
     HOST = "host"
     HOST_INTERNAL = "host_internal"
+
+
+class Quiescence(StrEnum):
+    """vmpool extension: whether a guest's file systems were quiesced for a snapshot, or why not."""
+
+    QUIESCED = "quiesced"
+    HALTED = "halted"
+    DISABLED = "disabled"
+    UNAVAILABLE = "unavailable"
+    FAILED = "failed"
+    UNKNOWN = "unknown"

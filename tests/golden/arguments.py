@@ -10,7 +10,7 @@ from pool_master.core.state.size import VmSize
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostCa
 from shared.protocol.migration import MigrateDomain
-from shared.xenapi.enums import OnCrashBehaviour, VmOperation, VmTrigger
+from shared.xenapi.enums import OnCrashBehaviour, Quiescence, VmOperation, VmTrigger
 from shared.xenapi.refs import NetworkRef, SrRef, SubjectRef, VdiRef, VifRef
 from tests.support.facts import HOST, OTHER_VM, task
 
@@ -98,6 +98,7 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
     args.Clone(vm_operation=VmOperation.COPY, new_vm=OTHER_VM, new_name="copy", scope=("tag:web",)),
     args.Snapshot(
         vm_operation=VmOperation.SNAPSHOT,
+        quiescence=Quiescence.DISABLED,
         new_vm=OTHER_VM,
         new_name="copy",
         scope=("tag:web",),
@@ -106,6 +107,7 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
     ),
     args.Checkpoint(
         vm_operation=VmOperation.CHECKPOINT,
+        quiescence=Quiescence.DISABLED,
         new_vm=OTHER_VM,
         new_name="copy",
         scope=("tag:web",),

@@ -2,6 +2,8 @@
 
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from pool_master.core.api.classes import RECORD_BUILDERS
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
@@ -16,7 +18,7 @@ from pool_master.core.state.storage import (
 from pool_master.core.storage.operations import begin_storage
 from shared.protocol import messages
 from shared.protocol.storage import DiskObservation, StorageObservation
-from shared.xenapi.enums import VbdMode, VbdType
+from shared.xenapi.enums import Quiescence, VbdMode, VbdType
 from shared.xenapi.refs import NULL_VDI, PbdRef, SrRef, VbdRef, VdiRef, VmRef, derive, derive_ref
 from tests.support.facts import (
     GIB,
@@ -148,7 +150,11 @@ def storage_observation(*disks: DiskObservation) -> StorageObservation:
 
 
 def host_succeeded(
-    example: Example, number: int, *disks: DiskObservation, host: int = 1
+    example: Example,
+    number: int,
+    *disks: DiskObservation,
+    host: int = 1,
+    quiescence: Quiescence | None = None,
 ) -> Outcome:
     """Decide a host's report that the storage operation of command `number` has succeeded."""
     operation = example.pool.in_flight(StorageOperationRecord)[task(number)]
@@ -158,7 +164,7 @@ def host_succeeded(
         task=operation.task,
         vm_uuid="",
         incarnation=0,
-        storage=storage_observation(*disks),
+        storage=replace(storage_observation(*disks), quiescence=quiescence),
     )
     return example.when_host_reports(body, number=host)
 

@@ -9,6 +9,7 @@ import defusedxml.ElementTree
 from msgspec.structs import replace
 
 from host_agent.core.domains.disk_io import without_io_uring
+from host_agent.core.domains.freeze_marker import MARKER_PATH
 from host_agent.core.domains.xml import (
     DomainEmulation,
     add_metadata,
@@ -148,9 +149,11 @@ def _remove_tap_names(domain: Element) -> None:
 
 
 def _change_metadata(domain: Element, config: DomainConfig) -> None:
+    markers = domain.findall(MARKER_PATH)
     for old in domain.findall("metadata"):
         domain.remove(old)
     add_metadata(domain, config)
+    domain.findall("metadata")[0].extend(markers)
 
 
 def _replace_disk_source(domain: Element, disk: DiskConfig) -> None:

@@ -27,6 +27,7 @@ from shared.protocol.storage import (
     SnapshotLiveDisks,
     StorageObservation,
 )
+from shared.xenapi.enums import Quiescence
 from shared.xenapi.errors import SrBackendFailure, SrBusy, VmBadPowerState, XenApiError
 
 # The retries outlast the failover of a storage controller, which may take 180 s.
@@ -81,13 +82,15 @@ async def _complete_switch(
     has_volumes = any(disk.storage is not None for disk in action.overlays)
     while True:
         try:
-            return await _use_overlays(storage, hypervisor, action)
+            await _use_overlays(storage, hypervisor, replace(action, quiesce=False))
         except (XenApiError, OSError) as error:
             is_outage = has_volumes and _is_storage_outage(error)
             is_over = control.is_cancelled() or anyio.current_time() >= deadline
             if is_over or not (is_outage and await _has_process(hypervisor, action)):
                 log.warning("snapshot.guest_not_switched", vm=action.vm_uuid, why=str(error))
-                return None
+                return
+        else:
+            return
         await anyio.sleep(SWITCH_RETRY_DELAY_S)
 
 
@@ -104,14 +107,21 @@ async def _has_process(hypervisor: Hypervisor, action: SnapshotLiveDisks) -> boo
 
 async def _use_overlays(
     storage: Storage, hypervisor: Hypervisor, action: SnapshotLiveDisks, memory: Path | None = None
-) -> None:
-    """Switch the guest to its overlays, and then shrink the volumes that it wrote to before."""
+) -> Quiescence | None:
+    """Switch the guest to its overlays, and then shrink the volumes that it wrote to before.
+
+    Returns the result of the freeze, or None if no freeze was requested.
+    """
+    guest, quiescence = (action.vm_uuid, action.incarnation), None
     async with activate_disks(storage, action.overlays):
-        change = UseOverlays(disks=action.overlays, memory=memory)
-        await hypervisor.change(action.vm_uuid, action.incarnation, change)
+        if action.quiesce and action.overlays and memory is None:
+            quiescence = await hypervisor.switch_quiesced(*guest, action.overlays)
+        else:
+            await hypervisor.change(*guest, UseOverlays(disks=action.overlays, memory=memory))
     for disk in action.overlays:
         if disk.storage is not None and disk.layers:
             await storage.shrink(disk.storage, disk.layers[0])
+    return quiescence
 
 
 async def _snapshot(
@@ -119,8 +129,8 @@ async def _snapshot(
 ) -> StorageObservation:
     memory = action.memory
     if memory is None:
-        await _use_overlays(storage, hypervisor, action)
-        return await storage.create_disks(action.orders, control)
+        quiescence = await _use_overlays(storage, hypervisor, action)
+        return replace(await storage.create_disks(action.orders, control), quiescence=quiescence)
     async with reserve_memory_image(
         storage, hypervisor, vm_uuid=action.vm_uuid, image=memory
     ) as path:

@@ -40,6 +40,7 @@ from host_agent.shell.libvirt.hotplug import bring_dimms_online, bring_online
 from host_agent.shell.libvirt.image_chains import job_steps
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, SAVES_MEMORY
 from host_agent.shell.libvirt.local_vtpms import create_local_vtpms
+from host_agent.shell.libvirt.quiescing import Quiescer
 from host_agent.shell.libvirt.saved_domains import dump, image_path, xml_for_restore
 from host_agent.shell.libvirt.settings import (
     SOCKET_DIRECTORY,
@@ -55,6 +56,7 @@ from host_agent.shell.libvirt.usb import with_usb
 from host_agent.shell.networks.bridges import can_create_bridges, merge_libvirt_networks
 from host_agent.shell.networks.interfaces import MachineNetworks
 from host_agent.shell.networks.mtu import limit_to_bridges
+from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.hypervisor import (
     AS_SAVED,
     WHILE_PAUSED,
@@ -92,8 +94,10 @@ from shared.protocol.messages import (
     MigrateDomain,
     ResumeDomain,
 )
+from shared.protocol.storage import DiskConfig
 from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
 from shared.protocol.vtpm import CopyVtpm
+from shared.xenapi.enums import Quiescence
 from shared.xenapi.errors import (
     OperationNotAllowed,
     PifConfigurationError,
@@ -119,6 +123,8 @@ class LibvirtHypervisor:
 
     def __init__(self, settings: LibvirtSettings) -> None:
         self._settings = settings
+        self.cleanups = Cleanups()
+        self.quiescer = Quiescer(self._call, self.cleanups)
         self._call_threads = ThreadPoolExecutor(settings.calls_max, "libvirt-call")
         self._migration_threads = ThreadPoolExecutor(settings.migrations_max, "libvirt-migration")
         self._locks: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
@@ -360,6 +366,15 @@ class LibvirtHypervisor:
         # A snapshot may save the guest's memory, which takes as long as a suspend.
         timeout_s = self._settings.save_s_max if isinstance(change, UseOverlays) else None
         return await self._change_domain(vm_uuid, apply_change, timeout_s=timeout_s)
+
+    async def switch_quiesced(
+        self, vm_uuid: str, incarnation: int, overlays: tuple[DiskConfig, ...]
+    ) -> Quiescence:
+        """Switch to the overlays while the guest agent has frozen the file systems."""
+        switch = partial(self.change, vm_uuid, incarnation, UseOverlays(disks=overlays))
+        return await self.quiescer.run_frozen(
+            vm_uuid, incarnation, overlays=overlays, switch=switch
+        )
 
     async def run_disk_job(
         self, vm_uuid: str, incarnation: int, job: DiskJob, control: CommandControl
@@ -824,12 +839,17 @@ class LibvirtHypervisor:
     # The connection.
 
     async def _call(
-        self, call: Callable[[LibvirtConnection], T], *, timeout_s: float | None = None
+        self,
+        call: Callable[[LibvirtConnection], T],
+        *,
+        timeout_s: float | None = None,
+        threads: ThreadPoolExecutor | None = None,
     ) -> T:
         """Run an idempotent call in a thread, reconnecting with exponential backoff.
 
         `timeout_s` limits each attempt, and defaults to the setting `call_s_max`. No retry begins
-        later than `reconnect_s_max` after the first attempt has begun.
+        later than `reconnect_s_max` after the first attempt has begun. `threads` replaces the
+        thread pool that ordinary calls share.
 
         Raises:
             HypervisorUnavailable: the last attempt has timed out or lost its connection.
@@ -841,7 +861,9 @@ class LibvirtHypervisor:
             try:
                 connection = await self._ensure_connection()
                 try:
-                    return await self._in_thread(partial(call, connection), timeout_s=timeout_s)
+                    return await self._in_thread(
+                        partial(call, connection), timeout_s=timeout_s, threads=threads
+                    )
                 except HypervisorUnavailable:
                     self._drop_connection(connection)
                     raise
@@ -850,10 +872,18 @@ class LibvirtHypervisor:
                     raise
             await asyncio.sleep(backoff.next_delay_s())
 
-    async def _in_thread(self, call: Callable[[], T], *, timeout_s: float | None = None) -> T:
+    async def _in_thread(
+        self,
+        call: Callable[[], T],
+        *,
+        timeout_s: float | None = None,
+        threads: ThreadPoolExecutor | None = None,
+    ) -> T:
         try:
             async with asyncio.timeout(timeout_s or self._settings.call_s_max):
-                return await asyncio.get_running_loop().run_in_executor(self._call_threads, call)
+                return await asyncio.get_running_loop().run_in_executor(
+                    threads or self._call_threads, call
+                )
         except TimeoutError as error:
             raise HypervisorUnavailable(f"{self._settings.uri} did not respond in time") from error
 
@@ -872,14 +902,19 @@ class LibvirtHypervisor:
                     self._settings.uri,
                     on_event=partial(in_loop, self._tracker.enqueue),
                     on_lost=partial(in_loop, self._tracker.wake),
-                    on_lifecycle=partial(in_loop, self.clocks.on_lifecycle),
+                    on_lifecycle=partial(in_loop, self._on_lifecycle),
                     on_rtc_change=partial(in_loop, self.clocks.on_rtc_change),
                     on_watchdog=partial(in_loop, self._tracker.mark_watchdog_expired),
                 )
                 self._connection = await self._in_thread(connect)
                 self._tracker.needs_full_scan = True
                 self.clocks.on_connected()
+                self.quiescer.request_check()
             return self._connection
+
+    def _on_lifecycle(self, vm_uuid: str, event: int, detail: int) -> None:
+        self.clocks.on_lifecycle(vm_uuid, event, detail)
+        self.quiescer.on_lifecycle(vm_uuid, event)
 
     def _drop_connection(self, connection: LibvirtConnection) -> None:
         if self._connection is connection:

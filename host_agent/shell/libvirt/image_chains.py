@@ -28,7 +28,6 @@ import libvirt
 import libvirt_qemu
 import structlog
 
-from host_agent.core.domains.guest_agent import is_agent_connected
 from host_agent.core.domains.images_xml import source_kind, source_path
 from host_agent.core.domains.xml import (
     METADATA_KEY,
@@ -61,7 +60,6 @@ from shared.xenapi.errors import OperationNotAllowed, SrBackendFailure
 
 _LIVE: Final = 1
 _METADATA_ELEMENT: Final = 2
-_FREEZE_TIMEOUT_S: Final = 10
 _POLL_INTERVAL_S: Final = 0.5
 _DISKS_ONLY: Final = libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_DISK_ONLY
 _FLAGS: Final = (
@@ -101,9 +99,8 @@ def overlays_xml(
 def use_overlays(domain: Any, overlays: tuple[DiskConfig, ...], memory: Path | None) -> None:
     """Switch the domain's disks to `overlays`, and save its memory to `memory` if given.
 
-    Running merges are aborted first, and the overlays are recorded in the domain's metadata. For a
-    disk-only snapshot, the guest's file systems are quiesced if it has a guest agent. A repeated
-    call takes no second snapshot.
+    Running merges are aborted first, and the overlays are recorded in the domain's metadata. A
+    repeated call takes no second snapshot.
 
     Raises:
         OperationNotAllowed: the domain lacks one of the disks.
@@ -119,7 +116,7 @@ def use_overlays(domain: Any, overlays: tuple[DiskConfig, ...], memory: Path | N
         _snapshot_with_memory(domain, overlays, memory)
     elif not _uses_all_overlays(xml, overlays):
         abort_merges(domain)
-        _snapshot_disks(domain, overlays_xml(overlays, list(sources)), overlays)
+        domain.snapshotCreateXML(overlays_xml(overlays, list(sources)), _FLAGS)
     for disk in overlays:
         record_disk_in_metadata(domain, domain.XMLDesc(0), disk)
 
@@ -152,25 +149,6 @@ def _snapshot_with_memory(domain: Any, overlays: tuple[DiskConfig, ...], memory:
 def _uses_all_overlays(xml: str, overlays: tuple[DiskConfig, ...]) -> bool:
     sources = {disk.device: disk.source for disk in read_disks(xml)}
     return all(sources[disk.device] == disk.source for disk in overlays)
-
-
-def _snapshot_disks(domain: Any, snapshot: str, overlays: tuple[DiskConfig, ...]) -> None:
-    """Switch the disks to `overlays` by taking the disk-only snapshot with the XML `snapshot`.
-
-    File systems are quiesced if a guest agent is connected. If that fails, the snapshot is taken
-    without quiescing.
-    """
-    if is_agent_connected(domain.XMLDesc(0)):
-        try:
-            domain.agentSetResponseTimeout(_FREEZE_TIMEOUT_S, 0)
-            domain.snapshotCreateXML(snapshot, _FLAGS | libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_QUIESCE)
-        except libvirt.libvirtError as error:
-            log.warning("snapshot.not_quiesced", domain=domain.name(), why=str(error))
-            # A guest agent that responded too late may still have frozen the file systems.
-            with contextlib.suppress(libvirt.libvirtError):
-                domain.fsThaw()
-    if not _uses_all_overlays(domain.XMLDesc(0), overlays):
-        domain.snapshotCreateXML(snapshot, _FLAGS)
 
 
 def use_mirror(domain: Any, disk: DiskConfig) -> None:

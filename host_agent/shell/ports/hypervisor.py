@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from host_agent.core.domains.hotplug import OnlineResources
+from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.clocks import GuestClocks
 from host_agent.shell.ports.storage import CommandControl
 from shared.protocol.filesystems import Filesystem
@@ -38,6 +39,7 @@ from shared.protocol.storage import DiskConfig
 from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
 from shared.protocol.usb import UsbDevice
 from shared.protocol.vtpm import CopyVtpm
+from shared.xenapi.enums import Quiescence
 
 Progress = Callable[[float], None]
 # A saved memory image: a name in the host's suspend image directory, or a path on an SR.
@@ -190,6 +192,11 @@ class Hypervisor(Protocol):
         """The RTCs and system clocks of the guests."""
         ...
 
+    @property
+    def cleanups(self) -> Cleanups:
+        """The host's open cleanups. The agent runs them, and adds those of its other parts."""
+        ...
+
     async def open(self) -> None:
         """Connect to the hypervisor. May be called again after `close`."""
         ...
@@ -306,6 +313,16 @@ class Hypervisor(Protocol):
             VmBadPowerState: the incarnation is not running here.
             OperationNotAllowed: the hypervisor or the guest does not support the change.
             InvalidValue: a parameter is not a valid number or CPU list.
+        """
+        ...
+
+    async def switch_quiesced(
+        self, vm_uuid: str, incarnation: int, overlays: tuple[DiskConfig, ...]
+    ) -> Quiescence:
+        """Apply `UseOverlays` while the guest's file systems are frozen, and return whether they were.
+
+        The switch also happens if the freeze fails. A thaw that the guest does not confirm is
+        retried in the background. The errors are those of `change`.
         """
         ...
 

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from host_agent.core.domains.hotplug import OnlineResources
 from host_agent.shell.networks.bridges import free_interfaces
+from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.hypervisor import (
     AS_SAVED,
     WHILE_PAUSED,
@@ -82,9 +83,10 @@ from shared.protocol.messages import (
     MigrateDomain,
     ResumeDomain,
 )
+from shared.protocol.storage import DiskConfig
 from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
 from shared.protocol.vtpm import CopyVtpm
-from shared.xenapi.enums import PowerState
+from shared.xenapi.enums import PowerState, Quiescence
 from shared.xenapi.errors import (
     DomainExists,
     PifConfigurationError,
@@ -139,6 +141,7 @@ class SimulatedHypervisor:
         self._timings = timings
         self._machine = machine
         self._faults = faults
+        self.cleanups = Cleanups()
         self._departures: dict[str, asyncio.Event] = {}
         self._connected: dict[str, HostNetwork] = {}
         self._bonds: dict[str, tuple[str, ...]] = {}
@@ -358,6 +361,13 @@ class SimulatedHypervisor:
             return with_change(found, change)
 
         return self._respond(name, self._change(vm_uuid, apply))
+
+    async def switch_quiesced(
+        self, vm_uuid: str, incarnation: int, overlays: tuple[DiskConfig, ...]
+    ) -> Quiescence:
+        """Switch to the overlays. A simulated guest has no file systems to freeze."""
+        await self.change(vm_uuid, incarnation, UseOverlays(disks=overlays))
+        return Quiescence.UNAVAILABLE
 
     async def run_disk_job(
         self, vm_uuid: str, incarnation: int, job: DiskJob, control: CommandControl

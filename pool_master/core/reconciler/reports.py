@@ -17,6 +17,7 @@ from typing import assert_never
 from pool_master.core.hosts.maintenance import decide_system_shutdown
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.reconciler.cleanups import decide_cleanup_alert
 from pool_master.core.reconciler.guest_reports import decide_guest_report, decide_thaw_alert
 from pool_master.core.reconciler.inventory import (
     decide_host_report,
@@ -103,6 +104,8 @@ def _decide_body(  # noqa: PLR0911 - one return per case
             return decide_rtc_offset(pool, host, body)
         case msg.GuestsThawed():
             return decide_thaw_alert(pool, host, body, context)
+        case msg.CleanupChanged():
+            return decide_cleanup_alert(pool, host, body, context)
         case msg.DirectoryUsage():
             return decide_usage(pool, host, body)
         case msg.SpaceExhausted():

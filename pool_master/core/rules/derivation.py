@@ -98,6 +98,7 @@ TABLE: Final[Mapping[str, str]] = {
     START:                           "none  kept  own   none  kept  none  kept  kept",
     STOP:                            "none  kept  own   none  kept  none  kept  kept",
     "snapshot_schedule":             "none  none  own   none  here  none  none  none",
+    "quiesce":                       "kept  kept  own   kept  kept  kept  kept  kept",
     "blocked_operations":            "none  none  own   none  kept  none  kept  kept",
     "replication":                   "none  none  own   none  none  none  none  none",
     "pending_changes":               "none  none  none  none  none  none  none  none",

@@ -11,7 +11,7 @@ from pool_master.core.state.size import VmSize
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostCa
 from shared.protocol.migration import MigrateDomain
-from shared.xenapi.enums import OnCrashBehaviour, VmOperation, VmTrigger
+from shared.xenapi.enums import OnCrashBehaviour, Quiescence, VmOperation, VmTrigger
 from shared.xenapi.refs import (
     NULL_TASK,
     NULL_VDI,
@@ -326,10 +326,12 @@ class Snapshot(Clone, frozen=True):
     """Arguments of a VM snapshot.
 
     `places` maps each disk to which the running domain of `incarnation` writes to its device name.
+    `quiescence` applies unless the host reports the result of a freeze.
     """
 
     incarnation: int = 0
     places: dict[VdiRef, str] = field(default_factory=dict)
+    quiescence: Quiescence = Quiescence.UNAVAILABLE
 
 
 class Checkpoint(Snapshot, frozen=True):

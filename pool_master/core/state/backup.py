@@ -94,7 +94,8 @@ class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         dict[str, dict[str, str]],
         runtime(
             "for each backup: sequence (higher for later backups), utc_offset_s, checksums, pinned,"
-            " damage, unreadable and stored (bytes); a missing key means 0, false or empty"
+            " damage, unreadable, stored (bytes) and quiescence; a missing key means 0, false, empty"
+            " or unknown"
         ),
     ] = NO_ENTRIES
     scrubbed: Annotated[datetime, runtime("when the last scrub ended; 1970 for never")] = EPOCH

@@ -55,11 +55,18 @@ from pool_master.core.vm.creation import (
     new_vm,
 )
 from pool_master.core.vm.replication import format_timestamp
-from pool_master.core.vm.snapshots import snapshot as snapshot_vm
+from pool_master.core.vm.snapshots import decide_snapshot
 from pool_master.core.vm.working_snapshots import delete_with_disks
 from shared.protocol.retention import Retention
 from shared.protocol.settings import SITE_REPLICA_RETENTION
-from shared.xenapi.enums import MessageClass, PowerState, Role, VdiOperation, VmOperation
+from shared.xenapi.enums import (
+    MessageClass,
+    PowerState,
+    Quiescence,
+    Role,
+    VdiOperation,
+    VmOperation,
+)
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed, VmBadPowerState
 from shared.xenapi.refs import SrRef, VmRef
 from shared.xenapi.start_blocks import (
@@ -206,13 +213,19 @@ def _remove_disk(pool: Pool, context: Context, vbd: Vbd) -> Iterator[ev.Event]:
     errors=("SR_FULL",),
 )
 def complete_replica(
-    pool: Pool, context: Context, self: Vm, copied: str, moment: datetime
+    pool: Pool,
+    context: Context,
+    self: Vm,
+    copied: str,
+    moment: datetime,
+    *,
+    quiescence: Quiescence = Quiescence.UNKNOWN,
 ) -> list[ev.Event]:
     """vmpool extension: snapshot the disks of a replica as a complete replica.
 
     `copied` is the UUID of the snapshot that was copied, and `moment` is its time by this pool's
-    clock. The complete replica is kept for at least this pool's minimum retention period.
-    XenAPI reference 6.9.
+    clock. `quiescence` is its `snapshot_quiescence`. The complete replica is kept for at least this
+    pool's minimum retention period. XenAPI reference 6.9.
     """
     _check_replica(self)
     _check_uuid(copied)
@@ -233,7 +246,8 @@ def complete_replica(
     draft = Draft(pool, context)
     draft.add(change_replica(self, copied=copied, moment=as_of, number=number, kept_until=until))
     name = f"{self.config.name_label} {format_timestamp(as_of)}"
-    draft.add(*snapshot_vm(draft.pool, context, draft.pool.vms[self.ref], name))
+    vm = draft.pool.vms[self.ref]
+    draft.add(*decide_snapshot(draft.pool, context, vm, new_name=name, quiescence=quiescence))
     return draft.events
 
 

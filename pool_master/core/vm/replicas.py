@@ -137,6 +137,7 @@ def create_replica(
     created = with_changes(
         new_vm(context.command_id, config, snapshot_of=snapshot.snapshot_of),
         snapshot_time_us=datetime_to_us(moment),
+        quiescence=snapshot.snapshot_quiescence,
     )
     vifs = copy_vifs_with_macs(pool, snapshot.ref, new, context.command_id)
     vbds = copy_vbds(pool, snapshot.ref, new, disks, context.command_id)

@@ -19,7 +19,7 @@ from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import NewDisk, StorageOperationRecord, StorageTask
+from pool_master.core.state.storage import NewDisk, StorageOperationRecord, StorageTask, Vbd
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.live_disks import DeviceNames, accept_live, as_snapshot
@@ -29,7 +29,7 @@ from pool_master.core.vm.cloning import copy_vbds
 from pool_master.core.vm.creation import created_vm, new_vm
 from pool_master.core.vm.working_snapshots import is_replicated_to
 from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
-from shared.xenapi.enums import PowerState, Role, VdiOperation, VmOperation
+from shared.xenapi.enums import PowerState, Quiescence, Role, VdiOperation, VmOperation
 from shared.xenapi.errors import (
     NoHostsAvailable,
     OperationNotAllowed,
@@ -72,6 +72,26 @@ def snapshot(
     All disks of a running guest are captured at the same instant. The disks in `ignore_vdis` are
     omitted. XenAPI reference 1.4.
     """
+    return decide_snapshot(
+        pool,
+        context,
+        vm,
+        new_name=new_name,
+        ignore_vdis=ignore_vdis,
+        quiescence=_initial_quiescence(vm),
+    )
+
+
+def decide_snapshot(
+    pool: Pool,
+    context: Context,
+    vm: Vm,
+    *,
+    new_name: str,
+    quiescence: Quiescence,
+    ignore_vdis: tuple[VdiRef, ...] = (),
+) -> list[ev.Event]:
+    """Return the events that begin a snapshot, with `quiescence` unless its host reports a freeze."""
     assert_vm_operation_allowed(vm, VmOperation.SNAPSHOT)
     for ref in ignore_vdis:
         vdi_of(pool, ref)
@@ -80,7 +100,9 @@ def snapshot(
     if new_ref in pool.vms:
         return []
     _assert_name_is_usable(vm, new_name, context)
-    arguments = args.Snapshot(vm_operation=VmOperation.SNAPSHOT, new_vm=new_ref, new_name=new_name)
+    arguments = args.Snapshot(
+        vm_operation=VmOperation.SNAPSHOT, new_vm=new_ref, new_name=new_name, quiescence=quiescence
+    )
     if not disks:
         done = ev.TaskSucceeded(task=context.task, result=f"<value>{new_ref}</value>")
         return [*_new_snapshot(pool, vm, context.command_id, arguments, {}), done]
@@ -91,6 +113,12 @@ def snapshot(
 
         kind = VdiOperation.SNAPSHOT
         return [accept_live(pool, vm, disks, context, kind=kind, arguments=build_arguments)]
+    return _snapshot_halted(pool, context, vm, disks=disks, arguments=arguments)
+
+
+def _snapshot_halted(
+    pool: Pool, context: Context, vm: Vm, *, disks: list[Vbd], arguments: args.Snapshot
+) -> list[ev.Event]:
     new_disks = tuple(
         as_snapshot(
             cloned_disk(
@@ -114,6 +142,13 @@ def snapshot(
             arguments=arguments,
         )
     ]
+
+
+def _initial_quiescence(vm: Vm) -> Quiescence:
+    """Return the quiescence that a new snapshot has unless its host reports a freeze."""
+    if vm.power_state is PowerState.HALTED:
+        return Quiescence.HALTED
+    return Quiescence.UNAVAILABLE if vm.config.quiesce else Quiescence.DISABLED
 
 
 def host_for_disks(pool: Pool, vm: Vm, new_disks: tuple[NewDisk, ...], context: Context) -> HostRef:
@@ -164,7 +199,9 @@ def _new_snapshot(
         ),
         is_a_template=True,
     )
-    created = new_vm(identity, config, vm=ref, snapshot_of=vm.ref)
+    created = with_changes(
+        new_vm(identity, config, vm=ref, snapshot_of=vm.ref), quiescence=arguments.quiescence
+    )
     vifs = copy_vifs_with_macs(pool, vm.ref, ref, identity)
     return [created, *vifs, *copy_vbds(pool, vm.ref, ref, disks, identity)]
 

@@ -29,6 +29,7 @@ from shared.protocol.storage import (
     SnapshotLiveDisks,
     StorageConfig,
 )
+from shared.xenapi.enums import Quiescence
 from shared.xenapi.errors import OperationNotAllowed, SrBackendFailure, SrFull, VmBadPowerState
 from tests.contract.hypervisors import (
     EMBEDDED,
@@ -230,8 +231,8 @@ async def test_a_guest_continues_in_overlays_and_its_snapshots_share_the_earlier
         await hypervisor.pause(guest.vm_uuid, 1)
         later, more = snapshots(sr, guest, [overlay.name for overlay in overlays])
         await storage.create_disks(later, calm())
-        await snapshot_live(storage, hypervisor, more, calm())
-
+        seen = await snapshot_live(storage, hypervisor, replace(more, quiesce=True), calm())
+        assert seen.quiescence is Quiescence.UNAVAILABLE
         merge = MergeImages(
             vm_uuid=guest.vm_uuid,
             incarnation=1,

@@ -1,5 +1,6 @@
 """Incremental backups of a writing guest, while the pool's services keep terminating."""
 
+import json
 import os
 import re
 import signal
@@ -101,4 +102,38 @@ def test_a_snapshot_has_a_guests_disks_with_its_file_systems_quiesced_but_those_
         api.VDI.copy(disks[1], stage.sr),
     ]
     assert [api.VDI.get_is_a_snapshot(vdi) for vdi in made] == [True, False, False]
+    api.VM.hard_shutdown(guest.vm)
+
+
+def test_a_guest_that_migrates_while_frozen_is_thawed_by_its_new_host(stage: LabPool) -> None:
+    api, guest = stage.api, stage.guest("frozen", **stage.linux_fields("vmpool.agent=1"))
+
+    def execute(host: int, command: str) -> str:
+        virsh = [
+            "virsh",
+            "qemu-agent-command",
+            api.VM.get_uuid(guest.vm),
+            json.dumps({"execute": command}),
+        ]
+        argv = stage.lab.argv_in(stage.lab.hosts[host], virsh)
+        return subprocess.run(argv, check=False, capture_output=True, text=True).stdout.strip()
+
+    def wait_for_alert(name: str) -> None:
+        until(
+            lambda: any(x["name"] == name for x in api.message.get_all_records().values()),
+            what=f"{name} is raised",
+            timeout_s=OUTPUT_TIMEOUT_S,
+        )
+
+    plugged(api, guest.vm, a_disk(api, stage.sr))
+    api.VM.start_on(guest.vm, stage.hosts["host1"], False, False)
+    until(
+        lambda: execute(0, "lab-refuse-thaw"), what="its agent responds", timeout_s=OUTPUT_TIMEOUT_S
+    )
+    assert api.VM.get_snapshot_quiescence(api.VM.snapshot(guest.vm, "stuck", [])) == "failed"
+    wait_for_alert("CLEANUP_OVERDUE")
+    api.VM.pool_migrate(guest.vm, stage.hosts["host2"], {})
+    until(lambda: execute(1, "lab-allow-thaw"), what="its agent responds on the new host")
+    wait_for_alert("CLEANUP_ENDED")
+    until(lambda: "thawed" in execute(1, "guest-fsfreeze-status"), what="the guest is thawed")
     api.VM.hard_shutdown(guest.vm)

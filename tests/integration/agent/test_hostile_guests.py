@@ -34,7 +34,7 @@ BYTES_PER_DAY_MAX: Final = {
 NOT_CAUSED_BY_GUESTS: Final = {
     *(msg.CommandSucceeded, msg.CommandFailed, msg.CommandProgressed, msg.HostInventory),
     *(msg.GuestsThawed, msg.FreeMemoryChanged, msg.StorageStalled, msg.DirectoryUsage),
-    *(msg.SpaceExhausted, msg.MachineStops),
+    *(msg.SpaceExhausted, msg.MachineStops, msg.CleanupChanged),
 }
 
 

@@ -18,7 +18,7 @@ import { Table, type BulkAction, type Column } from "../table";
 import { formatMoment, zoneOffset } from "../time";
 import { BackupFiles } from "./backup-files";
 import { includesVm, nextBackup, type BackupSchedule as Schedule } from "./next-run";
-import { backupsByVm, backupTime, lastBackupDate, restorePointsOf, type RestorePoint } from "./restore-points";
+import { backupsByVm, backupTime, lastBackupDate, quiescenceLabel, restorePointsOf, type RestorePoint } from "./restore-points";
 import { byName, formatBytes, guests, linkTo, pool } from "./view";
 
 const TIMELINE_DAYS = 30;
@@ -157,6 +157,7 @@ function Verification({ point }: { point?: RestorePoint }) {
   return (
     <div class="verification">
       <Badge tone={tone} title={title}>{label}</Badge>
+      <div class="detail">{quiescenceLabel(point.quiescence)}</div>
       {!point.damage && !point.hasChecksums && <div class="detail" title="This backup was created by an older version. A restore cannot verify its data.">no checksums</div>}
     </div>
   );

@@ -7,6 +7,11 @@ import type { VmBackup } from "../api/records";
 /** The backup records keyed by VM UUID, one record per schedule. */
 export const backupsByVm = computed(() => Map.groupBy(records.vm_backup.value.values(), (backup) => backup.VM_uuid));
 
+const QUIESCENCE_LABELS: Record<string, string> = { quiesced: "quiesced", halted: "VM was off", disabled: "not quiesced", unavailable: "not quiesced", failed: "quiescing failed" };
+
+/** Return whether a restore point's file systems were quiesced, as a label; "" if that is unknown. */
+export const quiescenceLabel = (quiescence: string): string => QUIESCENCE_LABELS[quiescence] ?? "";
+
 /** One backup. Two schedules can create backups in the same second, so `made` alone does not identify it. */
 export interface RestorePoint {
   /** The backup's name, which is its creation time (2026-12-24T02-00-00Z). */
@@ -16,6 +21,7 @@ export interface RestorePoint {
   damage: string;
   isPinned: boolean;
   hasChecksums: boolean;
+  quiescence: string;
   /** The bytes that the backup's own images occupy, or 0 if that is unknown. */
   stored: number;
 }
@@ -25,8 +31,8 @@ export const restorePointsOf = (uuid: string): RestorePoint[] =>
   (backupsByVm.value.get(uuid) ?? [])
     .flatMap((record) =>
       Object.keys(record.backups).map((made) => {
-        const { sequence = "0", damage = "", pinned, checksums, stored = "0" } = record.details?.[made] ?? {};
-        return { made, record, sequence: Number(sequence), damage, isPinned: !!pinned, hasChecksums: !!checksums, stored: Number(stored) };
+        const { sequence = "0", damage = "", pinned, checksums, stored = "0", quiescence = "unknown" } = record.details?.[made] ?? {};
+        return { made, record, sequence: Number(sequence), damage, isPinned: !!pinned, hasChecksums: !!checksums, quiescence, stored: Number(stored) };
       }),
     )
     .sort((a, b) => b.sequence - a.sequence || (a.made < b.made ? 1 : a.made > b.made ? -1 : 0));

@@ -52,6 +52,7 @@ const SECTIONS: Record<string, VmOption[]> = {
     { name: "actions_after_shutdown", label: "After a guest shutdown", choices: { destroy: "Power off", restart: "Restart" }, isImmediate: true },
     { name: "actions_after_reboot", label: "After a guest reboot", choices: { restart: "Restart", destroy: "Power off" } },
     { name: "actions_after_crash", label: "After a crash", choices: CRASH_ACTIONS },
+    { name: "quiesce", label: "Quiesce file systems", choices: { true: "On", false: "Off" }, isImmediate: true },
     { name: "order", label: "Start order", isImmediate: true },
     { name: "start_delay", label: "Start delay (seconds)", isImmediate: true },
     { name: "shutdown_delay", label: "Shutdown delay (seconds)", isImmediate: true },
@@ -123,7 +124,7 @@ export async function saveOptions(vm: Ref, original: VmRecord, form: FormValues)
   const changed = OPTIONS.map((option) => option.name).filter((name, index) => form.has(name) && form.text(name) !== valueOf(OPTIONS[index]!, original));
   for (const [field, names] of Map.groupBy(changed, (name) => name.split(":")[0]!)) {
     if (names[0] === field) {
-      await call(`VM.set_${field}`, vm, form.text(field));
+      await call(`VM.set_${field}`, vm, typeof original[field] === "boolean" ? form.text(field) === "true" : form.text(field));
       continue;
     }
     const entries = await call<Record<string, string>>(`VM.get_${field}`, vm);

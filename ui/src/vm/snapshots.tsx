@@ -8,6 +8,7 @@ import { Icon } from "../icon";
 import { parseTime } from "../pool/view";
 import { formatDay, formatInstant, formatMoment } from "../time";
 import { deleteVm } from "./changes";
+import { quiescenceLabel } from "../pool/restore-points";
 import { OperationButton } from "./operation-button";
 import { EmptyState } from "../card";
 
@@ -45,7 +46,7 @@ export function Snapshots({ vm }: { vm: Vm }) {
           <li key={snapshot.ref}>
             <div>
               <strong>{displayName(snapshot)}</strong>
-              <div class="detail">{formatSnapshotTime(snapshot)}</div>
+              <div class="detail">{[formatSnapshotTime(snapshot), quiescenceLabel(snapshot.snapshot_quiescence)].filter(Boolean).join(" · ")}</div>
             </div>
             <div class="actions">
               <OperationButton

@@ -297,7 +297,9 @@ class SiteReplicator:
         self._copy_vifs()
         self._copy_vtpm()
         as_of = self.skew.to_remote_time(snapshot.taken_at)
-        self.remote.call("VM.complete_replica", self._replica, snapshot.uuid, as_of)
+        self.remote.call(
+            "VM.complete_replica", self._replica, snapshot.uuid, as_of, snapshot.quiescence.value
+        )
         return snapshot.taken_at
 
     # --- disks

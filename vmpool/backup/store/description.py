@@ -8,6 +8,7 @@ from typing import Annotated, Any, Final
 from msgspec import Meta, Struct
 
 from shared.protocol.restore_points import SEQUENCE_MAX
+from shared.xenapi.enums import Quiescence
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.transfer.snapshots import Snapshot, json_fields
 from vmpool.client.lookup import pool_uuid
@@ -67,6 +68,7 @@ class Backup(Struct, frozen=True, kw_only=True):
             uses it to determine the backup's day.
         pool: The UUID of the VM's pool.
         vtpm: The base64-encoded state of the VM's TPM, or None if the VM had no TPM.
+        quiescence: Whether the guest's file systems were quiesced, or why not.
         proof: The last boot test that passed, if any. Use `passed_test` for the current result.
         failed: The time of the last failed boot test, unless a later test passed.
     """
@@ -85,6 +87,7 @@ class Backup(Struct, frozen=True, kw_only=True):
     vifs: tuple[dict[str, Any], ...] = ()
     networks: dict[str, dict[str, Any]] = {}
     vtpm: str | None = None
+    quiescence: Quiescence = Quiescence.UNKNOWN
     proof: PassedBootTest | None = None
     failed: datetime | None = None
 
@@ -159,6 +162,7 @@ def describe_backup(
         vifs=tuple(map(json_fields, snapshot.vifs)),
         networks={ref: json_fields(network) for ref, network in snapshot.networks.items()},
         vtpm=snapshot.vtpm,
+        quiescence=snapshot.quiescence,
     )
 
 

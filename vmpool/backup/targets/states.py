@@ -11,6 +11,7 @@ from shared.protocol.restore_points import (
     expired_restore_points,
 )
 from shared.protocol.retention import Retention
+from shared.xenapi.enums import Quiescence
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.store.damage import Damage
 from vmpool.backup.store.listing import Item, Listing
@@ -44,6 +45,7 @@ def restore_points(items: Sequence[Item], damage: Sequence[Damage]) -> list[Rest
             pinned=item.is_pinned,
             damage=reasons.get(item.made, item.problem)[-DAMAGE_CHARACTERS_MAX:],
             unreadable=item.backup is None,
+            quiescence=item.backup.quiescence if item.backup else Quiescence.UNKNOWN,
         )
         points.append(point)
     return points

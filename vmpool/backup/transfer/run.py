@@ -25,6 +25,7 @@ from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from shared.protocol.working_snapshots import WorkingSnapshot
+from shared.xenapi.enums import Quiescence
 from vmpool.backup.transfer.parallel import MonitorFactory, transfer_disks
 from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.backup.transfer.resume_point import NO_RESUME_POINT, ResumePoint
@@ -115,6 +116,12 @@ def copy_vm(client: PoolClient, progress: Progress, vm: str, writer: Writer[T_co
     """
     with _working_snapshot(client, progress, vm, writer) as ref, ExitStack() as cleanup:
         snapshot = describe_snapshot(client, vm, ref)
+        if snapshot.quiescence is Quiescence.FAILED:
+            progress.notify(
+                f"the file systems of {snapshot.vm['name_label']} were not quiesced, so this "
+                "restore point is only crash-consistent. Check the guest agent and its freeze hook",
+                Notice.WARNING,
+            )
         writer.begin(snapshot, cleanup)
         jobs = [(disk.size, partial(_send_disk, writer, disk)) for disk in snapshot.disks]
         progress_label = f"Copying {snapshot.vm['name_label']}"

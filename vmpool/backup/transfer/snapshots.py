@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, Final
 
 from shared.protocol.working_snapshots import WorkingSnapshot
+from shared.xenapi.enums import Quiescence
 from vmpool.backup.errors import BackupError
 from vmpool.client.disks import snapshots_of
 from vmpool.client.errors import ApiError
@@ -14,7 +15,8 @@ from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.progress import Progress
 from vmpool.client.tasks import run_task
 
-SNAPSHOT_TIMEOUT_S: Final = 60.0
+# A guest may take a minute to freeze its file systems, and another minute to thaw them.
+SNAPSHOT_TIMEOUT_S: Final = 180.0
 BUSY: Final = "OTHER_OPERATION_IN_PROGRESS"
 # On shared storage, another host can repeat the operation of a host that has gone offline.
 HOST_OFFLINE: Final = "HOST_OFFLINE"
@@ -50,6 +52,7 @@ class Snapshot:
         vifs: The records of the VM's current VIFs.
         networks: The records of the VIFs' networks, by reference.
         vtpm: The base64-encoded state of the VM's TPM, or None if the VM has no TPM.
+        quiescence: Whether the guest's file systems were quiesced, or why not.
     """
 
     uuid: str
@@ -60,6 +63,7 @@ class Snapshot:
     vifs: tuple[Record, ...]
     networks: dict[str, Record]
     vtpm: str | None
+    quiescence: Quiescence
 
 
 def take_snapshot(client: PoolClient, progress: Progress, vm: str, label: str) -> str:
@@ -128,6 +132,7 @@ def describe_snapshot(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
         uuid=snapshot_record["uuid"],
         taken_at=to_iso_date(snapshot_record["snapshot_time"]),
         vm=record,
+        quiescence=Quiescence(snapshot_record.get("snapshot_quiescence", Quiescence.UNKNOWN)),
         disks=tuple(disks),
         drives=tuple(vbd for vbd in vbds if vbd["type"] == "CD"),
         vifs=vifs,

@@ -48,6 +48,7 @@ from vmpool.client.confirmation import confirm
 from vmpool.client.errors import ClientError, NotFound, OperationError, UsageError, interruptible
 from vmpool.client.lookup import pool_uuid
 from vmpool.client.options import JsonFlag, YesFlag, options_of, pool_session
+from vmpool.client.output.quiescence import quiescence_cell
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.output.sizes import format_size
 from vmpool.client.output.tasks import run_command_task
@@ -75,12 +76,20 @@ def list_backups(
     rows = [_item_row(source, item, point, names[item.vm]) for item, point in pairs]
     terminal.print_json(rows)
     backup_table = table(
-        "VM", "CREATED", "DISKS", "STORED", "BOOT TEST", "STATE", right=("DISKS", "STORED")
+        "VM",
+        "CREATED",
+        "DISKS",
+        "STORED",
+        "QUIESCED",
+        "BOOT TEST",
+        "STATE",
+        right=("DISKS", "STORED"),
     )
     for row, (_, point) in zip(rows, pairs, strict=True):
         state = Text(describe_state(point), "red" if point.damage else "")
         sizes = (format_size(row["size"]), format_size(row["stored"]))
-        backup_table.add_row(Text(row["name"]), row["made"], *sizes, _boot_test_cell(row), state)
+        checks = (quiescence_cell(point.quiescence), _boot_test_cell(row))
+        backup_table.add_row(Text(row["name"]), row["made"], *sizes, *checks, state)
     if not terminal.is_json:
         terminal.out.print(backup_table)
     _fail_on_problems(terminal, listing.problems)
@@ -98,6 +107,7 @@ def backup_row(target: BackupTarget, backup: Backup) -> dict[str, Any]:
         "made": backup.made,
         "size": sum(disk.size for disk in backup.disks),
         "stored": target.bytes_used(backup),
+        "quiescence": backup.quiescence,
         "booted": format_time(backup.passed_test.at) if backup.passed_test else "",
         "failed": format_time(backup.failed) if backup.failed else "",
         "folder": str(target.path(backup)) if isinstance(target, Store) else target.name,

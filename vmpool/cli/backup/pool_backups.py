@@ -18,6 +18,7 @@ from vmpool.cli.disks.contents import show_new_vm
 from vmpool.client.alerts import describe_error
 from vmpool.client.errors import ApiError, NotFound, OperationError
 from vmpool.client.lookup import find
+from vmpool.client.output.quiescence import quiescence_cell
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import NULL, PoolClient
@@ -80,12 +81,13 @@ def list_in_pool(client: PoolClient, terminal: Terminal) -> None:
             "state": each["backups"][point.made],
             "checksums": point.checksums,
             "pinned": point.pinned,
+            "quiescence": point.quiescence,
             "damage": point.damage,
         }
         for each, point in found
     ]
     terminal.print_json(rows)
-    backup_table = table("VM", "CREATED", "SCHEDULE", "BOOT TEST", "STATE")
+    backup_table = table("VM", "CREATED", "SCHEDULE", "QUIESCED", "BOOT TEST", "STATE")
     for row, (_, point) in zip(rows, found, strict=True):
         name, schedule_name = Text(row["name"]), Text(row["schedule"])
         state = Text(describe_state(point), "red" if point.damage else "")
@@ -93,6 +95,7 @@ def list_in_pool(client: PoolClient, terminal: Terminal) -> None:
             name,
             point.made,
             schedule_name,
+            quiescence_cell(point.quiescence),
             Text(row["state"], BOOT_TEST_STYLES[row["state"]]),
             state,
         )

@@ -35,6 +35,13 @@ Autostart = Annotated[
         help="Start the VM automatically after a power failure of its host.",
     ),
 ]
+Quiesce = Annotated[
+    bool | None,
+    typer.Option(
+        "--quiesce/--no-quiesce",
+        help="Freeze the guest's file systems for snapshots, backups and replicas (the default).",
+    ),
+]
 Needs = Annotated[
     str | None,
     typer.Option(
@@ -68,6 +75,7 @@ def set_vm(
     vcpus: VcpusOption = None,
     cancel_pending: CancelPendingFlag = False,
     autostart: Autostart = None,
+    quiesce: Quiesce = None,
     prefer: PreferOption = None,
     only_on: OnlyOnOption = None,
     needs: Needs = None,
@@ -82,7 +90,7 @@ def set_vm(
         resized = _cancel_pending(client, terminal, ref) if cancel_pending else {}
         if size or vcpus:
             resized = resize_vm(client, terminal, ref, memory=size, vcpus=vcpus or 0)
-        if not resized and all(x is None for x in (autostart, prefer, only_on, needs)):
+        if not resized and all(x is None for x in (autostart, quiesce, prefer, only_on, needs)):
             show_settings(client, terminal, "VM", ref, changes)
             return
         name = client.call("VM.get_name_label", ref)
@@ -92,6 +100,9 @@ def set_vm(
                 result[key] = _set_hosts(client, ref, key, hosts)
         if needs is not None:
             result[NEEDS.key] = _set_needs(client, ref, needs)
+        if quiesce is not None:
+            client.call("VM.set_quiesce", ref, quiesce)
+            result["quiesce"] = quiesce
         if autostart is not None:
             client.set_other_config_key("VM", ref, AUTO_POWERON, "true" if autostart else "")
             is_new = autostart and enable_autostarts(client)
@@ -115,7 +126,7 @@ def _print_changes(
     only_on: str | None,
     needs: str | None,
 ) -> None:
-    """Print a sentence for each placement or autostart option of `vm set` that was given."""
+    """Print a sentence for each placement, autostart or quiesce option of `vm set` that was given."""
     name, autostart = result["name_label"], result.get("autostart")
     if prefer is not None:
         terminal.print_text(f"{name} prefers {prefer or 'no host'}.")
@@ -129,6 +140,8 @@ def _print_changes(
         terminal.print_text(
             f"{name} {'starts' if autostart else 'does not start'} after a power failure."
         )
+    if "quiesce" in result:
+        terminal.print_text(f"Quiescing is {'on' if result['quiesce'] else 'off'} for {name}.")
     if result.get("pool_changed"):
         terminal.print_text(
             f"Automatic starts are now enabled for the pool (its other_config:{AUTO_POWERON})."

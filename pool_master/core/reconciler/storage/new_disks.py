@@ -160,6 +160,7 @@ def _live_snapshot_action(pool: Pool, operation: StorageOperationRecord) -> Host
         overlays=overlay_disk_configs(pool, operation, arguments.places),
         orders=_specs_with_source(pool, operation),
         memory=disk_spec(pool, operation.host, memory[0]) if memory else None,
+        quiesce=pool.vms[operation.vm].config.quiesce,
         vtpm=vtpm_copy_action(pool, operation),
     )
 
@@ -250,7 +251,7 @@ def _on_disks_created(
     return [
         *record_sr_size(pool, operation, observed),
         *created,
-        *_complete_vm_operation(pool, operation),
+        *_complete_vm_operation(pool, operation, observed),
         task_succeeded(operation, _result(operation)),
     ]
 
@@ -329,7 +330,9 @@ def _split_off_base(new_disk: NewDisk, source: Vdi, disk: DiskObservation | None
     return [base, sev.VdiRebased(vdi=source.ref, parent=base.vdi)]
 
 
-def _complete_vm_operation(pool: Pool, operation: StorageOperationRecord) -> list[ev.Event]:
+def _complete_vm_operation(
+    pool: Pool, operation: StorageOperationRecord, observed: StorageObservation
+) -> list[ev.Event]:
     """Return the events that complete the move, snapshot, clone, revert or provisioning.
 
     Except for a move, the result is empty if the operation has no VM or acts on a single live disk.
@@ -341,7 +344,8 @@ def _complete_vm_operation(pool: Pool, operation: StorageOperationRecord) -> lis
         return []
     match arguments:
         case args.Snapshot():
-            return complete_snapshot(pool, operation, vm, arguments)
+            taken = with_changes(arguments, quiescence=observed.quiescence or arguments.quiescence)
+            return complete_snapshot(pool, operation, vm, taken)
         case args.Clone(new_name=new_name):
             return complete_clone(pool, operation, vm, new_name=new_name)
         case args.Revert(snapshot=snapshot):

@@ -12,6 +12,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_stale_removals
 from pool_master.core.reconciler.reports import UnknownHost
 from shared.protocol import messages as says
+from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.messages import DomainState, FreeMemoryChanged, HostReport
 from shared.xenapi.enums import PowerState, TaskStatus, VmOperation
 from tests.support.facts import (
@@ -452,6 +453,18 @@ def test_an_alert_records_that_a_host_has_resumed_frozen_guests() -> None:
     alert = [*example.pool.alerts.values()][-1]
     assert alert.name == "HA_GUESTS_RESUMED"
     assert "for 230 s" in alert.body
+
+
+def test_an_overdue_thaw_raises_an_alert_that_only_the_guests_host_ends() -> None:
+    example, thaw = given(*a_pool(2), *running()), Cleanup(kind=CleanupKind.THAW, vm_uuid=VM_UUID)
+    overdue, ended = (says.CleanupChanged(cleanup=thaw, is_overdue=x) for x in (True, False))
+    example.when_host_reports(ended).then()
+    example.when_host_reports(overdue).then_apply()
+    example.when_host_reports(ended, number=2).then()
+    example.when_host_reports(ended).then_apply()
+    example.when_host_reports(ended).then()
+    alerts = [(alert.name, alert.obj_uuid) for alert in example.pool.alerts.values()]
+    assert alerts[-2:] == [("CLEANUP_OVERDUE", VM_UUID), ("CLEANUP_ENDED", VM_UUID)]
 
 
 def test_a_storage_stall_and_its_end_raise_alerts() -> None:

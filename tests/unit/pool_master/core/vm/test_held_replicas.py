@@ -283,3 +283,11 @@ def test_a_switchover_is_refused_if_forbidden_or_the_vm_is_not_replicated(
 def test_a_completed_switchover_is_not_requested_again() -> None:
     example = a_replica()
     example.when_called("VM.hand_over", replica_of(example)).then_nothing_new()
+
+
+def test_a_replica_has_the_quiescence_of_its_original() -> None:
+    example = a_replica()
+    vm, now = replica_of(example), example.next_context("").now
+    example.when_called("VM.complete_replica", vm, original(1), now, "failed").then_apply()
+    (replica,) = complete_replicas(example.pool, example.pool.vms[vm])
+    assert replica.snapshot_quiescence == "failed"

@@ -25,7 +25,7 @@ from shared.protocol.storage import (
     MergeImages,
     SnapshotLiveDisks,
 )
-from shared.xenapi.enums import VmOperation
+from shared.xenapi.enums import Quiescence, VmOperation
 from shared.xenapi.refs import NULL, VdiRef, VmRef, derive, derive_ref
 from tests.support.facts import (
     HOST,
@@ -137,6 +137,20 @@ def test_a_running_guests_snapshot_shares_a_base_with_its_disk() -> None:
     assert record(example, "VM", KEPT)["snapshot_of"] == VM
     assert example.pool.tasks[task(1)].result == f"<value>{KEPT}</value>"
     assert disk["current_operations"] == {}
+
+
+@pytest.mark.parametrize("result", [Quiescence.QUIESCED, Quiescence.FAILED, None])
+def test_a_snapshot_records_the_result_of_its_freeze_unless_that_is_disabled(
+    result: Quiescence | None,
+) -> None:
+    setting = ev.FieldSet(object_class="VM", ref=VM, field="quiesce", value=result is not None)
+    example = sharing(setting).when_called("VM.snapshot", VM, "live", []).then_apply()
+    example = host_succeeded(example, 1, disk_observation(overlay_of("c1"))).then_apply()
+    action = action_of(example, 1)
+    assert isinstance(action, SnapshotLiveDisks)
+    assert action.quiesce is setting.value
+    example = host_succeeded(example, 1, *made_by("c1", "VDI/0"), quiescence=result).then_apply()
+    assert record(example, "VM", KEPT)["snapshot_quiescence"] == (result or "disabled")
 
 
 def test_a_snapshot_that_fails_half_way_leaves_the_disk_as_the_log_has_it() -> None:

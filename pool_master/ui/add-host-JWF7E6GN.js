@@ -1,1 +1,0 @@
-import{a}from"./chunk-LREITVPC.js";import"./chunk-BOMNGWDT.js";export{a as addHost};

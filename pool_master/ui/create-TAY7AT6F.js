@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-5BWVGBID.js";import"./chunk-A7RYBYIS.js";import"./chunk-EKTTNASP.js";import"./chunk-6QVBWS2D.js";import"./chunk-IAQ2QICO.js";import"./chunk-BOMNGWDT.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-K3DGNPLW.js";import"./chunk-KI2ER4OY.js";import"./chunk-XTQPZOFV.js";import"./chunk-XEYC62ZH.js";import"./chunk-V4QSZSQA.js";import"./chunk-BOMNGWDT.js";export{a as UsersView,b as issueToken};

@@ -1,0 +1,30 @@
+"""Reports about the cleanups of a host: steps that must succeed, but that no task waits for."""
+
+from enum import StrEnum
+from typing import Final
+
+from msgspec import Struct
+
+PROBLEM_LENGTH_MAX: Final = 300
+
+
+class CleanupKind(StrEnum):
+    """The step that a cleanup performs."""
+
+    THAW = "thaw"
+
+
+class Cleanup(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The identity of a cleanup on one host. It concerns a VM, an SR, or else the host itself."""
+
+    kind: CleanupKind
+    vm_uuid: str = ""
+    sr_uuid: str = ""
+
+
+class CleanupChanged(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """A report that a cleanup is overdue because of `problem`, or that it has ended."""
+
+    cleanup: Cleanup
+    is_overdue: bool
+    problem: str = ""

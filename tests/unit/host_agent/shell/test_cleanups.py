@@ -1,0 +1,46 @@
+"""A cleanup that fails or hangs is reported once, and so is its end."""
+
+import anyio
+
+from host_agent.shell.ports.cleanups import OVERDUE_AFTER_S, Cleanups
+from shared.protocol.cleanups import Cleanup, CleanupKind
+from tests.support.cleanups import reports_within
+from vmpool.simulator.world.virtual_time import virtual
+
+THAW = Cleanup(kind=CleanupKind.THAW, vm_uuid="a")
+OTHER = Cleanup(kind=CleanupKind.THAW, vm_uuid="b")
+
+
+@virtual
+async def test_a_step_is_retried_until_it_succeeds_while_another_hangs() -> None:
+    cleanups, works_at = Cleanups(), anyio.current_time() + 5 * OVERDUE_AFTER_S
+
+    async def step() -> None:
+        if anyio.current_time() < works_at:
+            raise OSError("busy")
+
+    cleanups.retry(OTHER, anyio.sleep_forever)
+    cleanups.retry(THAW, step)
+    assert await reports_within(cleanups) == [(OTHER, True), (THAW, True), (THAW, False)]
+
+
+@virtual
+async def test_a_short_failure_is_not_reported() -> None:
+    cleanups = Cleanups()
+    for cleanup in (THAW, OTHER):
+        with cleanups.attempt(cleanup):
+            raise OSError("busy")
+    with cleanups.attempt(THAW):
+        pass
+    assert await reports_within(cleanups) == [(OTHER, True)]
+
+
+@virtual
+async def test_a_step_that_is_queued_during_the_last_attempt_still_runs() -> None:
+    cleanups = Cleanups()
+
+    async def step() -> None:
+        cleanups.retry(THAW, anyio.sleep_forever)
+
+    cleanups.retry(THAW, step)
+    assert await reports_within(cleanups) == [(THAW, True)]
