@@ -72,7 +72,6 @@ from host_agent.shell.machine import (
 from host_agent.shell.machine_requests import RSYSLOG_RULES, MachineRequests
 from host_agent.shell.metrics.archive import MetricsArchive
 from host_agent.shell.metrics.loop import MetricsCollector
-from host_agent.shell.networks.open_ports import probe_port
 from host_agent.shell.ports.journal import open_journal, set_journal_aside
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.watchdog import Watchdog
@@ -80,8 +79,6 @@ from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.processes import guest_images, guest_mounts, shared_mounts
 from host_agent.shell.reports.storage_watch import GuestFiles
 from host_agent.shell.request_router import serving_requests
-from host_agent.shell.storage.probe import probe_storage
-from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.transfers.nbd_exports import nbd_exports
 from shared.messaging.login import nats_credentials
 from shared.messaging.nats_bus import NatsBus, connect
@@ -235,7 +232,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
             metrics=metrics,
             guest_files=GUEST_FILES if config.hypervisor_uri.startswith(QEMU) else None,
             power=backends.power,
-            shares=NfsMounts(directory / "shares.json", config.storage_share),
+            shares=backends.shares,
             heartbeat_store=heartbeat_store_of(config),
             machine=machine,
             foreign=ForeignAuthorities(_tls(config), directory)
@@ -329,9 +326,10 @@ async def _serve_requests(
             serving_requests(
                 bus,
                 Topics(config.pool).console(config.host_uuid),
-                *(consoles.handle_request, logs.read, logs.sweep, probe_storage),
+                *(consoles.handle_request, logs.read, logs.sweep),
+                *(backends.probe_storage, backends.probe_port),
                 *(backends.hypervisor.find_domains, agent.transfers.handle),
-                *(collector.query, exports.handle, backends.vtpms.handle_request, probe_port),
+                *(collector.query, exports.handle, backends.vtpms.handle_request),
                 *(certificate.show_certificate, diagnostics.diagnose, diagnostics.collect_logs),
                 *(machine_requests.restart, machine_requests.forward_log),
                 *([backends.luns.probe] if backends.luns else ()),

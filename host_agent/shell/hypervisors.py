@@ -19,6 +19,7 @@ from host_agent.shell.networks.bridges import can_create_bridges
 from host_agent.shell.networks.forwarding import maintain_forwarding_rules
 from host_agent.shell.networks.frame_filter import FrameFilter, ReadTaps
 from host_agent.shell.networks.interfaces import MachineNetworks
+from host_agent.shell.networks.open_ports import probe_port
 from host_agent.shell.ports.consoles import Consoles
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.luns import Luns
@@ -39,14 +40,20 @@ from host_agent.shell.simulated.machine_wide import (
     open_disks,
 )
 from host_agent.shell.simulated.metrics import SimulatedMeter
+from host_agent.shell.simulated.open_ports import SimulatedPorts
 from host_agent.shell.simulated.storage import SimulatedStorage
 from host_agent.shell.storage.lvm.commands import LvmCommands
 from host_agent.shell.storage.lvm.volume_groups import VolumeGroups
 from host_agent.shell.storage.lvm.vtpms import LvmVtpms
 from host_agent.shell.storage.pool_coordinator import PoolCoordinator
+from host_agent.shell.storage.probe import probe_storage
+from host_agent.shell.storage.shares import NfsMounts
+from host_agent.shell.storage.without_nfs import NoNfsMounts, probe_without_nfs
 from shared.process.extras import LIBVIRT_PYTHON
 from shared.process.settings import ConfigError
+from shared.protocol.metrics import PortProbeResult, ProbePort
 from shared.protocol.migration_checks import MigrationCheckRequest, MigrationCheckResponse
+from shared.protocol.probes import ProbeStorage, StorageFound
 from shared.protocol.unbound import ALL_VMS, UnboundGuests
 
 SIMULATED_POLL_INTERVAL_S: Final = 0.5
@@ -70,6 +77,9 @@ class Backends:
     console_logs: ConsoleLogs
     meter: Meter
     vtpms: VtpmStore
+    shares: NfsMounts
+    probe_storage: Callable[[ProbeStorage], Awaitable[StorageFound]]
+    probe_port: Callable[[ProbePort], Awaitable[PortProbeResult]]
     # Answers the masters' migration pre-checks. None if the backend has no such checks.
     migration_checks: (
         Callable[[MigrationCheckRequest], Awaitable[MigrationCheckResponse]] | None
@@ -129,6 +139,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
     coordinator = PoolCoordinator(luns, lvm)
     groups = VolumeGroups(lvm, luns, coordinator)
     hypervisor.vtpms.store.volumes = vtpm_volumes = LvmVtpms(groups)
+    console_log_path = hypervisor.console_logs.path if uses_migration_proxy(config) else None
     return Backends(
         hypervisor=hypervisor,
         # Xen guests are not processes that the watchdog could kill.
@@ -140,6 +151,9 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         console_logs=hypervisor.console_logs,
         meter=LibvirtMeter(hypervisor),
         vtpms=hypervisor.vtpms.store,
+        shares=_nfs_mounts(config),
+        probe_storage=probe_storage,
+        probe_port=probe_port,
         # Other drivers than the system one share the machine's network with unrelated software.
         background_loops=(
             vtpm_volumes.start,
@@ -150,10 +164,12 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         ),
         frame_filter=_frame_filter(config, partial(hypervisor.on_libvirt, list_taps)),
         power=machine_power(config.power_command),
-        migration_checks=MigrationChecker(
-            hypervisor, hypervisor.console_logs.path if uses_migration_proxy(config) else None
-        ).check,
+        migration_checks=MigrationChecker(hypervisor, console_log_path).check,
     )
+
+
+def _nfs_mounts(config: AgentConfig) -> NfsMounts:
+    return NfsMounts(Path(config.data_dir) / "shares.json", config.storage_share)
 
 
 def uses_frame_filter(config: AgentConfig) -> bool:
@@ -221,9 +237,9 @@ def _simulated_backends(path: str, options: Mapping[str, str], config: AgentConf
         raise ConfigError(
             "hypervisor_uri: expected simulated:DIRECTORY?host=NAME, optionally with "
             "&migrate_s=SECONDS for slow migrations and &networks=real to use this machine's "
-            "bridges"
+            "bridges and to mount NFS shares"
         )
-    directory = Path(path).resolve()
+    directory, has_real_networks = Path(path).resolve(), options.get("networks") == "real"
     hypervisor = MachineWideHypervisor(
         directory,
         host,
@@ -232,7 +248,7 @@ def _simulated_backends(path: str, options: Mapping[str, str], config: AgentConf
             guests_have_agents=True,
             boot_time_s=boot_time_s(),
             address=config.address,
-            real_networks=MachineNetworks() if options.get("networks") == "real" else None,
+            real_networks=MachineNetworks() if has_real_networks else None,
         ),
     )
     fabric = hypervisor.fabric
@@ -249,6 +265,9 @@ def _simulated_backends(path: str, options: Mapping[str, str], config: AgentConf
         console_logs=console_logs,
         meter=SimulatedMeter(fabric, host),
         vtpms=VtpmStore(str(ensure_vtpm_directory(directory))),
+        shares=_nfs_mounts(config) if has_real_networks else NoNfsMounts(),
+        probe_storage=probe_storage if has_real_networks else probe_without_nfs,
+        probe_port=SimulatedPorts(fabric, host).probe,
         power=Power(stop=hypervisor.reboot),
         frame_filter=_frame_filter(config, _no_taps),
     )

@@ -3,31 +3,21 @@
 The tests use real processes and the XenAPI SDK.
 """
 
-import socket
 import time
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 
-from shared.protocol.names import is_guest_address
+from host_agent.shell.simulated.open_ports import CLOSED_PORT
 from shared.xenapi.refs import NULL
 from tests.e2e.cluster.checks import assert_one_history, create
+from tests.e2e.sdk.test_vifs import vif
 from tests.support.cli import vmpool_on
 from tests.support.cluster import RunningCluster
 from tests.support.pool import until
 
 pytestmark = pytest.mark.nats
-
-
-def own_address() -> str:
-    """An address of this machine at which hosts would look for a guest."""
-    with socket.socket(type=socket.SOCK_DGRAM) as asking:
-        asking.connect_ex(("192.0.2.1", 9))  # Nothing is sent.
-        address = str(asking.getsockname()[0])
-    if not is_guest_address(address):
-        pytest.skip("this machine has no network")
-    return address
 
 
 def replace_leader(cluster: RunningCluster) -> None:
@@ -90,21 +80,22 @@ def test_a_vm_waits_for_the_port_of_the_one_that_it_needs_under_the_next_leader_
     cluster: RunningCluster,
 ) -> None:
     app, db = create(cluster, "app"), create(cluster, "db")
-    with socket.socket() as service:
-        service.bind((own_address(), 0))
-        address, port = service.getsockname()
-        vmpool_on(cluster, "vm", "set", "app", "--needs", "db")
-        vmpool_on(cluster, "vm", "set", "db", f"ready-address={address}", f"ready-port={port}")
-        due = f"{datetime.now(UTC) + timedelta(seconds=10):%H:%M:%S}"
-        cluster.call_with_retry(
-            lambda x: [x.VM.add_to_other_config(y, "start-at", due) for y in (app, db)]
-        )
+    with cluster.session() as xenapi:
+        xenapi.VM.add_to_platform(db, CLOSED_PORT, "5432")
+        network = xenapi.PIF.get_network(xenapi.PIF.get_all()[0])
+        xenapi.VIF.create(vif("0", network, db))
+    vmpool_on(cluster, "vm", "set", "app", "--needs", "db")
+    vmpool_on(cluster, "vm", "set", "db", "ready-port=5432")
+    due = f"{datetime.now(UTC) + timedelta(seconds=10):%H:%M:%S}"
+    cluster.call_with_retry(
+        lambda x: [x.VM.add_to_other_config(y, "start-at", due) for y in (app, db)]
+    )
 
-        def states(xenapi: Any) -> list[str]:
-            return [xenapi.VM.get_power_state(vm) for vm in (db, app)]
+    def states(xenapi: Any) -> list[str]:
+        return [xenapi.VM.get_power_state(vm) for vm in (db, app)]
 
-        until(lambda: cluster.call_with_retry(states)[0] == "Running", what="db runs")
-        replace_leader(cluster)
-        assert cluster.call_with_retry(states) == ["Running", "Halted"]
-        service.listen()
-        until(lambda: cluster.call_with_retry(states)[1] == "Running", what="app runs")
+    until(lambda: cluster.call_with_retry(states)[0] == "Running", what="db runs")
+    replace_leader(cluster)
+    assert cluster.call_with_retry(states) == ["Running", "Halted"]
+    vmpool_on(cluster, "vm", "set", "db", "ready-port=22")
+    until(lambda: cluster.call_with_retry(states)[1] == "Running", what="app runs")

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from host_agent.shell.simulated.fabric import SimulatedFabric
-from shared.protocol.messages import DomainConfig, DomainState
+from host_agent.shell.simulated.open_ports import SimulatedPorts
+from shared.protocol.messages import DomainConfig
 from shared.protocol.metrics import PortProbeResult, ProbePort
 
 
@@ -43,11 +44,8 @@ class GuestBoots:
         """Return whether a running guest of this host with one of the NICs has opened its port."""
         return PortProbeResult(
             is_open=any(
-                self._has_elapsed(self.port_delays_s, x.config.vm_uuid, x.config.incarnation)
-                for x in self.fabric.domains(host)
-                if x.state is DomainState.RUNNING
-                and not x.is_frozen
-                and any(nic.mac in request.nics for nic in x.config.nics)
+                self._has_elapsed(self.port_delays_s, guest.vm_uuid, guest.incarnation)
+                for guest in SimulatedPorts(self.fabric, host).listeners(request)
             )
         )
 

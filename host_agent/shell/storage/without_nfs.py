@@ -1,0 +1,32 @@
+"""Refuses NFS shares on a simulated host, which must not contact servers or mount anything."""
+
+from typing import Final
+
+from host_agent.shell.storage.probe import probe_storage
+from host_agent.shell.storage.shares import NfsMounts
+from shared.protocol.names import is_share
+from shared.protocol.probes import ProbeStorage, StorageFound
+from shared.protocol.sr_locations import nfs_share_of
+from shared.protocol.storage import StorageConfig
+from shared.xenapi.errors import SrBackendFailure
+
+REFUSAL: Final = "a simulated host does not contact NFS servers; specify a directory instead"
+
+
+class NoNfsMounts(NfsMounts):
+    """The mounts of a host on which no SR or ISO library can be on an NFS share."""
+
+    async def plug(self, storage: StorageConfig) -> None:
+        """Raise SrBackendFailure if the SR is on an NFS share."""
+        if share := nfs_share_of(storage.type, storage.device_config):
+            raise SrBackendFailure("", "", f"{share} cannot be mounted: {REFUSAL}")
+
+    async def unplug(self, storage: StorageConfig) -> None:
+        """Do nothing. If the share is mounted, the mount belongs to another agent."""
+
+
+async def probe_without_nfs(request: ProbeStorage) -> StorageFound:
+    """Probe a directory as `probe_storage` does, but refuse a server or a share."""
+    if request.server or is_share(request.place):
+        return StorageFound(problem=REFUSAL)
+    return await probe_storage(request)
