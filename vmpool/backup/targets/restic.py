@@ -33,6 +33,7 @@ NO_REPOSITORY_CODE: Final = 10
 SIGNAL_CODES: Final = (128 + signal.SIGINT, 128 + signal.SIGTERM)
 PASSWORD_VARIABLES: Final = ("RESTIC_PASSWORD", "RESTIC_PASSWORD_FILE", "RESTIC_PASSWORD_COMMAND")
 LOCKED: Final = "already locked"
+LOCKED_CODE: Final = 11
 # restic considers the lock of a dead process stale after half an hour.
 LOCK_TIMEOUT_S: Final = 2_400.0
 LOCK_RETRY_DELAY_S: Final = 10.0
@@ -63,6 +64,14 @@ class _Status(Struct, frozen=True):
 
     bytes_done: int = 0
     total_bytes: int = 0
+
+
+class _ErrorLine(Struct, frozen=True):
+    """An error in the JSON output of restic 0.18. An error about one file is nested."""
+
+    message: str = ""
+    item: str = ""
+    error: "_ErrorLine | None" = None
 
 
 def copy_store(store: Store, repository: str) -> None:
@@ -185,7 +194,7 @@ def _run(
                 _stop(process)
                 raise
         errors.seek(0)
-        warnings = " ".join(errors.read().split())
+        warnings = " ".join(word for line in errors for word in _message_of(line).split())
     if process.returncode < 0 or process.returncode in SIGNAL_CODES:
         raise Terminated(f"{RESTIC} {command}, {repository}: terminated by a signal")
     if process.returncode:
@@ -193,10 +202,20 @@ def _run(
     return "".join(output), warnings
 
 
+def _message_of(line: str) -> str:
+    """Return the message in a line of restic's standard error, which is text or JSON."""
+    try:
+        found = msgspec.json.decode(line, type=_ErrorLine)
+    except msgspec.DecodeError:
+        return line
+    message = (found.error or found).message
+    return f"{found.item}: {message}" if found.item and message else message or line
+
+
 def _classify_error(action: str, exit_code: int, stderr: str) -> BackupError:
     """Return the exception for a restic command that has exited with an error."""
     message = f"{action}: {stderr or f'exit code {exit_code}'}"
-    if LOCKED in stderr:
+    if exit_code == LOCKED_CODE or LOCKED in stderr:
         return TargetBusy(message)
     if exit_code == NO_REPOSITORY_CODE or NO_REPOSITORY in stderr:
         return NoRepository(message)
