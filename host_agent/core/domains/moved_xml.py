@@ -132,6 +132,20 @@ def has_only_shared_disks(xml: str, disks: tuple[DiskConfig, ...] = ()) -> bool:
     return bool(staying) and all(disk.is_shared or disk.read_only for disk in staying)
 
 
+def assert_migratable_cpu(xml: str) -> None:
+    """Raise OperationNotAllowed if the domain has an invariant TSC without a fixed frequency.
+
+    libvirt refuses to migrate such a domain. An adopted domain can have that setting.
+    """
+    domain: Element = defusedxml.ElementTree.fromstring(xml)
+    policies = {each.get("policy") for each in domain.iterfind("cpu/feature[@name='invtsc']")}
+    has_frequency = domain.find("clock/timer[@name='tsc'][@frequency]") is not None
+    if policies & {"require", "force"} and not has_frequency:
+        raise OperationNotAllowed(
+            "the CPU feature invtsc prevents migration; shut the VM down to move it"
+        )
+
+
 def _remove_chains(domain: Element) -> None:
     for disk in domain.iterfind("devices/disk"):
         for backing in disk.findall("backingStore"):

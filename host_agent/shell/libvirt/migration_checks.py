@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from host_agent.core.domains.moved_xml import with_console
+from host_agent.core.domains.moved_xml import assert_migratable_cpu, with_console
 from host_agent.core.incoming_migration.calls import REFUSAL, NotAllowed
 from host_agent.core.incoming_migration.definitions import validate_definition
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
@@ -36,9 +36,9 @@ class MigrationChecker:
     async def check(self, request: MigrationCheckRequest) -> MigrationCheckResponse:
         """Return an outgoing guest's domain XML, or check that such an XML is acceptable here.
 
-        An incoming XML must have valid chains of files on this host. With a migration proxy, it
-        must also match the permit. A refusal or an error is returned as `problem`, and an empty response
-        means that the guest is acceptable.
+        An incoming XML must have valid chains of files on this host, and a migratable CPU. With a
+        migration proxy, it must also match the permit. A refusal or an error is returned as
+        `problem`, and an empty response means that the guest is acceptable.
         """
         try:
             if isinstance(request, DescribeGuest):
@@ -66,3 +66,4 @@ class MigrationChecker:
             definition = with_console(request.definition, console)
             validate_definition(definition, request.arrival, console)
         assert_safe_files(request.definition)
+        assert_migratable_cpu(request.definition)

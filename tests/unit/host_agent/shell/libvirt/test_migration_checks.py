@@ -38,3 +38,10 @@ async def test_the_pre_check_reports_whether_a_guest_would_be_accepted(tmp_path:
         == "vmpool lets only guests arrive: the network storage is not allowed for this VM"
     )
     assert await problem(other, disk, is_guarded=False) == ""
+
+
+async def test_the_pre_check_refuses_an_invariant_tsc_without_a_frequency(tmp_path: Path) -> None:
+    xml = "<domain><cpu><feature policy='require' name='invtsc'/></cpu><clock>{}</clock></domain>"
+    assert "invtsc" in await problem(xml.format(""), tmp_path, is_guarded=False)
+    timer = "<timer name='tsc' frequency='2000000000'/>"
+    assert await problem(xml.format(timer), tmp_path, is_guarded=False) == ""
