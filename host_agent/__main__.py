@@ -75,7 +75,6 @@ from host_agent.shell.metrics.loop import MetricsCollector
 from host_agent.shell.ports.journal import open_journal, set_journal_aside
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.watchdog import Watchdog
-from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.processes import guest_images, guest_mounts, shared_mounts
 from host_agent.shell.reports.storage_watch import GuestFiles
 from host_agent.shell.request_router import serving_requests
@@ -248,7 +247,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
                 *loops,
                 partial(agent.shares.run, agent.repeat_first_inventory),
                 *(*backends.background_loops, *filter_loops),
-                *_incoming_migration_loops(config, agent, backends.console_logs),
+                *_incoming_migration_loops(config, agent, backends),
             ],
         )
 
@@ -352,7 +351,7 @@ def _open_collector(
         )
 
 
-def _incoming_migration_loops(config: AgentConfig, agent: Agent, logs: ConsoleLogs) -> list[Loop]:
+def _incoming_migration_loops(config: AgentConfig, agent: Agent, backends: Backends) -> list[Loop]:
     """Return the loops that run the migration proxy and remove unneeded foreign CAs.
 
     The list is empty if libvirt accepts migrations directly, as on a host without vmpool's
@@ -360,14 +359,16 @@ def _incoming_migration_loops(config: AgentConfig, agent: Agent, logs: ConsoleLo
     """
     if not uses_migration_proxy(config):
         return []
+    assert backends.query_qemu is not None, "the migration proxy requires libvirt"
     tls, uri = _tls(config), urlsplit(config.migrate_uri)
     proxy = MigrationProxy(
         tls=tls,
         guests_ca_file=GUESTS_CA_FILE if GUESTS_CA_FILE.exists() else Path(config.tls_ca_file),
         query_arrivals=agent.expected_arrivals,
+        query_qemu=backends.query_qemu,
         ports=MigrationPorts(),
-        console_log_path=logs.path,
-        prepare_console_log=logs.prepare,
+        console_log_path=backends.console_logs.path,
+        prepare_console_log=backends.console_logs.prepare,
     )
     return [
         partial(proxy.run, config.peer_listen, uri.port or LIBVIRT_TLS_PORT),

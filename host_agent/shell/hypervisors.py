@@ -9,6 +9,7 @@ from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
 from host_agent.config import AgentConfig
+from host_agent.core.domains.topology_features import QemuHost
 from host_agent.core.domains.xml import NAME_PREFIX
 from host_agent.core.networks.filter_state import Tap
 from host_agent.shell.incoming_migration.proxy import SYSTEM_URI
@@ -84,6 +85,8 @@ class Backends:
     migration_checks: (
         Callable[[MigrationCheckRequest], Awaitable[MigrationCheckResponse]] | None
     ) = None
+    # None if the host is simulated.
+    query_qemu: Callable[[], Awaitable[QemuHost]] | None = None
     # Stops or reboots the host.
     power: Power = Power()
     # Loops that run for as long as the agent does.
@@ -165,6 +168,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         frame_filter=_frame_filter(config, partial(hypervisor.on_libvirt, list_taps)),
         power=machine_power(config.power_command),
         migration_checks=MigrationChecker(hypervisor, console_log_path).check,
+        query_qemu=hypervisor.query_qemu,
     )
 
 

@@ -35,6 +35,7 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
         address_policy: Limits the URIs that another pool has supplied.
         tls_hostname: The name for which the destination's certificate must be valid. The source
             host sets it when it replaces the host name in `migrate_uri` with an address.
+        qemu_version: The version of the destination's QEMU, or () if it is unknown.
     """
 
     needs_lease: ClassVar[bool] = True
@@ -51,6 +52,7 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
     authority: HostCa = HostCa()
     address_policy: AddressPolicy | None = None
     tls_hostname: str = ""
+    qemu_version: tuple[int, ...] = ()
 
 
 class CommitMigration(Action, frozen=True, kw_only=True, tag="SettleMigration"):

@@ -112,7 +112,7 @@ def _hypervisor(kind: str, folder: Path, images: str) -> Hypervisor:
         case "libvirtd over TCP":
             if reason := lab_unavailable_reason():
                 pytest.skip(reason)
-            return _on_lab_host(daemons()[0], images)
+            return on_lab_host(daemons()[0], images)
         case _:
             return _embedded(images)
 
@@ -129,7 +129,8 @@ def _qemu(uri: str, images: str) -> Hypervisor:
     return LibvirtHypervisor(_settings(uri, images))
 
 
-def _on_lab_host(host: LabHost, images: str) -> Hypervisor:
+def on_lab_host(host: LabHost, images: str) -> LibvirtHypervisor:
+    """Return the adapter for a lab host, which stores memory images in `images`."""
     return _SeenFromOutside(_settings(host.migrate_uri, images))
 
 
@@ -173,8 +174,8 @@ async def two_hypervisors(kind: str) -> AsyncIterator[tuple[Hypervisor, Hypervis
         pytest.skip(reason)
     source, destination = daemons()
     async with (
-        opened(_on_lab_host(source, "")) as a,
-        opened(_on_lab_host(destination, "")) as b,
+        opened(on_lab_host(source, "")) as a,
+        opened(on_lab_host(destination, "")) as b,
     ):
         yield a, b, _order(destination.migrate_uri, destination.address)
 

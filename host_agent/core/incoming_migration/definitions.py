@@ -23,6 +23,7 @@ from host_agent.core.domains.graphics import with_graphics_sockets
 from host_agent.core.domains.hardware import DEVICES, RANDOM_DEVICES, ZONE, is_harmless
 from host_agent.core.domains.images_xml import Images, with_backing_chains
 from host_agent.core.domains.moved_xml import with_console, without_tap_names
+from host_agent.core.domains.topology_features import QemuHost, adapt_cookie
 from host_agent.core.domains.xml import domain_name, read_metadata
 from host_agent.core.incoming_migration.calls import Call, NotAllowed, replace_string
 from shared.protocol.migration import IncomingVmPermit
@@ -74,6 +75,16 @@ def with_local_io_modes(data: bytes, call: Call, suits_io_uring: Callable[[str],
         if name == _DEFINITION:
             data = replace_string(data, text, with_io_uring(text, suits_io_uring))
     return data
+
+
+def with_adapted_cpu(data: bytes, call: Call, destination: QemuHost) -> bytes:
+    """Return the PREPARE message `data` with the guest's CPU as `destination` will report it."""
+    if not call.cookie:
+        return data
+    cookie = adapt_cookie(call.cookie, definition_of(call), destination)
+    if cookie == call.cookie:
+        return data
+    return replace_string(data, f"{call.cookie}\0", f"{cookie}\0")
 
 
 def with_local_consoles(data: bytes, call: Call, file: str) -> bytes:

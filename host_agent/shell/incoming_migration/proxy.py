@@ -13,7 +13,7 @@ host from that client. The client's certificate must belong to the guest's sourc
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -21,6 +21,7 @@ from typing import Final
 
 import structlog
 
+from host_agent.core.domains.topology_features import QemuHost
 from host_agent.core.incoming_migration.calls import (
     CALL_BYTES_MAX,
     HEADER,
@@ -34,6 +35,7 @@ from host_agent.core.incoming_migration.definitions import (
     assert_expected,
     definition_of,
     vm_of,
+    with_adapted_cpu,
     with_local_backing_chains,
     with_local_consoles,
     with_local_io_modes,
@@ -75,6 +77,7 @@ class MigrationProxy:
         tls: this host's certificate, and the pool's CA.
         guests_ca_file: the pool's CA, plus those of other pools whose guests are expected.
         query_arrivals: returns the leader's permits for a VM's migration to this host.
+        query_qemu: returns this host's current QEMU version and its CPU vendor.
         ports: the firewall of the ports that receive the guest's memory and disks.
         console_log_path: returns the path of a VM's serial console log on this host, or "".
         prepare_console_log: creates that log, given the VM's UUID and reference. It blocks, and
@@ -85,6 +88,7 @@ class MigrationProxy:
     tls: TlsSettings
     guests_ca_file: Path
     query_arrivals: QueryArrivals
+    query_qemu: Callable[[], Awaitable[QemuHost]]
     ports: MigrationPorts
     console_log_path: Callable[[str], str] = lambda _: ""
     prepare_console_log: Callable[[str, str], bool] = lambda _uuid, _ref: True
@@ -131,7 +135,7 @@ class MigrationProxy:
             stack.callback(writer.close)
             local_reader, local_writer = await asyncio.open_unix_connection(self.socket)
             stack.callback(local_writer.close)
-            forwarding = asyncio.create_task(_forward_responses(local_reader, writer))
+            forwarding = asyncio.create_task(forward_responses(local_reader, writer))
             stack.callback(forwarding.cancel)
             writer.write(_ACCEPTED)
             await _ProxySession(self, stack, reader, writer, local_writer).run()
@@ -161,7 +165,7 @@ class _ProxySession:
             TimeoutError: no migration was prepared within PREPARE_TIMEOUT_S.
         """
         async with asyncio.timeout(PREPARE_TIMEOUT_S) as prepare_timeout:
-            while data := await self._read_message():
+            while data := await read_message(self._reader):
                 try:
                     data = await self._filter_call(data)
                 except NotAllowed as error:
@@ -174,27 +178,13 @@ class _ProxySession:
                 self._libvirt.write(data)
                 await self._libvirt.drain()
 
-    async def _read_message(self) -> bytes:
-        """Read the next libvirt RPC message, or return b"" if the client has disconnected.
-
-        Raises:
-            EOFError: the message has an invalid length, or its body is truncated.
-        """
-        try:
-            head = await self._reader.readexactly(_LENGTH_BYTES)
-        except asyncio.IncompleteReadError:
-            return b""
-        length = int.from_bytes(head, "big")
-        if not HEADER.size <= length <= CALL_BYTES_MAX:
-            raise EOFError(f"invalid message length: {length} bytes")
-        return head + await self._reader.readexactly(length - _LENGTH_BYTES)
-
     async def _filter_call(self, data: bytes) -> bytes:
         """Validate a call, and return the message to forward, adapted to this host.
 
         PREPARE and FINISH calls must match the leader's permit, and get this host's console log
-        path. PREPARE also gets the local backing chains and I/O modes of the disks, and pins the
-        MTU of bridges that the guest would lower. Other permitted calls are returned unchanged.
+        path. PREPARE also gets the local backing chains and I/O modes of the disks and the CPU
+        description for this host's QEMU, and pins the MTU of bridges that the guest would lower.
+        Other permitted calls are returned unchanged.
 
         The first valid PREPARE call stores the permit, and opens the migration ports to the client
         until the connection ends.
@@ -223,6 +213,7 @@ class _ProxySession:
             await self._stack.enter_async_context(self._proxy.ports.open_to(source))
         if call.procedure is Procedure.FINISH:
             return data
+        data = with_adapted_cpu(data, call, await self._proxy.query_qemu())
         await asyncio.to_thread(protect_bridges, definition_of(call), permit.networks)
         try:
             data = await asyncio.to_thread(with_local_backing_chains, data, call, resolve_chain)
@@ -261,7 +252,23 @@ class _ProxySession:
         return is_signed_by(certificate, authority.certificate or pool_ca_file.read_text())
 
 
-async def _forward_responses(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def read_message(reader: asyncio.StreamReader) -> bytes:
+    """Read the next libvirt RPC message, or return b"" if the client has disconnected.
+
+    Raises:
+        EOFError: the message has an invalid length, or its body is truncated.
+    """
+    try:
+        head = await reader.readexactly(_LENGTH_BYTES)
+    except asyncio.IncompleteReadError:
+        return b""
+    length = int.from_bytes(head, "big")
+    if not HEADER.size <= length <= CALL_BYTES_MAX:
+        raise EOFError(f"invalid message length: {length} bytes")
+    return head + await reader.readexactly(length - _LENGTH_BYTES)
+
+
+async def forward_responses(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Forward libvirt's responses until it disconnects, then close the client's connection."""
     try:
         while data := await reader.read(_CHUNK_BYTES):

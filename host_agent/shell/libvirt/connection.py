@@ -32,6 +32,7 @@ from host_agent.core.domains.state import (
     change_hint,
     state_of,
 )
+from host_agent.core.domains.topology_features import QemuHost, adapt_cookie
 from host_agent.core.domains.xml import (
     domain_name,
     read_consoles,
@@ -61,7 +62,9 @@ from host_agent.shell.libvirt.settings import (
 )
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable, MigrationStatus
 from host_agent.shell.qemu.firmware import remove_nvram
+from host_agent.shell.qemu.memory_images import update_cookie
 from host_agent.shell.qemu.pid_files import AdoptedGuests
+from shared.protocol.machine_types import parse_version
 from shared.protocol.messages import DomainChange, DomainObservation, DomainState, HostNetwork
 from shared.xenapi.errors import DomainExists, VmHasNoSuspendVdi
 
@@ -189,6 +192,12 @@ class LibvirtConnection:
         if not self._is_embedded:
             with contextlib.suppress(libvirt.libvirtError):
                 first.close()
+
+    def qemu_host(self) -> QemuHost:
+        """Return the version of the installed QEMU, and the CPU's vendor."""
+        with self._translate_errors("", Operation.CHANGE):
+            version = version_text(self._connection.getVersion())
+        return QemuHost(version=parse_version(version), cpu_vendor=self._cpu["vendor"])
 
     def facts(self) -> HostFacts:
         """Return the host's name, memory, CPUs and software versions."""
@@ -366,7 +375,7 @@ class LibvirtConnection:
 
         Nothing is changed if the incarnation is already running or paused. An inactive definition
         of the same or an older incarnation is replaced. `definition(connection, path)` returns the
-        domain XML to use.
+        domain XML to use. The CPU description in the image is adapted to this host's QEMU.
 
         Raises:
             DomainExists: the existing domain is unmanaged, active, or of a newer incarnation.
@@ -378,6 +387,7 @@ class LibvirtConnection:
             if not is_image_of(self._connection, path, vm_uuid):
                 raise VmHasNoSuspendVdi(vm_uuid)
             xml = definition(self._connection, path)
+            update_cookie(path, lambda cookie: adapt_cookie(cookie, xml, self.qemu_host()))
             return self._define_and_create(
                 vm_uuid, xml, lambda _, xml: restore(self._connection, path, xml)
             )

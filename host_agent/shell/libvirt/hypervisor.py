@@ -24,6 +24,7 @@ from typing import Any, Final, TypeVar
 
 from host_agent.core.domains.hotplug import OnlineResources
 from host_agent.core.domains.state import DomainStatus
+from host_agent.core.domains.topology_features import QemuHost
 from host_agent.core.domains.xml import DomainEmulation, domain_name, domain_xml
 from host_agent.shell.images.boot_sectors import bootable_disk_index
 from host_agent.shell.images.space_claims import SpaceRequest
@@ -40,6 +41,7 @@ from host_agent.shell.libvirt.hotplug import bring_dimms_online, bring_online
 from host_agent.shell.libvirt.image_chains import job_steps
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, SAVES_MEMORY
 from host_agent.shell.libvirt.local_vtpms import create_local_vtpms
+from host_agent.shell.libvirt.migration_relay import relay_if_needed
 from host_agent.shell.libvirt.quiescing import Quiescer
 from host_agent.shell.libvirt.saved_domains import dump, image_path, xml_for_restore
 from host_agent.shell.libvirt.settings import (
@@ -196,6 +198,10 @@ class LibvirtHypervisor:
             migrate_uri=migrate_uri if supports_migration else "",
             networks=merge_libvirt_networks(bridges, networks),
         )
+
+    async def query_qemu(self) -> QemuHost:
+        """Return the version of the installed QEMU, and the CPU's vendor."""
+        return await self._call(LibvirtConnection.qemu_host)
 
     async def connect_network(self, request: ConnectNetwork) -> None:
         """Create a bridge and its uplink on this machine.
@@ -572,8 +578,8 @@ class LibvirtHypervisor:
     ) -> None:
         """Migrate the domain, and return when it is gone here and paused at the destination.
 
-        `progress` receives values from 0 to 1. libvirt continues the migration if the agent dies.
-        After a success, the guest's local TPM state is cleaned up.
+        `progress` receives values from 0 to 1. libvirt continues the migration if the agent dies,
+        unless it is relayed. After a success, the guest's local TPM state is cleaned up.
 
         Raises:
             OperationNotAllowed: the driver is embedded, or is not QEMU.
@@ -584,26 +590,35 @@ class LibvirtHypervisor:
                 f"{self._settings.uri} does not support migration, which requires libvirtd on "
                 "both hosts"
             )
-        connection = await self._call(lambda libvirt: libvirt)
+        connection, source = await self._call(lambda libvirt: (libvirt, libvirt.qemu_host()))
         target = migration_target(
             destination,
             is_encrypted=self._settings.migrate_tls,
             has_proxy=self._settings.has_migration_proxy,
         )
-        migration = asyncio.get_running_loop().run_in_executor(
-            self._migration_threads, connection.migrate, vm_uuid, incarnation, target
-        )
+        async with relay_if_needed(target, source) as route:
+            run = partial(connection.migrate, vm_uuid, incarnation, route)
+            try:
+                await self._run_migration(vm_uuid, run, progress)
+            except VmMigrateFailed as error:
+                # A missing domain does not prove that the guest has arrived. It may have stopped
+                # during the transfer.
+                status = await self.migration_status(vm_uuid, incarnation)
+                name, text = destination.destination_host, error.parameters[-1]
+                raise VmMigrateFailed(vm_uuid, "", name, f"{text} ({status})") from error
+        await self.vtpms.on_guest_migrated(vm_uuid)
+        progress(1.0)
+
+    async def _run_migration(
+        self, vm_uuid: str, run: Callable[[], None], progress: Progress
+    ) -> None:
+        """Call `run` in a migration thread, and report the progress until it returns."""
+        migration = asyncio.get_running_loop().run_in_executor(self._migration_threads, run)
         self._is_handed_over[vm_uuid] = False
         try:
             while not (await asyncio.wait({migration}, timeout=_PROGRESS_INTERVAL_S))[0]:
                 await self._report_progress(vm_uuid, progress)
             migration.result()
-        except VmMigrateFailed as error:
-            # A missing domain does not prove that the guest has arrived. It may have stopped during
-            # the transfer.
-            status = await self.migration_status(vm_uuid, incarnation)
-            name, text = destination.destination_host, error.parameters[-1]
-            raise VmMigrateFailed(vm_uuid, "", name, f"{text} ({status})") from error
         finally:
             # Retrieve the exception, which would otherwise be lost if this call is cancelled.
             migration.add_done_callback(lambda done: done.cancelled() or done.exception())
@@ -612,8 +627,6 @@ class LibvirtHypervisor:
                 self._lock(vm_uuid) if self._is_handed_over[vm_uuid] else contextlib.nullcontext()
             ):
                 del self._is_handed_over[vm_uuid]
-        await self.vtpms.on_guest_migrated(vm_uuid)
-        progress(1.0)
 
     async def wait_handed_over(self, vm_uuid: str) -> None:
         """Wait until the guest's QEMU process has exited after a confirmed hand-over.

@@ -138,6 +138,7 @@ class MigrationTarget:
         above: by device, a backing image whose content the destination already has. Only the data
             above that image is then copied.
         has_proxy: the guest arrives through the destination's migration proxy (ADR 34).
+        qemu_version: the version of the destination's QEMU, or () if it is unknown.
     """
 
     destination_uri: str
@@ -149,6 +150,7 @@ class MigrationTarget:
     nics: tuple[NicConfig, ...] = ()
     above: Mapping[str, str] = field(default_factory=dict)
     has_proxy: bool = False
+    qemu_version: tuple[int, ...] = ()
 
 
 def migration_target(
@@ -175,6 +177,7 @@ def migration_target(
         nics=destination.nics,
         above=destination.above,
         has_proxy=has_proxy,
+        qemu_version=destination.qemu_version,
     )
 
 

@@ -101,7 +101,7 @@ def _offered(host: Host, chipset: str) -> tuple[Version, Version] | None:
     """
     if found := parse_range(host.software_version.get(MACHINE_TYPES, ""), chipset):
         return found
-    return ((), version) if (version := _qemu_version(host)) else None
+    return ((), version) if (version := qemu_version(host)) else None
 
 
 def common_cpu(host: Host, others: Iterable[Host]) -> GuestCpu | None:
@@ -117,7 +117,7 @@ def common_cpu(host: Host, others: Iterable[Host]) -> GuestCpu | None:
     ]
     if not _cpu_features(host.cpu_info) or len({each.cpu_info[CPU_FEATURES] for each in alike}) < 2:
         return None
-    oldest = min(alike, key=lambda each: (_qemu_version(each), len(_cpu_features(each.cpu_info))))
+    oldest = min(alike, key=lambda each: (qemu_version(each), len(_cpu_features(each.cpu_info))))
     named = _cpu_features(oldest.cpu_info)
     common = named.intersection(*(_cpu_features(each.cpu_info) for each in alike))
     lacks = (named - common).union(oldest.cpu_info.get(CPU_MISSING_FEATURES, "").split())
@@ -207,7 +207,7 @@ def _vendor(cpu: Mapping[str, str]) -> str:
     return cpu.get("vendor", "")
 
 
-def _qemu_version(host: Host) -> tuple[int, ...]:
+def qemu_version(host: Host) -> tuple[int, ...]:
     """Return the host's QEMU version as (major, minor), or () if it has no known QEMU version."""
     found = _QEMU_VERSION.match(host.software_version.get("hypervisor", ""))
     return parse_version(found[0]) if found and host.hypervisor == "qemu" else ()

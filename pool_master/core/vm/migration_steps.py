@@ -42,6 +42,7 @@ from msgspec.structs import replace
 from pool_master.core.devices.running_disks import reconcile_disks
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.rules.compatibility import qemu_version
 from pool_master.core.rules.disks import (
     backing_locations,
     destination_vdis,
@@ -273,6 +274,7 @@ def migrate_action_to(destination: Host) -> MigrateDomain:
         destination_host=destination.uuid,
         destination_uri=destination.migrate_uri,
         migrate_uri=destination.address,
+        qemu_version=qemu_version(destination),
     )
 
 

@@ -11,7 +11,11 @@ import pytest
 from deploy.lab.network import LabNetwork
 from deploy.package.fresh import build_for_release, build_in_clone, fresh_clone
 from deploy.package.signing import signing_key
+from host_agent.shell.qemu.memory_images import update_cookie
 from shared.protocol.ha_timeout import TIMEOUT_S_MIN
+from shared.protocol.messages import MigrateDomain
+from shared.xenapi.errors import XenApiError
+from tests.contract.hypervisors import config, on_lab_host, opened
 from tests.e2e.lab.test_first_night import INSTALL, are_complete, starts, versions
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, is_replicated, live
 from tests.e2e.lab.test_web_ui_tasks import UPDATE_S_MAX, Pool, has_ended
@@ -26,10 +30,11 @@ from tests.support.browser import (
 from tests.support.installer import installer_iso
 from tests.support.lab.booted import HAS_SYSTEMD, BootedMachine
 from tests.support.lab.machines import clean_machines
+from tests.support.lab.mixed_releases import mixed_lab
 from tests.support.lab.networks import own_network
 from tests.support.lab.next_version import next_version
 from tests.support.lab.protected import enable_ha
-from tests.support.lab.roots import ARCHIVES, ROOTS
+from tests.support.lab.roots import ARCHIVES, ROOTS, chosen_release
 from tests.support.nfs import fake_nfs_mount_on
 from tests.support.pool import until
 from vmpool.client.errors import ClientError
@@ -69,6 +74,42 @@ def test_a_release_runs_the_demonstration_and_a_pool_of_installed_machines(
         a_guest_starts_migrates_and_goes_on_elsewhere(machines)
 
 
+@pytest.mark.libvirt
+# On Debian 13, only nightly tests have the root file system of the other release.
+@pytest.mark.parametrize("release", [RELEASES[1 if chosen_release() == "trixie" else 0]])
+async def test_a_multi_core_guest_migrates_and_resumes_on_another_qemu(
+    release: str, tmp_path: Path
+) -> None:
+    guest = config(vcpus_max=4, vcpus_at_startup=2, machine_version="7.2")
+    vm, image = guest.vm_uuid, tmp_path / "memory"
+    with mixed_lab(tmp_path, release) as lab:
+        first, second = (on_lab_host(host, "") for host in lab.hosts)
+        async with opened(first), opened(second):
+            assert await first.query_qemu() != await second.query_qemu()
+            await first.start(guest, paused=False)
+            trips = ((first, second, lab.hosts[1]), (second, first, lab.hosts[0]))
+            for source, destination, host in trips:
+                action = MigrateDomain(
+                    destination_host=host.name,
+                    destination_uri=host.migrate_uri,
+                    migrate_uri=host.address,
+                    qemu_version=(await destination.query_qemu()).version,
+                )
+                await source.migrate(vm, 1, action, lambda _: None)
+                assert await destination.settle_incoming(vm, 1)
+            for incarnation, (source, destination, _) in enumerate(trips, start=1):
+                await source.suspend(vm, incarnation, image)
+                await destination.resume(vm, incarnation + 1, image)
+                await destination.unpause(vm, incarnation + 1)
+                image.unlink()
+
+            await first.suspend(vm, 3, image)
+            feature = "<feature policy='require' name='avx512f'/>"
+            update_cookie(image, lambda cookie: cookie.replace("</cpu>", f"{feature}</cpu>"))
+            with pytest.raises(XenApiError, match="specification: missing features: avx512f"):
+                await second.resume(vm, 4, image)
+
+
 @pytest.mark.nightly
 @pytest.mark.timeout(2 * TESTS_S_MAX)
 @pytest.mark.parametrize("release", RELEASES)
@@ -91,9 +132,10 @@ def test_guests_move_between_releases_as_while_a_pool_is_upgraded(tmp_path: Path
                 older.vmpool("vm", "migrate", name, "--to", second.name)
                 older.vmpool("vm", "migrate", name, "--to", first.name)
                 assert home_of(name, machines) == first.name
-            older.vmpool("vm", "suspend", name)
-            older.vmpool("vm", "resume", name, "--on", older.name)
-            assert home_of(name, machines) == older.name
+            for machine in machines:
+                older.vmpool("vm", "suspend", name)
+                older.vmpool("vm", "resume", name, "--on", machine.name)
+                assert home_of(name, machines) == machine.name
 
 
 @pytest.mark.nightly

@@ -22,12 +22,14 @@ import XenAPI
 from deploy.lab.guest import real_guests_unavailable_reason
 from deploy.lab.hosts import Lab, LabHost
 from deploy.lab.processes import command_of, signal_all
+from host_agent.core.domains.topology_features import QemuHost
 from host_agent.core.incoming_migration.calls import REFUSAL
 from host_agent.shell.incoming_migration.firewall import MigrationPorts
 from host_agent.shell.incoming_migration.proxy import MigrationProxy
+from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.image_chains import backing_indexes
 from host_agent.shell.libvirt.migration import migrate
-from host_agent.shell.libvirt.settings import MigrationTarget
+from host_agent.shell.libvirt.settings import LibvirtSettings, MigrationTarget
 from shared.process.tls import TlsSettings
 from shared.protocol.messages import IncomingVmPermit
 from tests.contract.storage.test_unsafe_images import ATTACKS
@@ -90,11 +92,19 @@ def door_of(lab: Lab, host: LabHost, folder: Path) -> Iterator[Door]:
         found = door.expected.get(vm_uuid)
         return (found,) if found else ()
 
+    async def query_qemu() -> QemuHost:
+        hypervisor = LibvirtHypervisor(LibvirtSettings(uri=host.migrate_uri))
+        try:
+            return await hypervisor.query_qemu()
+        finally:
+            await hypervisor.close()
+
     libvirt_socket = str(host.directory / "run/libvirt/libvirt-sock")
     proxy = MigrationProxy(
         tls=tls,
         guests_ca_file=own / "cacert.pem",
         query_arrivals=expected,
+        query_qemu=query_qemu,
         socket=libvirt_socket,
         ports=MigrationPorts(lab.argv_in(host, ["/usr/sbin/nft"])),
         console_log_path=lambda uuid: str(folder / f"consoles/vmpool-{uuid}.log"),

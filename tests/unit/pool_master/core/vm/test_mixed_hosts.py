@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all_commands
+from pool_master.core.vm.migration_steps import migrate_action_to
 from shared.protocol.messages import GuestCpu, StartDomain
 from tests.support.facts import HOST, HOST_2, VM, a_pool, host_described, running, vm_created
 from tests.support.spec import given, request_for
@@ -85,3 +86,7 @@ def test_a_guest_with_an_older_machine_goes_to_newer_hosts() -> None:
     begun = ev.VmStarted(vm=VM, host=HOST_2, incarnation=1, domid=7, cpu_flags=flags)
     example = given(*a_mixed_pool(), *running(), begun)
     example.when(request_for("VM.pool_migrate", vm=VM, host=HOST)).then_apply()
+
+
+def test_the_source_of_a_migration_learns_the_qemu_version_of_the_destination() -> None:
+    assert migrate_action_to(given(*a_mixed_pool()).pool.hosts[HOST]).qemu_version == (10, 0)
