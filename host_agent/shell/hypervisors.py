@@ -14,6 +14,7 @@ from host_agent.core.domains.xml import NAME_PREFIX
 from host_agent.core.networks.filter_state import Tap
 from host_agent.shell.incoming_migration.proxy import SYSTEM_URI
 from host_agent.shell.lease.watchdog_pipe import Targets
+from host_agent.shell.libvirt.settings import LibvirtSettings
 from host_agent.shell.luns.machine_luns import MachineLuns
 from host_agent.shell.machine import boot_time_s
 from host_agent.shell.networks.bridges import can_create_bridges
@@ -121,23 +122,10 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
     from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor  # noqa: PLC0415
     from host_agent.shell.libvirt.meter import LibvirtMeter  # noqa: PLC0415
     from host_agent.shell.libvirt.migration_checks import MigrationChecker  # noqa: PLC0415
-    from host_agent.shell.libvirt.settings import LibvirtSettings  # noqa: PLC0415
     from host_agent.shell.libvirt.taps import list_taps  # noqa: PLC0415
     from host_agent.shell.storage.drivers import machine_storage, remove_obsolete_pools  # noqa: PLC0415
 
-    settings = LibvirtSettings(
-        uri=uri,
-        migrate_uri=config.migrate_uri,
-        migrate_tls=config.migrate_tls,
-        has_migration_proxy=uses_migration_proxy(config),
-        accelerator=config.accelerator,
-        kernel_directory=config.kernel_folder,
-        console_directory=console_directory(config),
-        suspend_directory=config.suspend_folder,
-        vtpm_directory=vtpm_directory(config),
-        vtpm_location_file=f"{config.data_dir}/vtpm_folder",
-        shares_vtpms=config.storage_shared,
-    )
+    settings = _libvirt_settings(config)
     hypervisor, luns, lvm = LibvirtHypervisor(settings), MachineLuns(), LvmCommands()
     coordinator = PoolCoordinator(luns, lvm)
     groups = VolumeGroups(lvm, luns, coordinator)
@@ -169,6 +157,22 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         power=machine_power(config.power_command),
         migration_checks=MigrationChecker(hypervisor, console_log_path).check,
         query_qemu=hypervisor.query_qemu,
+    )
+
+
+def _libvirt_settings(config: AgentConfig) -> LibvirtSettings:
+    return LibvirtSettings(
+        uri=config.hypervisor_uri,
+        migrate_uri=config.migrate_uri,
+        migrate_tls=config.migrate_tls,
+        has_migration_proxy=uses_migration_proxy(config),
+        accelerator=config.accelerator,
+        kernel_directory=config.kernel_folder,
+        console_directory=console_directory(config),
+        suspend_directory=config.suspend_folder,
+        vtpm_directory=vtpm_directory(config),
+        vtpm_location_file=f"{config.data_dir}/vtpm_folder",
+        shares_vtpms=config.storage_shared,
     )
 
 
