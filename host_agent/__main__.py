@@ -366,7 +366,7 @@ def _incoming_migration_loops(config: AgentConfig, agent: Agent, backends: Backe
         guests_ca_file=GUESTS_CA_FILE if GUESTS_CA_FILE.exists() else Path(config.tls_ca_file),
         query_arrivals=agent.expected_arrivals,
         query_qemu=backends.query_qemu,
-        ports=MigrationPorts(),
+        ports=MigrationPorts(cleanups=agent.cleanups),
         console_log_path=backends.console_logs.path,
         prepare_console_log=backends.console_logs.prepare,
     )

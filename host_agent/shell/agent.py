@@ -35,6 +35,7 @@ from host_agent.shell.lease.peers import Peers
 from host_agent.shell.lease.self_fencing import SelfFencing
 from host_agent.shell.lease.storage_heartbeat import HeartbeatStore
 from host_agent.shell.networks.mtu import watch_mtus
+from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.hypervisor import Hypervisor, HypervisorUnavailable
 from host_agent.shell.ports.images import Images, ReceivedFiles
 from host_agent.shell.ports.journal import Journal
@@ -169,7 +170,7 @@ class Agent:
         self.lease = self._create_lease_keeper(watchdog, heartbeat_store, wall_clock)
         self.transfers = self._create_disk_transfers(storage, images, files)
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
-        self._storage, self._volumes = storage, GuestVolumes(storage)
+        self._storage, self._volumes = storage, GuestVolumes(storage, hypervisor.cleanups)
         self._runner, self._coordinator = self._create_command_runner(storage), coordinator
         self._lun_watch = LunWatch(luns, self._request_inventory) if luns else None
 
@@ -202,7 +203,7 @@ class Agent:
                     self._volumes.sweep_idle,
                     partial(self._volumes.expire_arrivals, self.lease.query_arrivals),
                     self._disk_errors.run,
-                    partial(self._hypervisor.cleanups.run, self._reporter.report),
+                    partial(self.cleanups.run, self._reporter.report),
                     self._hypervisor.clocks.correct_after_pauses,
                     *self._machine_watches(),
                     self._coordinate_shared_luns,
@@ -217,6 +218,11 @@ class Agent:
                 await self._stopping.wait()
                 await self._prepare_to_exit()
                 tasks.cancel_scope.cancel()
+
+    @property
+    def cleanups(self) -> Cleanups:
+        """The host's open cleanups."""
+        return self._hypervisor.cleanups
 
     async def expected_arrivals(self, vm_uuid: str) -> tuple[IncomingVmPermit, ...] | None:
         """Return the leader's permits for the VM's migration to this host.
@@ -328,6 +334,7 @@ class Agent:
             images=images,
             files=files,
             report=report,
+            cleanups=self.cleanups,
             lease_left_s=self.lease.write_time_left_s,
         )
 

@@ -128,7 +128,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
     settings = _libvirt_settings(config)
     hypervisor, luns, lvm = LibvirtHypervisor(settings), MachineLuns(), LvmCommands()
     coordinator = PoolCoordinator(luns, lvm)
-    groups = VolumeGroups(lvm, luns, coordinator)
+    groups = VolumeGroups(lvm, luns, coordinator, cleanups=hypervisor.cleanups)
     hypervisor.vtpms.store.volumes = vtpm_volumes = LvmVtpms(groups)
     console_log_path = hypervisor.console_logs.path if uses_migration_proxy(config) else None
     return Backends(

@@ -12,6 +12,16 @@ class CleanupKind(StrEnum):
     """The step that a cleanup performs."""
 
     THAW = "thaw"
+    SWITCH_DISKS = "switch_disks"
+    ABORT_MIRROR = "abort_mirror"
+    SAVE_VTPM = "save_vtpm"
+    DELETE_VTPM = "delete_vtpm"
+    RELEASE_VOLUMES = "release_volumes"
+    END_WRITES = "end_writes"
+    DISCONNECT_SR = "disconnect_sr"
+    DISCARD_IMPORT = "discard_import"
+    DELETE_STAGING = "delete_staging"
+    MIGRATION_FIREWALL = "migration_firewall"
 
 
 class Cleanup(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -699,6 +699,7 @@ def test_a_vm_is_backed_up_and_restored(
     until(lambda: xenapi.VM.get_by_name_label("as it was"), what="the backup is restored")
     row = table_row(page, "kept")
     assert "not tested" in row.inner_text()
+    assert "VM was off" in row.inner_text()
     row.get_by_role("button", name="More actions").press("Enter")
     row.get_by_role("button", name="Pin backup").press("Enter")
     row.get_by_text("Unpin backup").wait_for(state="attached")

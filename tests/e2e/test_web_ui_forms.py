@@ -113,6 +113,7 @@ def test_the_boot_options_of_a_running_vm_are_pending_until_its_next_start(
     form.get_by_label("NIC model").select_option("e1000")
     form.get_by_label("After a crash").select_option("preserve")
     form.get_by_label("Start order").fill("3")
+    form.get_by_label("Quiesce file systems").select_option("false")
     xenapi.VM.add_to_platform(vm, "vga", "std")
     before = xenapi.VM.get_platform(vm)
     form.get_by_role("button", name="Save").click()
@@ -124,6 +125,7 @@ def test_the_boot_options_of_a_running_vm_are_pending_until_its_next_start(
     assert record["platform"] == {**before, "nic_type": "e1000"}, "other changes are kept"
     assert record["HVM_boot_params"]["order"] == "nc"
     assert (record["actions_after_crash"], record["order"]) == ("preserve", "3")
+    assert record["quiesce"] is False
     xenapi.VM.hard_shutdown(vm)
     pending.wait_for(state="detached")
     page.get_by_text("Intel E1000").wait_for()

@@ -18,3 +18,17 @@ async def reports_within(
     with anyio.move_on_after(seconds):
         await cleanups.run(report)
     return reports
+
+
+async def next_report(cleanups: Cleanups) -> tuple[str, bool]:
+    """Run the cleanups until one is reported, and return its kind and whether it is overdue."""
+    reports = []
+
+    async def report(changed: CleanupChanged) -> None:
+        reports.append((changed.cleanup.kind, changed.is_overdue))
+        scope.cancel()
+        await anyio.sleep_forever()
+
+    with anyio.fail_after(120), anyio.CancelScope() as scope:
+        await cleanups.run(report)
+    return reports[0]

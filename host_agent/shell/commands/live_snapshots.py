@@ -21,6 +21,7 @@ from host_agent.shell.ports.hypervisor import (
 )
 from host_agent.shell.ports.storage import CommandControl, Storage
 from host_agent.shell.storage.guest_volumes import activate_disks
+from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.storage import (
     MergeImages,
     ResizeDisk,
@@ -65,7 +66,9 @@ async def snapshot_live(
     except (XenApiError, OSError) as error:
         # The event log already records the overlays as the guest's disks. If the guest kept writing
         # to the old images, every merge and migration would fail until its next start.
-        if action.overlays and not isinstance(error, HypervisorUnavailable):
+        if action.overlays and isinstance(error, HypervisorUnavailable):
+            _watch_switch(hypervisor, action)
+        elif action.overlays:
             await _complete_switch(storage, hypervisor, action, control)
         raise
 
@@ -73,7 +76,7 @@ async def snapshot_live(
 async def _complete_switch(
     storage: Storage, hypervisor: Hypervisor, action: SnapshotLiveDisks, control: CommandControl
 ) -> None:
-    """Switch the guest to its overlays after a failed snapshot. A failure is only logged.
+    """Switch the guest to its overlays after a failed snapshot. A failure raises an alert.
 
     Volumes cannot be activated while a SAN has no path, so the switch to volumes is retried until
     SWITCH_TIMEOUT_S has passed, the command is cancelled, or the guest has stopped.
@@ -86,12 +89,30 @@ async def _complete_switch(
         except (XenApiError, OSError) as error:
             is_outage = has_volumes and _is_storage_outage(error)
             is_over = control.is_cancelled() or anyio.current_time() >= deadline
-            if is_over or not (is_outage and await _has_process(hypervisor, action)):
+            if is_over or not (is_outage and await _may_be_running(hypervisor, action)):
                 log.warning("snapshot.guest_not_switched", vm=action.vm_uuid, why=str(error))
+                _watch_switch(hypervisor, action)
                 return
         else:
             return
         await anyio.sleep(SWITCH_RETRY_DELAY_S)
+
+
+def _watch_switch(hypervisor: Hypervisor, action: SnapshotLiveDisks) -> None:
+    """Keep a cleanup open for as long as the guest writes to an image below one of its overlays.
+
+    The switch is not repeated after the command has ended, because it could undo a later snapshot.
+    """
+    below = {(disk.device, name) for disk in action.overlays for name in disk.layers}
+
+    async def check() -> None:
+        seen = await hypervisor.observe(action.vm_uuid)
+        if seen is None or seen.incarnation != action.incarnation:
+            return
+        if any((disk.device, Path(disk.source).name) in below for disk in seen.disks or ()):
+            raise OSError("the guest still writes to its previous images")
+
+    hypervisor.cleanups.retry(Cleanup(kind=CleanupKind.SWITCH_DISKS, vm_uuid=action.vm_uuid), check)
 
 
 def _is_storage_outage(error: XenApiError | OSError) -> bool:
@@ -100,8 +121,11 @@ def _is_storage_outage(error: XenApiError | OSError) -> bool:
     return not isinstance(error, HypervisorUnavailable)
 
 
-async def _has_process(hypervisor: Hypervisor, action: SnapshotLiveDisks) -> bool:
-    seen = await hypervisor.observe(action.vm_uuid)
+async def _may_be_running(hypervisor: Hypervisor, action: SnapshotLiveDisks) -> bool:
+    try:
+        seen = await hypervisor.observe(action.vm_uuid)
+    except HypervisorUnavailable:
+        return True
     return seen is not None and seen.incarnation == action.incarnation and seen.domid >= 0
 
 

@@ -42,6 +42,7 @@ from host_agent.shell.ports.hypervisor import (
 from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.storage.bulk_writes import claim_for_copies
 from host_agent.shell.storage.guest_volumes import activate_disks
+from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.foreign_addresses import pin_destination
 from shared.protocol.messages import (
     AttachedDisk,
@@ -204,9 +205,13 @@ async def _(host: Host, pending: PendingCommand, move: MoveDisk) -> Result:
         if seen is not None and seen.incarnation == incarnation and wanted in (seen.disks or ()):
             return seen
         # A mirror that stayed running would keep the new disk open, and prevent its deletion.
-        with suppress(XenApiError):
+        try:
             abort = AbortJob(job=MirrorDisk(disk=move.disk))
-            await hypervisor.run_disk_job(vm_uuid, incarnation, abort, control)
+            with suppress(VmBadPowerState):
+                await hypervisor.run_disk_job(vm_uuid, incarnation, abort, control)
+        except XenApiError as error:
+            cleanup = Cleanup(kind=CleanupKind.ABORT_MIRROR, vm_uuid=vm_uuid)
+            hypervisor.cleanups.give_up(cleanup, error)
         # Only the pool may resume the guest on the new disk. Resuming it on the old disk is safe.
         with suppress(VmBadPowerState):
             await hypervisor.unpause(vm_uuid, incarnation)

@@ -15,6 +15,7 @@ from host_agent.shell.commands.live_copies import copy_live
 from host_agent.shell.commands.live_snapshots import resize_disk, snapshot_live
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.storage import CommandControl
+from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.foreign_addresses import pin_disk_url
 from shared.protocol.messages import HostCommand
 from shared.protocol.storage import (
@@ -53,11 +54,14 @@ async def _(host: Host, _pending: PendingCommand, attach: AttachStorage) -> Resu
 
 @command_handler
 async def _(host: Host, _pending: PendingCommand, detach: DetachStorage) -> Result:
+    problem = ""
     if detach.storage.kind.has_isos:
-        await host.libraries.detach(detach.storage)
+        problem = await host.libraries.detach(detach.storage)
     else:
         await host.storage.detach(detach.storage, is_final=detach.is_final)
-    await host.shares.unplug(detach.storage)
+    if problem := await host.shares.unplug(detach.storage) or problem:
+        cleanup = Cleanup(kind=CleanupKind.DISCONNECT_SR, sr_uuid=detach.storage.sr_uuid)
+        host.hypervisor.cleanups.give_up(cleanup, problem)
     return None
 
 

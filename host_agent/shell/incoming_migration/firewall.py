@@ -6,15 +6,14 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
 
-import structlog
-
 from host_agent.core.incoming_migration.ports import firewall_rules
+from host_agent.shell.ports.cleanups import Cleanups
 from shared.process.programs import run_for_error
+from shared.protocol.cleanups import Cleanup, CleanupKind
 
 NFT: Final = ("nft",)
 NFT_TIMEOUT_S: Final = 10.0
-
-log = structlog.get_logger(__name__)
+_CLEANUP: Final = Cleanup(kind=CleanupKind.MIGRATION_FIREWALL)
 
 
 class MigrationPorts:
@@ -23,7 +22,8 @@ class MigrationPorts:
     If nftables is unavailable, the ports stay open to every machine of the pool.
     """
 
-    def __init__(self, command: Sequence[str] = NFT) -> None:
+    def __init__(self, command: Sequence[str] = NFT, *, cleanups: Cleanups | None = None) -> None:
+        self._cleanups = cleanups or Cleanups()
         self._command = command
         self._sources: Counter[str] = Counter()
         self._lock = asyncio.Lock()
@@ -31,12 +31,18 @@ class MigrationPorts:
     async def apply_rules(self) -> None:
         """Close the ports to all addresses except those that are currently sending a guest.
 
-        A failure is only logged.
+        After a failure, the rules are loaded again in the background.
         """
+        with self._cleanups.attempt(_CLEANUP):
+            await self._load_rules()
+            return
+        self._cleanups.retry(_CLEANUP, self._load_rules)
+
+    async def _load_rules(self) -> None:
         async with self._lock:
             error = await asyncio.to_thread(self._run_nft, firewall_rules(+self._sources))
         if error:
-            log.warning("migration_ports.firewall_failed", why=error)
+            raise OSError(error)
 
     @asynccontextmanager
     async def open_to(self, source: str) -> AsyncIterator[None]:

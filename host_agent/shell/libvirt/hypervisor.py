@@ -141,7 +141,7 @@ class LibvirtHypervisor:
         self._connect_lock = asyncio.Lock()
         self._emulation = DomainEmulation(driver="")
         self.console_logs = ConsoleLogs(settings.console_directory)
-        self.vtpms = create_local_vtpms(settings)
+        self.vtpms = create_local_vtpms(settings, self.cleanups)
         # Self-fencing must not wait for a thread behind calls that hang on libvirt or on storage.
         self._signal_thread = ThreadPoolExecutor(1, "guest-signals")
         # A query of a frozen QEMU would block the domain in libvirt until the guest is thawed.

@@ -28,8 +28,10 @@ from uuid import UUID
 import structlog
 
 from host_agent.shell.libvirt.settings import LibvirtSettings
+from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.qemu.pid_files import embedded_root
 from host_agent.shell.qemu.vtpm_store import VtpmStore, swtpm_directory, write_private_file
+from shared.protocol.cleanups import Cleanup, CleanupKind
 
 SYNC_INTERVAL_S: Final = 1.0
 # An incarnation uses one generation for its start, and one for each host to which it migrates.
@@ -81,6 +83,7 @@ class LocalVtpms:
         owner: Callable[[], Owner],
         *,
         is_shared: bool = True,
+        cleanups: Cleanups | None = None,
     ) -> None:
         self._directory = directory
         self._is_shared = is_shared
@@ -88,7 +91,10 @@ class LocalVtpms:
         self._owner = owner
         # The inode number and modification time of the last copied state file, by VM.
         self._copied_versions: dict[str, tuple[int, int]] = {}
-        self._failing: set[str] = set()
+        self._cleanups = cleanups or Cleanups()
+        self._store_problem = ""
+        # The VMs whose last attempt has failed or has not finished.
+        self._unsaved: set[str] = set()
         self._stopped: set[str] = set()
         # A dedicated thread, because a copy hangs while storage does not respond.
         self._thread = ThreadPoolExecutor(1, "vtpms")
@@ -97,15 +103,13 @@ class LocalVtpms:
         """Copy changed TPM state to the store every SYNC_INTERVAL_S, until cancelled.
 
         The loop also prepares the store until it is ready, and retries the final copy and deletion
-        for stopped guests. Failed copies are only logged.
+        for stopped guests. A copy that keeps failing raises an alert.
         """
         while True:
             if not self.store.is_ready:
-                await self._run_logging_errors("", lambda _: self.store.prepare())
-            for vm_uuid in await self.run_in_thread(self._tracked_vms):
-                await self._run_logging_errors(
-                    vm_uuid, self.copy_and_remove if vm_uuid in self._stopped else self.copy
-                )
+                await self._prepare_store()
+            for vm_uuid in self._unsaved.union(await self.run_in_thread(self._tracked_vms)):
+                await self._save(vm_uuid)
             await asyncio.sleep(SYNC_INTERVAL_S)
 
     def is_tracked(self, vm_uuid: str) -> bool:
@@ -122,23 +126,25 @@ class LocalVtpms:
         self._stopped.add(vm_uuid)
         try:
             async with asyncio.timeout(FINAL_COPY_TIMEOUT_S):
-                await self._run_logging_errors(vm_uuid, self.copy_and_remove)
+                await self._save(vm_uuid)
         except TimeoutError:
             log.warning("vtpm.copy_timed_out", vm=vm_uuid)
 
-    async def _run_logging_errors(self, vm_uuid: str, step: Callable[[str], None]) -> None:
-        """Run `step(vm_uuid)` in the thread, and suppress any OSError.
-
-        Only the first of a VM's consecutive errors is logged.
-        """
-        try:
+    async def _save(self, vm_uuid: str) -> None:
+        """Make one attempt to copy a VM's state, and delete it locally if its guest has stopped."""
+        step = self.copy_and_remove if vm_uuid in self._stopped else self.copy
+        self._unsaved.add(vm_uuid)
+        with self._cleanups.attempt(Cleanup(kind=CleanupKind.SAVE_VTPM, vm_uuid=vm_uuid)):
             await self.run_in_thread(step, vm_uuid)
+            self._unsaved.discard(vm_uuid)
+
+    async def _prepare_store(self) -> None:
+        try:
+            await self.run_in_thread(self.store.prepare)
         except OSError as error:
-            if vm_uuid not in self._failing:
-                log.warning("vtpm.copy_failed", vm=vm_uuid, why=str(error))
-            self._failing.add(vm_uuid)
-        else:
-            self._failing.discard(vm_uuid)
+            if str(error) != self._store_problem:
+                log.warning("vtpm.store_not_ready", why=str(error))
+            self._store_problem = str(error)
 
     async def run_in_thread(self, step: Callable[..., T], *arguments: Any) -> T:
         """Run a blocking step in the VTPM thread, after all steps that were submitted earlier."""
@@ -262,13 +268,16 @@ class LocalVtpms:
         """Delete the local TPM state of a guest that has migrated away.
 
         With a shared store, a final copy is made first. Otherwise, this host's copies in the store
-        are deleted too. The destination copies the state from now on. Failures are only logged.
+        are deleted too. The destination copies the state from now on. A failure raises an alert.
         """
         marker = self._read_marker(vm_uuid)
         if self._is_shared or (marker is not None and marker.sr_uuid):
             await self.on_guest_stopped(vm_uuid)
-        else:
-            await self._run_logging_errors(vm_uuid, self.discard)
+            return
+        try:
+            await self.run_in_thread(self.discard, vm_uuid)
+        except OSError as error:
+            self._cleanups.give_up(Cleanup(kind=CleanupKind.DELETE_VTPM, vm_uuid=vm_uuid), error)
 
     def discard(self, vm_uuid: str, sr_uuid: str = "") -> None:
         """Delete the VM's TPM state, both locally and in the store.
@@ -280,7 +289,7 @@ class LocalVtpms:
         self.store.remove(vm_uuid, sr_uuid)
 
 
-def create_local_vtpms(settings: LibvirtSettings) -> LocalVtpms:
+def create_local_vtpms(settings: LibvirtSettings, cleanups: Cleanups) -> LocalVtpms:
     """Create the `LocalVtpms` for the libvirt instance in `settings`."""
     uri = settings.uri
     return LocalVtpms(
@@ -288,6 +297,7 @@ def create_local_vtpms(settings: LibvirtSettings) -> LocalVtpms:
         VtpmStore(settings.vtpm_directory, settings.vtpm_location_file),
         lambda: swtpm_owner(uri),
         is_shared=settings.shares_vtpms,
+        cleanups=cleanups,
     )
 
 

@@ -7,8 +7,8 @@ Mechanism: a cleanup is open from its first attempt until one succeeds. If it st
 OVERDUE_AFTER_S, because it fails or hangs, the pool raises an alert. Another alert reports its end.
 
 Safety: `retry` runs a step concurrently with later commands, so it is only for steps that read the
-current state first. Open cleanups are stored in memory. Their owners must find unfinished work
-again after a restart of the agent.
+current state first. Other steps use `give_up`. Open cleanups are stored in memory, so their owners
+must find unfinished work again after a restart of the agent.
 """
 
 from collections.abc import Awaitable, Callable, Iterator
@@ -46,7 +46,7 @@ class Cleanups:
     def __init__(self) -> None:
         self._open: dict[Cleanup, _OpenCleanup] = {}
         self._steps: dict[Cleanup, Step] = {}
-        self._unreported_ends: dict[Cleanup, None] = {}
+        self._unreported: dict[Cleanup, CleanupChanged] = {}
         self._changed = Notifier()
 
     @contextmanager
@@ -61,17 +61,22 @@ class Cleanups:
                 log.warning("cleanup.failed", cleanup=cleanup, why=problem)
             state.problem = problem
         else:
-            self.end(cleanup)
+            if (ended := self._open.pop(cleanup, None)) and ended.is_reported:
+                self._queue_end(cleanup)
 
     def retry(self, cleanup: Cleanup, step: Step) -> None:
         """Attempt `step` in the background until it succeeds. It replaces an earlier step."""
         self._steps[cleanup] = step
         self._changed.notify()
 
-    def end(self, cleanup: Cleanup) -> None:
-        """Close a cleanup that has succeeded or has become unnecessary, if it is open."""
-        if (state := self._open.pop(cleanup, None)) and state.is_reported:
-            self._queue_end(cleanup)
+    def give_up(self, cleanup: Cleanup, error: Exception | str) -> None:
+        """Report a failed step immediately, because repeating it could undo a later command."""
+        problem = str(error)[:PROBLEM_LENGTH_MAX]
+        log.warning("cleanup.failed", cleanup=cleanup, why=problem)
+        self._unreported[cleanup] = CleanupChanged(
+            cleanup=cleanup, is_overdue=True, problem=problem
+        )
+        self._changed.notify()
 
     async def run(self, report: Callable[[CleanupChanged], Awaitable[object]]) -> None:
         """Run the retries, and report overdue cleanups and their ends, until cancelled."""
@@ -110,13 +115,12 @@ class Cleanups:
         return self._open[cleanup]
 
     def _queue_end(self, cleanup: Cleanup) -> None:
-        self._unreported_ends[cleanup] = None
+        self._unreported[cleanup] = CleanupChanged(cleanup=cleanup, is_overdue=False)
         self._changed.notify()
 
     def _take_report(self) -> CleanupChanged | None:
-        if ended := next(iter(self._unreported_ends), None):
-            del self._unreported_ends[ended]
-            return CleanupChanged(cleanup=ended, is_overdue=False)
+        if self._unreported:
+            return self._unreported.pop(next(iter(self._unreported)))
         for cleanup, state in self._open.items():
             if not state.is_reported and state.overdue_at <= anyio.current_time():
                 state.is_reported = True

@@ -18,14 +18,15 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import anyio
-import structlog
 
 from host_agent.shell.incoming_migration.foreign import QueryArrivals
+from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import Storage
 from shared.process.backoff import Backoff
+from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.storage import DiskConfig, StorageConfig
-from shared.xenapi.errors import SrBackendFailure, XenApiError
+from shared.xenapi.errors import SrBackendFailure
 
 # libvirt may still be starting a guest for the previous agent, whose holds are gone.
 FIRST_SWEEP_DELAY_S: Final = 10.0
@@ -34,8 +35,6 @@ SWEEP_INTERVAL_S_MAX: Final = 10.0
 ARRIVAL_CHECK_INTERVAL_S: Final = 5.0
 # The leader expects a guest only after it has received the report of the activation.
 ARRIVAL_CHECKS_MISSED_MAX: Final = 3
-
-log = structlog.get_logger(__name__)
 
 
 @asynccontextmanager
@@ -82,7 +81,8 @@ class _Arrival:
 class GuestVolumes:
     """The sweep of a host's idle volumes, and the holds for incoming migrations."""
 
-    def __init__(self, storage: Storage) -> None:
+    def __init__(self, storage: Storage, cleanups: Cleanups | None = None) -> None:
+        self._cleanups = cleanups or Cleanups()
         self._storage = storage
         self._is_sweep_due = True
         self._sweep_requested, self._arrival_added = Notifier(), Notifier()
@@ -107,11 +107,9 @@ class GuestVolumes:
 
     async def _sweep(self) -> bool:
         """Deactivate the idle volumes, and return whether any volume may still be active."""
-        try:
+        with self._cleanups.attempt(Cleanup(kind=CleanupKind.RELEASE_VOLUMES)):
             return await self._storage.deactivate_idle()
-        except (OSError, XenApiError) as error:
-            log.warning("volumes.not_deactivated", why=str(error))
-            return True
+        return True
 
     async def expect(self, vm_uuid: str, disks: tuple[DiskConfig, ...]) -> None:
         """Activate the disks of a guest that is about to arrive, and hold them until it has.

@@ -53,12 +53,16 @@ class IsoLibraries:
         self._plugged[storage.sr_uuid] = storage
         return observation
 
-    async def detach(self, storage: StorageConfig) -> None:
-        """Stop scanning the library, and unmount its NFS share if it has one."""
+    async def detach(self, storage: StorageConfig) -> str:
+        """Stop scanning the library, and unmount its NFS share if it has one.
+
+        Returns the reason why unmounting has failed, or "".
+        """
         self._plugged.pop(storage.sr_uuid, None)
         if is_share(storage.device_config.get(LOCATION, "")):
             directory = Path(sr_location(ISO, storage.device_config))
-            await anyio.to_thread.run_sync(unmount, directory)
+            return await anyio.to_thread.run_sync(unmount, directory)
+        return ""
 
     async def create(self, spec: DiskSpec) -> StorageObservation:
         """Create the draft of an upload. See `iso_uploads.create`."""

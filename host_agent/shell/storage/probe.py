@@ -44,13 +44,14 @@ async def probe_storage(request: ProbeStorage) -> StorageFound:
 def _probe_location(request: ProbeStorage) -> StorageFound:
     if not is_share(request.place):
         return _probe_directory(Path(request.place))
-    with tempfile.TemporaryDirectory(prefix="vmpool-probe-") as name:
-        directory = Path(name)
+    directory = Path(tempfile.mkdtemp(prefix="vmpool-probe-"))
+    try:
         mount(request.place, directory, _MOUNT_OPTIONS)
-        try:
-            return _probe_directory(directory)
-        finally:
-            unmount(directory)
+        return _probe_directory(directory)
+    finally:
+        unmount(directory)
+        # Never delete recursively: the share may still be mounted. The probe then fails.
+        directory.rmdir()
 
 
 def _probe_directory(directory: Path) -> StorageFound:

@@ -66,12 +66,16 @@ class NfsMounts:
             )
             await self._record(storage.sr_uuid, share)
 
-    async def unplug(self, storage: StorageConfig) -> None:
-        """Forget the SR's share, and unmount it unless it is configured or another SR uses it."""
+    async def unplug(self, storage: StorageConfig) -> str:
+        """Forget the SR's share, and unmount it unless it is configured or another SR uses it.
+
+        Returns the reason why unmounting has failed, or "".
+        """
         await self._record(storage.sr_uuid, None)
         share = _disk_share(storage)
         if share and share not in self._known_shares:
-            await anyio.to_thread.run_sync(unmount, Path(mount_point_of(share)))
+            return await anyio.to_thread.run_sync(unmount, Path(mount_point_of(share)))
+        return ""
 
     async def mount_after_boot(self) -> None:
         """Mount all known shares, waiting at most BOOT_TIMEOUT_S for their servers.
@@ -172,10 +176,12 @@ def mount(share: Share, directory: Path, options: str) -> None:
         raise SrBackendFailure("", "", f"{share} cannot be mounted: {reason}")
 
 
-def unmount(directory: Path) -> None:
-    """Unmount a directory if it is mounted. A failure, such as a busy mount, is only logged."""
+def unmount(directory: Path) -> str:
+    """Unmount a directory if it is mounted, and return the reason for a failure, or ""."""
     if is_mounted(directory) and (reason := _run_for_stderr("umount", str(directory))):
         log.warning("share.not_unmounted", folder=str(directory), why=reason)
+        return reason
+    return ""
 
 
 def run_nfs_command(*command: str) -> subprocess.CompletedProcess[str]:

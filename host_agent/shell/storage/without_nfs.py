@@ -21,8 +21,9 @@ class NoNfsMounts(NfsMounts):
         if share := nfs_share_of(storage.type, storage.device_config):
             raise SrBackendFailure("", "", f"{share} cannot be mounted: {REFUSAL}")
 
-    async def unplug(self, storage: StorageConfig) -> None:
+    async def unplug(self, storage: StorageConfig) -> str:
         """Do nothing. If the share is mounted, the mount belongs to another agent."""
+        return ""
 
 
 async def probe_without_nfs(request: ProbeStorage) -> StorageFound:

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from host_agent.core.images.stored import StoredData
 from host_agent.shell.images.image_map import QEMU_IMAGES, top_files
 from host_agent.shell.images.nbd import retry_during_merges
+from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.images import Images, ReceivedFiles
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import (
@@ -57,6 +58,7 @@ from host_agent.shell.transfers.exported_images import (
 from host_agent.shell.transfers.staging_files import StagingFiles
 from host_agent.shell.transfers.transfer import StreamProgress, Transfer
 from host_agent.shell.transfers.upload_registry import Report, UploadRegistry, discard_report
+from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.disk_images import RAW
 from shared.protocol.storage import DiskSpec, ExportDisk, ImportDisk, StorageObservation
 from shared.protocol.transfer import (
@@ -116,13 +118,15 @@ class DiskTransfers:
         files: ReceivedFiles | None = None,
         report: Report = discard_report,
         lease_left_s: Callable[[], float] = lambda: math.inf,
+        cleanups: Cleanups | None = None,
     ) -> None:
+        self._cleanups = cleanups or Cleanups()
         self._lease_left_s = lease_left_s
         self.streams = StreamServer()
         self._uploads = UploadRegistry(self.streams, report)
         self._storage = storage
         self._images = images
-        self._files = files or StagingFiles(directory, host)
+        self._files = files or StagingFiles(directory, host, cleanups=self._cleanups)
         self._open: dict[str, Transfer] = {}
         # The streams whose clients wait for the command's result, by transfer name.
         self._waiting: dict[str, Stream] = {}
@@ -286,7 +290,8 @@ class DiskTransfers:
             await self._storage.empty(disk, CommandControl(lambda _share: None, lambda: False))
             return await self._storage.observe_disks((disk,))
         except (OSError, XenApiError) as error:
-            log.warning("transfer.cleanup_failed", disk=disk.name, why=str(error))
+            cleanup = Cleanup(kind=CleanupKind.DISCARD_IMPORT, sr_uuid=disk.storage.sr_uuid)
+            self._cleanups.give_up(cleanup, f"{disk.name}: {error}")
             return None
 
     async def _export(

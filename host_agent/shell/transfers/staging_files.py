@@ -11,7 +11,7 @@ import secrets
 import shutil
 import tempfile
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -20,9 +20,11 @@ import anyio
 
 from host_agent.shell.images.space_claims import SpaceRequest
 from host_agent.shell.images.space_guard import guard_space
+from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.images import ReceivedImage
 from host_agent.shell.ports.storage import Space
 from host_agent.shell.transfers.imported_images import load_uploaded_image
+from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.storage import ImportDisk
 
 # A staging directory's name is this prefix, the host's UUID and a random suffix.
@@ -63,7 +65,8 @@ class StagingFile:
 class StagingFiles:
     """Creates staging files in SRs, or else in `directory`, next to the agent's data."""
 
-    def __init__(self, directory: Path, host: str) -> None:
+    def __init__(self, directory: Path, host: str, *, cleanups: Cleanups | None = None) -> None:
+        self._cleanups = cleanups or Cleanups()
         self._directory = directory
         self._host_prefix = f"{STAGING_PREFIX}{host}-"
         # Imports run concurrently, so the cleanup must recognize the directories of this agent.
@@ -91,8 +94,12 @@ class StagingFiles:
                 yield StagingFile(descriptor, path, control.space)
         finally:
             os.close(descriptor)
-            with anyio.CancelScope(shield=True):
-                await anyio.to_thread.run_sync(shutil.rmtree, path.parent, True)
+            try:
+                with anyio.CancelScope(shield=True), suppress(FileNotFoundError):
+                    await anyio.to_thread.run_sync(shutil.rmtree, path.parent)
+            except OSError as error:
+                cleanup = Cleanup(kind=CleanupKind.DELETE_STAGING)
+                self._cleanups.give_up(cleanup, f"{path.parent}: {error}")
 
     def _create(self, sr: Path | None) -> tuple[int, Path]:
         parent = sr or self._directory

@@ -2,10 +2,12 @@
 
 from typing import Final
 
+import anyio
 from msgspec.structs import replace
 
 from host_agent.shell.simulated.fabric import after_stop
 from shared.protocol.messages import (
+    CleanupChanged,
     CommandFailed,
     CommandSucceeded,
     CommitMigration,
@@ -21,6 +23,7 @@ from tests.support.agents import (
     HOST,
     VM,
     agent_test_bed,
+    bodies,
     command,
     domain,
     host_uuid,
@@ -58,6 +61,18 @@ async def test_a_guest_whose_disk_could_not_move_keeps_using_it() -> None:
         assert moved.observation is not None
         assert moved.observation.state is DomainState.RUNNING
         assert [disk.source for disk in moved.observation.disks or ()] == [OLD.source]
+
+
+async def test_a_mirror_that_cannot_be_aborted_is_reported() -> None:
+    async with one_host() as pool:
+        pool.faults = {"disk_job": OperationNotAllowed("the job hangs")}.get
+        await pool.leader.send(HOST, START, MOVE)
+        reported: list[CleanupChanged] = []
+        with anyio.fail_after(60):
+            while not reported:
+                reported = bodies(await pool.leader.reports(), CleanupChanged)
+        (changed,) = reported
+        assert (changed.cleanup.kind, changed.is_overdue) == ("abort_mirror", True)
 
 
 async def test_a_completed_disk_switch_counts_although_its_response_was_lost() -> None:

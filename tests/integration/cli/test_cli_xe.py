@@ -166,6 +166,7 @@ def test_a_vm_that_is_set_to_autostart_does_so_because_the_pool_allows_it(
     assert json_output(pool, "vm", "set", "auto", "--autostart")["pool_changed"] is False
     assert json_output(pool, "vm", "show", "auto")["other_config"]["auto_poweron"] == "true"
     assert "does not start" in vmpool(pool, "vm", "set", "auto", "--no-autostart").stdout
+    assert "Quiescing is off" in vmpool(pool, "vm", "set", "auto", "--no-quiesce").stdout
     kept = vmpool(pool, "vm", "set", "auto", "--prefer", "host2,host1", "--only-on", "host2")
     assert kept.stdout == "auto prefers host2,host1.\nauto runs only on host2.\n"
     assert "allowed-hosts" in refusal(pool, "vm", "start", "auto", "--on", "host1")

@@ -1,6 +1,7 @@
 """Creates, attaches, grows, detaches and destroys the volume group of an SR."""
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from host_agent.shell.ports.lvm import GroupMetadata, Volume
@@ -10,6 +11,7 @@ from host_agent.shell.storage.lvm.volume_groups import (
     complete_volumes,
     draft_images,
 )
+from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.luns import LunContent, check_new_lun
 from shared.protocol.names import is_device, is_image_name, validate
 from shared.protocol.storage import StorageConfig
@@ -50,7 +52,7 @@ async def attach_group(groups: VolumeGroups, storage: StorageConfig, *, is_new: 
         await groups.activate_heartbeat(storage)
     except (OSError, XenApiError):
         if not was_connected:
-            with suppress(OSError, XenApiError):
+            with _reporting_failed_disconnect(groups, storage):
                 if has_joined:
                     await groups.deactivate_heartbeat(storage)
                     await coordinator.leave(storage)
@@ -117,7 +119,7 @@ async def destroy_group(groups: VolumeGroups, storage: StorageConfig) -> None:
         await _destroy(groups, storage)
     except (OSError, XenApiError):
         if not was_connected:
-            with suppress(OSError, XenApiError):
+            with _reporting_failed_disconnect(groups, storage):
                 await detach_group(groups, storage)
         raise
     await detach_group(groups, storage)
@@ -158,3 +160,14 @@ def _assert_no_disks(metadata: GroupMetadata) -> None:
 
 def _is_connected(groups: VolumeGroups, storage: StorageConfig) -> bool:
     return any(each.sr_uuid == storage.sr_uuid for each in groups.luns.connected())
+
+
+@contextmanager
+def _reporting_failed_disconnect(groups: VolumeGroups, storage: StorageConfig) -> Iterator[None]:
+    """Turn the block's failure into an alert, so that it does not replace the command's error."""
+    try:
+        yield
+    except (OSError, XenApiError) as error:
+        if _is_connected(groups, storage):
+            cleanup = Cleanup(kind=CleanupKind.DISCONNECT_SR, sr_uuid=storage.sr_uuid)
+            groups.cleanups.give_up(cleanup, error)

@@ -45,6 +45,7 @@ from host_agent.shell.storage.lvm.volume_groups import (
     round_up,
 )
 from host_agent.shell.storage.without_files import WithoutFiles
+from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.disk_images import Qcow2Header
 from shared.protocol.names import is_image_name
 from shared.protocol.sr_types import QCOW2, RAW
@@ -209,11 +210,17 @@ class LvmStorage(WithoutFiles):
         return wanted, headers
 
     async def deactivate_idle(self) -> bool:
-        """Deactivate the unused volumes of all connected LUNs, and return whether any remains."""
-        remains = False
+        """Deactivate the unused volumes of all connected LUNs, and return whether any remains.
+
+        Raises:
+            SrBackendFailure: An unused volume has stayed active.
+        """
+        remains, stuck = False, []
         for storage in self._groups.luns.connected():
-            await self._groups.deactivate_unused(storage)
+            stuck += await self._groups.deactivate_unused(storage)
             remains |= bool(await self._groups.active_volumes(storage))
+        if stuck:
+            raise SrBackendFailure("", "", f"the volume {stuck[0]} cannot be deactivated")
         return remains
 
     async def extend(
@@ -233,7 +240,8 @@ class LvmStorage(WithoutFiles):
         try:
             await self._groups.end_writes(storage, validate_image_name(location))
         except (OSError, XenApiError) as error:
-            log.warning("volume.still_claimed", volume=location, why=str(error))
+            cleanup = Cleanup(kind=CleanupKind.END_WRITES, sr_uuid=storage.sr_uuid)
+            self._groups.cleanups.give_up(cleanup, error)
         await self._shrink(storage, location)
 
     async def _shrink(self, storage: StorageConfig, name: str) -> None:

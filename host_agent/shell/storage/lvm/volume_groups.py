@@ -23,6 +23,7 @@ from typing import Final
 
 import structlog
 
+from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.lvm import ActiveVolume, Group, GroupMetadata, Lvm, Volume
 from host_agent.shell.ports.sr_coordinator import SrCoordinator
@@ -51,7 +52,10 @@ log = structlog.get_logger(__name__)
 class VolumeGroups:
     """The volume groups of this host's SRs. `coordinator` serves those on shared LUNs."""
 
-    def __init__(self, lvm: Lvm, luns: Luns, coordinator: SrCoordinator) -> None:
+    def __init__(
+        self, lvm: Lvm, luns: Luns, coordinator: SrCoordinator, *, cleanups: Cleanups | None = None
+    ) -> None:
+        self.cleanups = cleanups or Cleanups()
         self.lvm, self.luns = lvm, luns
         self._shared, self._local = coordinator, LocalCoordinator()
         # The number of holds by SR UUID, volume name and whether the holder writes.
@@ -189,10 +193,14 @@ class VolumeGroups:
             self.coordinator(storage).end_writes(storage.sr_uuid, name)
             await self.lvm.record_access(_group_name(storage), {name: False})
 
-    async def _deactivate(self, storage: StorageConfig, names: Collection[str] | None) -> None:
-        """Deactivate and release the idle volumes among `names`, or among all with None."""
+    async def _deactivate(self, storage: StorageConfig, names: Collection[str] | None) -> list[str]:
+        """Deactivate and release the idle volumes among `names`, or among all with None.
+
+        Returns the idle volumes that have stayed active.
+        """
+        stuck: list[str] = []
         if not storage.kind.needs_fencing:
-            return
+            return stuck
         async with self._deactivation_locks[storage.sr_uuid]:
             active = await self._active(storage)
             if names is None:
@@ -203,6 +211,9 @@ class VolumeGroups:
                     continue
                 if name not in active or await self.lvm.deactivate(_group_name(storage), name):
                     await self._shared.release(storage.sr_uuid, (name,))
+                else:
+                    stuck.append(name)
+        return stuck
 
     async def _active(self, storage: StorageConfig) -> dict[str, ActiveVolume]:
         group = _group_name(storage)
@@ -243,9 +254,12 @@ class VolumeGroups:
             await asyncio.sleep(_CLOSE_POLL_INTERVAL_S)
         raise VdiInUse(HEARTBEAT_VOLUME, "detach")
 
-    async def deactivate_unused(self, storage: StorageConfig) -> None:
-        """Deactivate and release the volumes of a shared SR that are neither held nor open."""
-        await self._deactivate(storage, None)
+    async def deactivate_unused(self, storage: StorageConfig) -> list[str]:
+        """Deactivate and release the volumes of a shared SR that are neither held nor open.
+
+        Returns the names of the volumes for which that has failed.
+        """
+        return await self._deactivate(storage, None)
 
     # --- changes of metadata
 

@@ -1,10 +1,14 @@
 """A cleanup that fails or hangs is reported once, and so is its end."""
 
+from pathlib import Path
+
 import anyio
 
+from host_agent.shell.incoming_migration.firewall import MigrationPorts
 from host_agent.shell.ports.cleanups import OVERDUE_AFTER_S, Cleanups
+from host_agent.shell.transfers.staging_files import StagingFiles
 from shared.protocol.cleanups import Cleanup, CleanupKind
-from tests.support.cleanups import reports_within
+from tests.support.cleanups import next_report, reports_within
 from vmpool.simulator.world.virtual_time import virtual
 
 THAW = Cleanup(kind=CleanupKind.THAW, vm_uuid="a")
@@ -44,3 +48,18 @@ async def test_a_step_that_is_queued_during_the_last_attempt_still_runs() -> Non
 
     cleanups.retry(THAW, step)
     assert await reports_within(cleanups) == [(THAW, True)]
+
+
+async def test_the_migration_ports_are_closed_when_nftables_works_again(tmp_path: Path) -> None:
+    cleanups, rules = Cleanups(), tmp_path / "missing/rules"
+    await MigrationPorts(("sh", "-c", f"cat >{rules}"), cleanups=cleanups).apply_rules()
+    rules.parent.mkdir()
+    assert await next_report(cleanups) == ("migration_firewall", False)
+    assert rules.read_text()
+
+
+async def test_a_staging_directory_that_cannot_be_deleted_is_reported(tmp_path: Path) -> None:
+    cleanups = Cleanups()
+    async with StagingFiles(tmp_path, "host", cleanups=cleanups).create(None, reserve=0) as file:
+        file.path.parent.symlink_to(file.path.parent.rename(tmp_path / "moved"))
+    assert await next_report(cleanups) == ("delete_staging", True)

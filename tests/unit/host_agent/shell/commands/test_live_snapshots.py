@@ -20,6 +20,7 @@ from shared.protocol.sr_locations import LVM_HBA
 from shared.protocol.storage import DiskConfig, SnapshotLiveDisks, StorageConfig
 from shared.xenapi.errors import SrBackendFailure
 from tests.contract.hypervisors import config
+from tests.support.cleanups import next_report
 from vmpool.simulator.world.virtual_time import virtual
 
 SR: Final = StorageConfig(sr_uuid="sr", type=LVM_HBA)
@@ -74,3 +75,16 @@ async def test_the_retries_end_with_a_timeout_a_cancellation_or_the_guest() -> N
     assert duration_s < SWITCH_TIMEOUT_S + 2 * SWITCH_RETRY_DELAY_S
     for ending in ({"is_cancelled": True}, {"is_running": False}):
         assert (await failed_snapshot(FAILOVER_S, **ending))[1] < 2 * SWITCH_RETRY_DELAY_S
+
+
+@virtual
+async def test_a_guest_that_was_not_switched_is_reported_until_it_stops() -> None:
+    hypervisor, guest = SimulatedHypervisor(SimulatedFabric(), "host"), config(disks=(BASE,))
+    await hypervisor.start(guest, paused=False)
+    action = SnapshotLiveDisks(vm_uuid=guest.vm_uuid, incarnation=1, overlays=(OVERLAY,), orders=())
+    control = CommandControl(lambda _: None, lambda: False)
+    with pytest.raises(SrBackendFailure):
+        await snapshot_live(FailingSan(2 * SWITCH_TIMEOUT_S), hypervisor, action, control)
+    assert await next_report(hypervisor.cleanups) == ("switch_disks", True)
+    await hypervisor.destroy(guest.vm_uuid, 1)
+    assert await next_report(hypervisor.cleanups) == ("switch_disks", False)

@@ -3,11 +3,14 @@
 import os
 from pathlib import Path
 
+import anyio
 import pytest
 
 from host_agent.shell.images.chains import SR_MARKER
 from host_agent.shell.libvirt.local_vtpms import LocalVtpms
+from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.qemu.vtpm_store import VtpmStore
+from tests.support.cleanups import next_report
 from tests.support.facts import VM_UUID
 
 
@@ -16,8 +19,12 @@ class Host:
 
     def __init__(self, folder: Path, name: str) -> None:
         self.own = folder / name
+        self.cleanups = Cleanups()
         self.vtpms = LocalVtpms(
-            self.own, VtpmStore(str(folder / "shared")), lambda: (os.geteuid(), os.getegid())
+            self.own,
+            VtpmStore(str(folder / "shared")),
+            lambda: (os.geteuid(), os.getegid()),
+            cleanups=self.cleanups,
         )
         self.file = self.own / VM_UUID / "tpm2/tpm2-00.permall"
 
@@ -179,3 +186,24 @@ async def test_tpm_state_on_a_san_follows_a_migration_and_a_restart(tmp_path: Pa
     second.write(b"stale")
     second.vtpms.copy(VM_UUID)
     assert (copies["sr", VM_UUID][1], volumes[1].active) == (b"changed", set())
+
+
+async def test_a_final_copy_that_fails_is_reported_and_retried(
+    hosts: tuple[Host, Host], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("host_agent.shell.ports.cleanups.OVERDUE_AFTER_S", 0.0)
+    (first, second), store = hosts, tmp_path / "shared"
+    first.vtpms.prepare_start(VM_UUID, 1)
+    first.write(b"one")
+    away = store.rename(tmp_path / "away")
+    store.touch()
+    await first.vtpms.on_guest_stopped(VM_UUID)
+    assert await next_report(first.cleanups) == ("save_vtpm", True)
+    store.unlink()
+    away.rename(store)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(first.vtpms.run)
+        assert await next_report(first.cleanups) == ("save_vtpm", False)
+        tasks.cancel_scope.cancel()
+    second.vtpms.prepare_start(VM_UUID, 2)
+    assert second.file.read_bytes() == b"one"

@@ -7,6 +7,7 @@ from typing import Final
 
 import anyio
 
+from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.simulated.storage import SimulatedStorage
 from host_agent.shell.storage.guest_volumes import (
     ARRIVAL_CHECK_INTERVAL_S,
@@ -18,6 +19,7 @@ from host_agent.shell.storage.guest_volumes import (
 from shared.protocol.migration import IncomingVmPermit
 from shared.protocol.sr_locations import LVM_HBA
 from shared.protocol.storage import DiskConfig, StorageConfig
+from tests.support.cleanups import next_report
 from vmpool.simulator.world.virtual_time import virtual
 
 SR: Final = StorageConfig(sr_uuid="sr", type=LVM_HBA)
@@ -33,7 +35,8 @@ class Host(SimulatedStorage):
         self.mapped: dict[str, bool] = {}
         self.opened, self._held = set[str](), Counter[str]()
         self.permits: tuple[IncomingVmPermit, ...] = ()
-        self.volumes = GuestVolumes(self)
+        self.cleanups, self.is_failing = Cleanups(), False
+        self.volumes = GuestVolumes(self, self.cleanups)
 
     @asynccontextmanager
     async def activate(
@@ -45,6 +48,8 @@ class Host(SimulatedStorage):
         self._held.subtract(volumes.keys())
 
     async def deactivate_idle(self) -> bool:
+        if self.is_failing:
+            raise OSError("device-mapper does not respond")
         self.mapped = {x: w for x, w in self.mapped.items() if self._held[x] or x in self.opened}
         return bool(self.mapped)
 
@@ -94,3 +99,11 @@ async def test_a_repeated_activation_is_released_by_one_deletion_of_the_new_disk
         await host.volumes.abandon_arrival(DISK.location)
         await anyio.sleep(0.01)
         assert host.mapped == {}
+
+
+@virtual
+async def test_a_sweep_that_keeps_failing_is_reported() -> None:
+    async with running_host() as host:
+        for is_failing in (True, False):
+            host.is_failing = is_failing
+            assert await next_report(host.cleanups) == ("release_volumes", is_failing)

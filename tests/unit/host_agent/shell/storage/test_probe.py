@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from host_agent.shell.storage.probe import probe_storage
+from host_agent.shell.storage.shares import unmount
 from shared.protocol.probes import ProbeStorage, StorageFound
 from tests.support.nfs import CAN_MOUNT, fake_nfs_mount
 
@@ -30,6 +31,27 @@ async def test_the_sr_in_a_share_is_found_and_nothing_stays_mounted(
     assert [*temporary.iterdir()] == []
     away = await probe_storage(ProbeStorage(place="nas:/away"))
     assert "Connection refused" in away.problem
+
+
+@pytest.mark.skipif(not CAN_MOUNT, reason="nothing can be mounted here")
+async def test_a_share_that_stays_mounted_fails_the_probe_and_keeps_its_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk, temporary, umount = (tmp_path / x for x in ("server/vms/disk", "temporary", "umount"))
+    disk.parent.mkdir(parents=True)
+    disk.touch()
+    temporary.mkdir()
+    umount.write_text("#!/bin/sh\necho target is busy >&2; exit 32\n")
+    umount.chmod(0o755)
+    monkeypatch.setattr("tempfile.tempdir", str(temporary))
+    fake_nfs_mount(tmp_path / "server", monkeypatch)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    try:
+        assert "busy" in (await probe_storage(ProbeStorage(place="nas:/vms"))).problem
+    finally:
+        umount.unlink()
+        unmount(next(temporary.iterdir()))
+    assert disk.exists()
 
 
 async def test_a_directory_probe_reports_only_whether_it_is_an_sr(tmp_path: Path) -> None:

@@ -47,7 +47,9 @@ async def test_a_share_with_disks_is_remounted_after_a_boot_until_it_is_unplugge
         tasks.cancel_scope.cancel()
     assert is_mounted(folder)
 
-    await booted.unplug(sr)
+    with (folder / ".vmpool-sr").open():
+        assert "busy" in await booted.unplug(sr)
+    assert not await booted.unplug(sr)
     await NfsMounts(kept).mount_after_boot()
     assert not is_mounted(folder)
     folder.rmdir()  # noqa: ASYNC240

@@ -32,6 +32,7 @@ from tests.support.facts import (
     vm_started,
 )
 from tests.support.spec import Example, assert_halted, given
+from tests.support.storage import SR, an_sr
 
 DONE: Final = ev.TaskSucceeded(task=task(1))
 FAILED: Final = ev.TaskFailed(task=task(1), error_info=("INTERNAL_ERROR", "x"))
@@ -465,6 +466,16 @@ def test_an_overdue_thaw_raises_an_alert_that_only_the_guests_host_ends() -> Non
     example.when_host_reports(ended).then()
     alerts = [(alert.name, alert.obj_uuid) for alert in example.pool.alerts.values()]
     assert alerts[-2:] == [("CLEANUP_OVERDUE", VM_UUID), ("CLEANUP_ENDED", VM_UUID)]
+
+
+@pytest.mark.parametrize("kind", CleanupKind)
+def test_a_cleanup_that_fails_repeatedly_raises_one_alert(kind: CleanupKind) -> None:
+    example = given(*a_pool(1), *an_sr(1), *running())
+    cleanup = Cleanup(kind=kind, vm_uuid=VM_UUID, sr_uuid=example.pool.srs[SR].uuid)
+    overdue = says.CleanupChanged(cleanup=cleanup, is_overdue=True, problem="{busy}")
+    example.when_host_reports(overdue).then_apply()
+    assert "{busy}" in [*example.pool.alerts.values()][-1].body
+    example.when_host_reports(overdue).then()
 
 
 def test_a_storage_stall_and_its_end_raise_alerts() -> None:
