@@ -203,7 +203,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
         OSError: an external resource is unavailable.
     """
     directory, backends = Path(config.data_dir), choose_backends(config)
-    watchdog, metrics = watchdog_of(config, backends.watchdog_targets), Metrics()
+    watchdog, metrics = await _prepare_watchdog(config, backends), Metrics()
     async with contextlib.AsyncExitStack() as stack:
         if config.metrics_port:
             await stack.enter_async_context(serving_metrics(metrics.registry, config.metrics_port))
@@ -250,6 +250,14 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
                 *_incoming_migration_loops(config, agent, backends),
             ],
         )
+
+
+async def _prepare_watchdog(config: AgentConfig, backends: Backends) -> Watchdog:
+    """Return the host's watchdog, and enforce a saved deadline again if its watchdog has died."""
+    watchdog = watchdog_of(config, backends.watchdog_targets)
+    if isinstance(watchdog, PipeWatchdog):
+        await watchdog.revive()
+    return watchdog
 
 
 async def _prepare_frame_filter(backends: Backends, agent: Agent) -> list[Loop]:

@@ -316,4 +316,5 @@ def libvirt_targets(uri: str, unbound: UnboundGuests) -> Targets:
         pid_files=(f"{directory}/{NAME_PREFIX}*.pid",),
         spared=tuple(str(pid_link(directory, vm_uuid)) for vm_uuid in unbound.vms),
         process_name=QEMU,
+        launcher_pid_file=f"{directory}/driver.pid",
     )

@@ -16,6 +16,8 @@ Safety:
 - A promise to a peer is durable before it is sent.
 - The watchdog's deadline moves only after a grant or the peers' answers, never merely because the
   agent is alive.
+- No lease is requested while the watchdog has failed, because the leader relies on it. The agent
+  keeps running, because nothing else could then stop the guests.
 """
 
 import asyncio
@@ -355,6 +357,9 @@ class LeaseKeeper:
         moves the watchdog's deadline, and may first kill guests that the pool may have restarted
         elsewhere. A grant also ends this host's promises to the peers that it lists as dead.
         """
+        if self._watchdog.has_failed():
+            await self._update_watchdog()
+            return None
         others = (
             self.guard.others if self.guard.others == self._lease_journal.durable.others else None
         )

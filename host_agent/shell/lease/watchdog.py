@@ -14,475 +14,452 @@ line:
 - `pid_files` (patterns), `spared` (the files of guests that keep running), `pids` and
   `process_name` (a prefix) select the processes. `command` and `freeze_command` stop guests that
   are not processes.
+- `launcher_pid_file`: the PID file of the daemon that starts guests.
 - `device_timeout_s`: the timeout of the hardware watchdog, which follows the pool's HA timeout.
 
-Safety:
+Safety (ADR 96):
 
-- The watchdog outlives its agent. Its order stays in force until another watchdog reads it from the
-  state file and takes over.
-- Pending orders are read before the deadline is checked, and time in which the machine was
-  suspended counts towards the deadline.
-- A hardware watchdog, if there is one, resets the machine when it has not been fed for its timeout.
-  It is fed only while the reset would still come before the guests must have stopped, or while no
-  guest runs. Frozen guests count as stopped.
+- The main thread only reads the clock and the orders, and sends signals. All other I/O runs in
+  worker threads, so it cannot delay or prevent a freeze or a kill by blocking or failing.
+- Each decision uses a time from before the pending orders were read, so a stall at any point cannot
+  make a renewed deadline expire. Time in which the machine was suspended counts as elapsed.
+- The watchdog outlives its agent. It is terminated by its successor, and only when the successor
+  has an order and has found all guests. Orders are acknowledged under the same condition.
+- The hardware watchdog is fed only at the main thread's request.
 """
 
 import contextlib
-import ctypes
-import errno
-import fcntl
-import glob
 import json
 import math
 import os
+import resource
 import select
 import signal
 import subprocess
 import sys
 import threading
 import time
-from array import array
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
-KILL_INTERVAL_S = 0.2
+if __name__ == "__main__":
+    # The interpreter runs without site-packages, which keeps the locked memory small.
+    sys.path.append(str(Path(__file__).parents[3]))
+
+from host_agent.shell.lease.watchdog_device import DeviceFeeder, KernelDevice
+from host_agent.shell.lease.watchdog_guests import LIBC, Guest, GuestTracker, Process
+from host_agent.shell.lease.watchdog_workers import Log, Worker
+
 # After a stall of the whole machine, guests run during the rest of the current wait, so waits are
 # short.
 POLL_INTERVAL_S = 0.1
 # Without a deadline, only the device has to be fed. A new order interrupts the wait.
 IDLE_POLL_INTERVAL_S = 0.5
+# The interval while the agent waits for a response.
+RESPONSE_POLL_INTERVAL_S = 0.02
 STALL_THRESHOLD_S = 1.0
-# How long to wait for the state file, as the disk may stall for longer than the hardware watchdog's
-# timeout.
-SAVE_TIMEOUT_S = 0.2
-# The stack size of the thread that saves the state. It is small because all memory is locked.
-STACK_BYTES = 1 << 18
+# The guests are scanned frequently from this long before the deadline.
+URGENT_LEAD_S = 1.0
+# A guest is frozen again unless it was seen to be frozen this recently.
+FROZEN_AGE_S_MAX = 0.5
+# A guest whose threads cannot be listed for this long cannot be frozen reliably.
+THREAD_LIST_TIMEOUT_S = 2.0
+COMMAND_TIMEOUT_S = 2.0
+COMMAND_INTERVAL_S = 0.2
+# How long the `ready` line and the exit wait for the state file, and the exit for the log.
+WRITE_TIMEOUT_S = 0.5
+# How long the `ready` line and the exit wait for the device.
+DEVICE_TIMEOUT_S = 5.0
+# How long to retry opening the device after the previous watchdogs have exited.
+DEVICE_RETRY_S = 1.0
 # Without an agent, the process exits this long after it has killed the guests or found no deadline.
 EXIT_DELAY_S = 5.0
+# The stack size of the worker threads. It is small because all memory is locked.
+STACK_BYTES = 1 << 17
 LOCK_CURRENT_AND_FUTURE_MEMORY = 3
-# linux/watchdog.h: _IOWR('W', 6, int)
-WDIOC_SETTIMEOUT = 0xC0045706
-# A previous watchdog that was killed may still hold the device for this long.
-DEVICE_BUSY_TIMEOUT_S = 1.0
-# A shortened timeout of the device leaves this much time to feed it again.
-DEVICE_SLACK_S = 1.0
+# malloc.h
+M_ARENA_MAX = -8
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-LIBC = ctypes.CDLL(None)
+STATE_FILE = "watchdog.json"
+# A JSON list with an inherited pidfd for each previous watchdog, and the signal that terminates it.
+PREDECESSORS_VARIABLE = "WATCHDOG_PREDECESSORS"
+STAND_DOWN = signal.SIGUSR1
 
 
-def suspended_s() -> float:
-    """Return the seconds that the machine was suspended since boot, which CLOCK_MONOTONIC omits."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
+def boot_time() -> float:
+    """Return the seconds since boot, including the time in which the machine was suspended."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-def log(text: str) -> None:
-    """Write a line to standard error, which is the agent's service log."""
-    with contextlib.suppress(OSError):
-        os.write(2, f"watchdog: {text}\n".encode())
+class Order:
+    """An order of the agent, whose times are converted to `boot_time`."""
+
+    def __init__(self, fields: dict[str, Any]) -> None:
+        # A stall between the two clock readings makes a sample too small.
+        suspended_s = max(boot_time() - time.monotonic() for _ in range(3))
+        deadline, kill_at = fields["deadline"], fields.get("kill_at")
+        self.fields = fields
+        self.deadline: float = math.inf if deadline is None else deadline + suspended_s
+        self.overdue_at: float = self.deadline + fields.get("last_s", 0.0)
+        self.kill_at: float = (
+            self.deadline if kill_at is None else max(self.deadline, kill_at + suspended_s)
+        )
 
 
-def freeze_process(pid: int) -> bool:
-    """Stop all threads of a process; return whether that succeeded.
-
-    A signal for the whole process is assigned to one thread, which may be blocked on storage while
-    the guest's CPUs keep running. Each thread therefore gets its own signal.
-    """
-    try:
-        threads = [int(name) for name in os.listdir(f"/proc/{pid}/task")]
-        results = [LIBC.tgkill(pid, thread, signal.SIGSTOP) for thread in threads]
-    except (OSError, AttributeError):
-        return False
-    # Other threads may have exited. New ones stop together with their process.
-    return 0 in results
+NO_ORDER = Order({"deadline": None})
 
 
-def is_frozen(pid: int) -> bool:
-    """Return whether no thread of the process can execute an instruction before SIGCONT.
+class AgentLink:
+    """The pipes to the agent: orders arrive on standard input, and responses leave on the output."""
 
-    That is the case if one thread has stopped, or if all have a pending SIGSTOP. The result is
-    False if the process does not exist.
-    """
-    has_pending_stop = []
-    for path in glob.iglob(f"/proc/{pid}/task/*/status"):
-        with contextlib.suppress(OSError):
-            status = Path(path).read_bytes()
-            # Once one thread has stopped, the kernel has signalled all others to stop too.
-            if b"\nState:\tT" in status:
-                return True
-            pending = int(status.partition(b"\nSigPnd:")[2].split()[0], 16)
-            has_pending_stop.append(bool(pending >> (signal.SIGSTOP - 1) & 1))
-    return bool(has_pending_stop) and all(has_pending_stop)
+    def __init__(self, log: Log) -> None:
+        self.disconnected_at = math.inf
+        self.ready_line = self._written_ready_line = ""
+        self._unread = b""
+        self._received = self._acknowledged = self._written = 0
+        self._log, self._writer = log, Worker(self._write_responses, log)
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether the agent can still send orders."""
+        return math.isinf(self.disconnected_at)
 
-def kill_process(pid: int) -> None:
-    """Log the kill and send SIGKILL, ignoring errors. A frozen process does not run first."""
-    log(f"the deadline has passed, killing {pid}")
-    with contextlib.suppress(OSError):
-        os.kill(pid, signal.SIGKILL)
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the agent waits for the `ready` line or for an acknowledgement."""
+        return self.is_connected and (not self.ready_line or self._acknowledged < self._received)
 
+    def wait(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` for input."""
+        try:
+            select.select([0] if self.is_connected else [], [], [], timeout_s)
+        except OSError:
+            time.sleep(timeout_s)
 
-def run_command(command: list[str] | None) -> None:
-    """Run an external command for at most 2 s, and ignore its errors. None or [] does nothing."""
-    if command:
-        with contextlib.suppress(OSError, subprocess.SubprocessError):
-            subprocess.run(command, timeout=2, check=False)  # noqa: S603 - the agent's order
+    def read_order(self) -> tuple[Order | None, bool]:
+        """Return the newest pending order, if any, and whether all input has been read."""
+        order = None
+        try:
+            while self.is_connected:
+                if not (data := os.read(0, 65_536)):
+                    self.disconnected_at = time.monotonic()
+                *lines, self._unread = (self._unread + data).split(b"\n")
+                if lines:
+                    order = Order(json.loads(lines[-1]))
+                    self._received += len(lines)
+        except BlockingIOError:
+            return order, not self._unread
+        except (OSError, ValueError) as error:
+            # The agent receives no acknowledgement, and replaces this process.
+            self._log(f"cannot read an order: {error}")
+            time.sleep(RESPONSE_POLL_INTERVAL_S)
+            return order, False
+        return order, True
 
+    def respond(self, ready_line: str) -> None:
+        """Acknowledge all orders that were read, and send `ready_line` if it has changed."""
+        self.ready_line, self._acknowledged = ready_line, self._received
+        is_written = (self._written_ready_line, self._written) == (ready_line, self._received)
+        if self.is_connected and not is_written:
+            self._writer.wake()
 
-def signal_previous_watchdog(state: dict[str, Any], signum: int) -> None:
-    """Send a signal to the watchdog process that saved `state`.
-
-    Nothing is sent if the state is from an earlier boot, or if another program now has its PID.
-
-    Raises:
-        OSError: the process no longer exists.
-    """
-    is_of_this_boot = state["boot"] == BOOT_ID.read_text()
-    if is_of_this_boot and b"watchdog.py" in Path(f"/proc/{state['pid']}/cmdline").read_bytes():
-        os.kill(state["pid"], signum)
-
-
-class Device(Protocol):
-    """A hardware watchdog. It is armed once it is open."""
-
-    def set_timeout(self, timeout_s: int) -> int:
-        """Request a timeout and return the actual one, which may differ. Raises OSError on failure."""
-
-    def feed(self) -> None:
-        """Restart the device's countdown."""
-
-    def release(self) -> None:
-        """Disarm the device, if the kernel allows that, and close it."""
-
-
-class KernelDevice:
-    """A kernel watchdog device, such as /dev/watchdog."""
-
-    def __init__(self, path: str) -> None:
-        gives_up_at = time.monotonic() + DEVICE_BUSY_TIMEOUT_S
-        while True:
-            try:
-                self.descriptor = os.open(path, os.O_WRONLY)
-            except OSError as error:
-                if error.errno != errno.EBUSY or time.monotonic() > gives_up_at:
-                    raise
-                time.sleep(KILL_INTERVAL_S)
-            else:
-                return
-
-    def set_timeout(self, timeout_s: int) -> int:
-        """Request a timeout from the driver, and return the timeout that it has set."""
-        value = array("i", [timeout_s])
-        fcntl.ioctl(self.descriptor, WDIOC_SETTIMEOUT, value, True)
-        return value[0]
-
-    def feed(self) -> None:
-        """Restart the device's countdown by writing a byte."""
-        os.write(self.descriptor, b"\0")
-
-    def release(self) -> None:
-        """Disarm and close the device. Without the magic character it would stay armed."""
-        os.write(self.descriptor, b"V")
-        os.close(self.descriptor)
+    def _write_responses(self) -> None:
+        if (line := self.ready_line) != self._written_ready_line:
+            os.write(1, line.encode())
+            self._written_ready_line = line
+        while self._written < self._acknowledged:
+            os.write(1, b"ok\n")
+            self._written += 1
 
 
 class Watchdog:
     """Freezes or kills the guests at the deadline in the agent's latest order.
 
-    An order is a JSON message with the deadline, the guests to stop and the fencing options. It is
-    saved in `directory` for the next watchdog process.
+    Args:
+        directory: where the order is saved, for an agent that finds no running watchdog.
+        predecessors: the previous watchdogs, each with the signal that terminates it.
+        device: the path and the initial timeout of the hardware watchdog, if there is one.
     """
 
-    def __init__(self, directory: Path) -> None:
-        self.state_file = directory / "watchdog.json"
-        self.order: dict[str, Any] = {"deadline": None}
-        self.saved_order: dict[str, Any] | None = None
-        self.was_taken_over, self.suspended = False, suspended_s()
-        self.is_agent_connected, self.unread = True, b""
-        self.exit_at = math.inf
+    def __init__(
+        self,
+        directory: Path,
+        predecessors: dict[Process, int],
+        *,
+        device: tuple[str, int] | None,
+    ) -> None:
+        self.state_file, self.predecessors, self.device = (
+            directory / STATE_FILE,
+            predecessors,
+            device,
+        )
+        self.order = self.first_order = NO_ORDER
+        self.saved_fields: dict[str, Any] | None = None
+        self.took_over_at = self.finished_at = math.inf
+        self.command_ran_at = -math.inf
+        self.is_terminating = self.is_standing_down = self.is_exiting = False
+        # Why the device is unusable: "" if it is in use or not wanted, and None while unknown.
+        self.refusal: str | None = None if device else ""
+        self.command: list[str] = []
         self.freeze_command_ran_for: float | None = None
-        with contextlib.suppress(OSError, ValueError):
-            self.take_over(json.loads(self.state_file.read_text()))
-        self.save_state()
-        self.save_thread: threading.Thread | None = None
-        self.needs_saving = False
-        self.device: Device | None = None
-        # The device's actual timeout, the first one that it accepted, and the last one requested.
-        self.timeout_s = self.first_timeout_s = self.requested_timeout_s = 0
-        self.resets_at = math.inf
+        self.log = Log()
+        self.agent, self.guests = AgentLink(self.log), GuestTracker(self.log)
+        self.feeder = DeviceFeeder(self.time_left_s, self.log)
+        self.device_worker = Worker(self.operate_device, self.log)
+        self.state_worker = Worker(self.save_state, self.log)
+        self.command_worker = Worker(self.run_command, self.log)
 
-    def arm(self, device: Device, timeout_s: int) -> str:
-        """Use a hardware watchdog with a timeout of at most `timeout_s`.
+    def run(self) -> None:
+        """Enforce the agent's orders until the process may exit, and then disarm the device."""
+        wake_at = boot_time()
+        while True:
+            self.agent.wait(max(0.0, wake_at - boot_time()))
+            now = boot_time()
+            if now - wake_at > STALL_THRESHOLD_S:
+                self.log(f"was stopped for {now - wake_at:.1f} s")
+            is_current = self.read_orders()
+            if self.is_standing_down:
+                self.order = NO_ORDER
+                break
+            # A command of an earlier order could stop a guest that the agent has thawed.
+            is_command_running = not self.command_worker.is_idle()
+            self.fence(now)
+            if is_current and (math.isinf(self.order.deadline) or self.guests.are_all_known()):
+                self.take_over(now)
+                if not is_command_running:
+                    self.agent.respond(self.ready_line(now))
+            if self.may_exit(now):
+                break
+            self.wake_workers(now)
+            wake_at = self.next_check(now)
+        self.finish()
 
-        Return "" on success. Otherwise release the device, and return the reason why it is
-        unusable.
-        """
-        try:
-            actual_s = device.set_timeout(timeout_s)
-        except OSError as error:
-            actual_s, refusal = 0, f"its timeout cannot be set to {timeout_s} s: {error}"
+    def read_orders(self) -> bool:
+        """Apply the newest pending order, and return whether no newer one can be pending."""
+        order, is_current = self.agent.read_order()
+        if order is not None:
+            if self.order is NO_ORDER:
+                self.first_order = order
+            self.order = order
+            self.guests.select(order.fields)
+            if math.isfinite(self.took_over_at):
+                self.state_worker.wake()
+        return is_current
+
+    def fence(self, now: float) -> None:
+        """Freeze the guests if the deadline has passed at `now`, or kill them after `kill_at`."""
+        fields = self.order.fields
+        if now >= self.order.kill_at:
+            for guest in self.guests.targets():
+                self.kill(guest)
+            if now >= self.command_ran_at + COMMAND_INTERVAL_S:
+                self.start_command(fields.get("command"), now)
+        elif now >= self.order.deadline:
+            for guest in self.guests.targets():
+                self.freeze(guest, overdue_s=now - self.order.overdue_at)
+            if self.freeze_command_ran_for != fields["deadline"] and self.start_command(
+                fields.get("freeze_command"), now
+            ):
+                self.freeze_command_ran_for = fields["deadline"]
+
+    def freeze(self, guest: Guest, *, overdue_s: float) -> None:
+        """Freeze a guest. Kill it if that fails, or if it runs when it must have stopped."""
+        if guest.was_frozen_within(FROZEN_AGE_S_MAX):
+            return
+        (observed_at, was_frozen), now = guest.observation, time.monotonic()
+        has_run_too_long = not was_frozen and now - observed_at <= overdue_s
+        lacks_threads = not guest.threads and now - guest.found_at > THREAD_LIST_TIMEOUT_S
+        if has_run_too_long or (lacks_threads and overdue_s >= 0) or not guest.freeze():
+            self.kill(guest)
         else:
-            refusal = f"its timeout is {actual_s} s, but must be at most {timeout_s} s"
-        if 0 < actual_s <= timeout_s:
-            self.device, self.timeout_s, self.first_timeout_s = device, actual_s, actual_s
-            return ""
-        with contextlib.suppress(OSError):
-            device.release()
-        return refusal
+            self.log_action(guest, "froze")
 
-    def feed_device(self) -> None:
-        """Feed the device, unless its reset would then come after the guests must have stopped.
+    def kill(self, guest: Guest) -> None:
+        """Send SIGKILL to a guest. A frozen process does not run first."""
+        guest.send_signal(signal.SIGKILL)
+        self.log_action(guest, "killing")
 
-        It is always fed if all guests are frozen or gone. Also adjusts the device's timeout to the
-        order and to the time that is left. Does nothing without a device.
-        """
-        if self.device is None:
-            return
-        # Setting a timeout feeds the device, too, so each new timeout must fit the time left.
-        left_s = self.left_s() + float(self.order.get("last_s", 0.0))
-        wanted_s = max(int(self.order.get("device_timeout_s", 0)), self.first_timeout_s)
-        if left_s < max(wanted_s, self.timeout_s) and all(map(is_frozen, self.targets())):
-            left_s = math.inf
-        if wanted_s <= left_s and wanted_s != self.requested_timeout_s:
-            self.change_timeout(self.device, wanted_s)
-        elif self.is_reset_premature(left_s):
-            self.change_timeout(self.device, math.floor(left_s - DEVICE_SLACK_S))
-        if self.timeout_s <= left_s:
-            self.device.feed()
-            self.resets_at = time.monotonic() + self.timeout_s
+    def log_action(self, guest: Guest, verb: str) -> None:
+        """Log a freeze or a kill, once for each guest and deadline."""
+        action = (verb, self.order.fields["deadline"])
+        if action != guest.last_action:
+            guest.last_action = action
+            self.log(f"the deadline has passed, {verb} {guest.pid}")
 
-    def is_reset_premature(self, left_s: float) -> bool:
-        """Return whether the hardware watchdog needs a shorter timeout to avoid an early reset.
-
-        `left_s` is the time until the guests must have stopped. The result is True if that time
-        lies beyond the pending reset, but is too short to feed the device with its current timeout,
-        and long enough for the initial timeout. This happens when peers give short or late
-        promises.
-        """
-        has_moved = time.monotonic() + left_s > self.resets_at + 2 * DEVICE_SLACK_S
-        return has_moved and self.first_timeout_s + DEVICE_SLACK_S <= left_s < self.timeout_s
-
-    def change_timeout(self, device: Device, timeout_s: int) -> None:
-        """Set the longest timeout that the device supports, up to `timeout_s`.
-
-        Drivers reject timeouts above their limit, and may round others up, so this is a binary
-        search.
-        """
-
-        def is_accepted(requested_s: int) -> bool:
-            with contextlib.suppress(OSError):
-                self.timeout_s = device.set_timeout(requested_s)
-                return self.timeout_s <= timeout_s
+    def start_command(self, command: list[str] | None, now: float) -> bool:
+        """Start a command unless the previous one still runs, and return whether it was started."""
+        if not command or not self.command_worker.is_idle():
             return False
+        self.command, self.command_ran_at = command, now
+        self.command_worker.wake()
+        return True
 
-        self.requested_timeout_s = timeout_s
-        if is_accepted(timeout_s):
+    def take_over(self, now: float) -> None:
+        """Terminate the previous watchdogs, unless this one has no order to enforce yet."""
+        if math.isfinite(self.took_over_at) or (self.predecessors and self.order is NO_ORDER):
             return
-        accepted_s, rejected_s = self.first_timeout_s, timeout_s
-        while rejected_s - accepted_s > 1:
-            middle_s = (accepted_s + rejected_s) // 2
-            if is_accepted(middle_s):
-                accepted_s = middle_s
-            else:
-                rejected_s = middle_s
-        is_accepted(accepted_s)
-        log(f"the device does not support a timeout of {timeout_s} s; using {self.timeout_s} s")
+        for predecessor, signum in self.predecessors.items():
+            predecessor.send_signal(signum)
+            predecessor.send_signal(signal.SIGCONT)
+        self.took_over_at = now
+        self.state_worker.wake()
 
-    def take_over(self, state: dict[str, Any]) -> None:
-        """Adopt the order in a previous watchdog's saved `state`, and kill that process.
+    def ready_line(self, now: float) -> str:
+        """Return the line with the first deadline and the device's refusal; "" if it is too early."""
+        refusal, waited_s = self.refusal, now - self.took_over_at
+        if 0 <= waited_s < WRITE_TIMEOUT_S and self.saved_fields is None:
+            return ""
+        if refusal is None and waited_s >= 0:
+            if waited_s < DEVICE_TIMEOUT_S:
+                return ""
+            refusal = "it is busy or does not respond"
+        deadline = "none" if self.first_order is NO_ORDER else self.first_order.fields["deadline"]
+        return f"ready {json.dumps([deadline, refusal or ''])}\n"
 
-        Nothing is done if the state was saved before the last reboot.
+    def may_exit(self, now: float) -> bool:
+        """Return whether the agent has disconnected, and nothing is left to fence.
 
-        Raises:
-            OSError: that process no longer exists. The order has still been adopted.
+        The init system sends SIGTERM to all remaining processes at the end of a shutdown. Anything
+        else may send it too, so the signal counts only when no guest is left or can start.
         """
-        if state["boot"] == BOOT_ID.read_text():
-            self.order, self.was_taken_over = state["order"], True
-            signal_previous_watchdog(state, signal.SIGKILL)
+        if self.agent.is_connected:
+            return False
+        # An outdated state file would make the next watchdog kill guests without reason.
+        is_finished = self.order is NO_ORDER or self.saved_fields == self.order.fields
+        is_needed = False
+        if math.isfinite(self.order.deadline):
+            can_start = not self.guests.was_launcher_gone_after(self.agent.disconnected_at)
+            are_gone = self.guests.are_all_gone()
+            is_finished &= are_gone and now >= self.order.kill_at
+            is_needed = can_start or not are_gone or bool(self.order.fields.get("command"))
+        self.finished_at = min(self.finished_at, now) if is_finished else math.inf
+        return (self.is_terminating and not is_needed) or now >= self.finished_at + EXIT_DELAY_S
 
-    def stand_down(self) -> None:
-        """Exit soon without stopping any guest, because the agent now runs without a watchdog."""
-        self.order, self.exit_at = {"deadline": None}, 0.0
+    def wake_workers(self, now: float) -> None:
+        """Request the periodic I/O: scan the guests, feed the device, and retry a failed save."""
+        is_urgent = now >= self.order.deadline - URGENT_LEAD_S
+        if math.isfinite(self.order.deadline):
+            is_leaving = self.is_terminating and not self.agent.is_connected
+            self.guests.refresh(
+                is_urgent=is_urgent or is_leaving or not self.guests.are_all_known()
+            )
+        if math.isinf(self.took_over_at):
+            return
+        if self.device and not self.refusal:
+            self.device_worker.wake()
+        if not self.agent.is_connected and self.saved_fields != self.order.fields:
+            self.state_worker.wake()
+
+    def next_check(self, now: float) -> float:
+        """Return the time of the next iteration, unless an order arrives earlier."""
+        order = self.order
+        usual_s = IDLE_POLL_INTERVAL_S if math.isinf(order.deadline) else POLL_INTERVAL_S
+        poll_at = now + (RESPONSE_POLL_INTERVAL_S if self.agent.is_waiting else usual_s)
+        return min(moment for moment in (poll_at, order.deadline, order.kill_at) if moment > now)
+
+    def finish(self) -> None:
+        """Disarm the device, save the state and flush the log, each within a time limit."""
+        self.is_exiting = True
+        if math.isfinite(self.took_over_at):
+            self.state_worker.wake()
+            self.device_worker.wake()
+        self.device_worker.is_idle(wait_s=DEVICE_TIMEOUT_S)
+        self.state_worker.is_idle(wait_s=WRITE_TIMEOUT_S)
+        self.log.worker.is_idle(wait_s=WRITE_TIMEOUT_S)
+
+    def handle_signal(self, signum: int, _frame: object) -> None:
+        """Record SIGTERM, or the request to stand down: to exit without stopping any guest."""
+        self.is_terminating |= signum == signal.SIGTERM
+        self.is_standing_down |= signum == STAND_DOWN
+
+    # --- in worker threads ----------------------------------------------------------------------
+
+    def time_left_s(self) -> float:
+        """Return the seconds until the guests must have stopped, or infinity if they have."""
+        return math.inf if self.guests.are_all_stopped() else self.order.overdue_at - boot_time()
+
+    def operate_device(self) -> None:
+        """Open the device if necessary. Then feed it, or disarm it if the process is exiting."""
+        if self.device and self.refusal is None:
+            self.refusal = self.arm_device(*self.device)
+        if self.is_exiting:
+            self.feeder.release()
+        else:
+            self.feeder.feed(self.order.fields.get("device_timeout_s", 0))
+
+    def arm_device(self, path: str, timeout_s: int) -> str:
+        """Open and arm the device. Return "" on success, or the reason for the failure."""
+        gives_up_at = time.monotonic() + DEVICE_RETRY_S
+        while True:
+            # A killed process keeps the device for as long as one of its threads waits for a disk.
+            if is_held := not all(process.has_exited() for process in self.predecessors):
+                gives_up_at = time.monotonic() + DEVICE_RETRY_S
+            try:
+                return self.feeder.arm(KernelDevice(path), timeout_s)
+            except OSError as error:
+                if not is_held and time.monotonic() > gives_up_at:
+                    return str(error)
+            time.sleep(RESPONSE_POLL_INTERVAL_S)
 
     def save_state(self) -> None:
-        """Save the order for the next watchdog.
+        """Save the order, if it has changed.
 
         The file is not synced, because the guests do not survive a power failure either.
         """
-        order = self.order  # A new order may arrive during a slow write.
-        state = {"pid": os.getpid(), "boot": BOOT_ID.read_text(), "order": order}
+        fields = self.order.fields  # A new order may arrive during a slow write.
+        if fields == self.saved_fields:
+            return
+        state = {"pid": os.getpid(), "boot": BOOT_ID.read_bytes().decode(), "order": fields}
         draft = self.state_file.with_suffix(".new")
-        draft.write_text(json.dumps(state))
-        draft.rename(self.state_file)
-        self.saved_order = order
+        # A deleted directory contains no outdated state either.
+        with contextlib.suppress(FileNotFoundError):
+            draft.write_bytes(json.dumps(state).encode())
+            draft.rename(self.state_file)
+        self.saved_fields = fields
 
-    def save_in_background(self) -> None:
-        """Save the state in a thread, and wait at most SAVE_TIMEOUT_S for it.
-
-        If the disk stalls, the next watchdog may find an older deadline. Nothing is done while an
-        earlier save is still running.
-        """
-        if self.save_thread is None or not self.save_thread.is_alive():
-            self.needs_saving = False
-            self.save_thread = threading.Thread(target=self.try_save_state, daemon=True)
-            self.save_thread.start()
-            self.save_thread.join(SAVE_TIMEOUT_S)
-
-    def try_save_state(self) -> None:
-        """Save the state, and only log a failure, because the watchdog must keep running."""
-        try:
-            self.save_state()
-        except OSError as error:
-            log(f"cannot save the state file: {error}")
-
-    def left_s(self) -> float:
-        """Return the seconds until the deadline: negative if it has passed, infinity if unset."""
-        if self.order["deadline"] is None:
-            return math.inf
-        return self.seconds_until(self.order["deadline"])
-
-    def seconds_until(self, moment: float) -> float:
-        """Return the seconds until the monotonic time `moment`; negative if it has passed.
-
-        Time that the machine has spent suspended since the agent's latest order counts as elapsed.
-        """
-        return moment - time.monotonic() - (suspended_s() - self.suspended)
-
-    def must_kill(self) -> bool:
-        """Return whether the deadline has passed, and the guests must not stay frozen."""
-        kill_at = self.order.get("kill_at")
-        return self.left_s() <= 0 and (kill_at is None or self.seconds_until(kill_at) <= 0)
-
-    def targets(self) -> list[int]:
-        """Return the PIDs from the order's `pids` and `pid_files`, except the spared files.
-
-        Only live processes with the expected name are returned, because PID files may be stale.
-        """
-        found = list(self.order.get("pids", []))
-        for pattern in self.order.get("pid_files", []):
-            for path in glob.iglob(pattern):
-                if path in self.order.get("spared", []):
-                    continue
-                with contextlib.suppress(OSError, ValueError):
-                    found.append(int(Path(path).read_text()))
-        return [pid for pid in found if self.is_target(pid)]
-
-    def is_target(self, pid: int) -> bool:
-        """Return whether the process exists, is no zombie, and has the order's name prefix."""
-        with contextlib.suppress(OSError, IndexError):
-            name, rest = Path(f"/proc/{pid}/stat").read_text().split("(", 1)[1].rsplit(")", 1)
-            return rest.split()[0] != "Z" and name.startswith(self.order["process_name"])
-        return False
-
-    def freeze(self) -> None:
-        """Freeze the order's guest processes, except the spared ones.
-
-        A guest is killed if it cannot be frozen, or still runs when it must have stopped. The
-        order's `freeze_command` also runs, once for each deadline.
-        """
-        is_overdue = self.left_s() + float(self.order.get("last_s", 0.0)) <= 0
-        for pid in self.targets():
-            if is_frozen(pid):
-                continue
-            if not is_overdue and freeze_process(pid):
-                log(f"the deadline has passed, froze {pid}")
-            else:
-                kill_process(pid)
-        if self.freeze_command_ran_for != self.order["deadline"]:
-            self.freeze_command_ran_for = self.order["deadline"]
-            run_command(self.order.get("freeze_command"))
-
-    def kill(self) -> None:
-        """Kill the order's guest processes, except the spared ones, and run its `command`."""
-        for pid in self.targets():
-            kill_process(pid)
-        run_command(self.order.get("command"))
-
-    def listen(self, pause_s: float) -> None:
-        """Wait up to `pause_s` for deadlines from the agent, and apply and save the newest."""
-        if not self.is_agent_connected:
-            time.sleep(pause_s)
-        self.read_orders(pause_s)
-        if self.needs_saving:
-            self.save_in_background()
-            self.read_orders(0.0)
-
-    def read_orders(self, pause_s: float) -> None:
-        """Wait up to `pause_s` for the agent's orders (deadline messages) on standard input.
-
-        All pending orders are acknowledged, but only the newest is applied. End of input marks the
-        agent as disconnected.
-        """
-        while self.is_agent_connected and select.select([0], [], [], pause_s)[0]:
-            pause_s, data = 0, os.read(0, 65536)
-            self.is_agent_connected = bool(data)
-            *lines, self.unread = (self.unread + data).split(b"\n")
-            if lines:
-                self.order, self.suspended = json.loads(lines[-1]), suspended_s()
-                self.needs_saving = self.order != self.saved_order
-                with contextlib.suppress(OSError):
-                    os.write(1, b"ok\n" * len(lines))
-
-    def run(self) -> None:
-        """Read the agent's deadlines, feed the device, and fence when a deadline passes.
-
-        After the deadline the guests are frozen until the order's `kill_at`, and then killed. The
-        loop ends after `stand_down`, or EXIT_DELAY_S after the agent has disconnected and either
-        the guests were killed or no deadline is set. The hardware watchdog is then released.
-        """
-        while time.monotonic() < self.exit_at:
-            slept_at, left_s = time.monotonic(), self.left_s()
-            usual_s = IDLE_POLL_INTERVAL_S if self.order["deadline"] is None else POLL_INTERVAL_S
-            pause_s = min(left_s, usual_s) if left_s > 0 else KILL_INTERVAL_S
-            self.listen(pause_s)
-            if time.monotonic() - slept_at > pause_s + STALL_THRESHOLD_S:
-                log(f"was stopped for {time.monotonic() - slept_at:.1f} s")
-                self.read_orders(0.0)  # the stall may have begun after the last read
-            must_kill = self.must_kill()
-            if must_kill:
-                self.kill()
-            elif self.left_s() <= 0:
-                self.freeze()
-            # Without a deadline the process may also exit, because the state file retains that
-            # order for the next agent.
-            if must_kill or self.order["deadline"] is None:
-                lingers_until = min(self.exit_at, slept_at + EXIT_DELAY_S)
-                self.exit_at = math.inf if self.is_agent_connected else lingers_until
-            self.feed_device()
-        if self.device is not None:
-            self.device.release()
+    def run_command(self) -> None:
+        """Run the command that stops guests which are not processes."""
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            subprocess.run(self.command, timeout=COMMAND_TIMEOUT_S, check=False)  # noqa: S603 - the agent's order
 
 
-def arm_device(watchdog: Watchdog, path: str, timeout_s: int) -> str:
-    """Open the device at `path` and arm it. Return "" on success, or the reason for the failure."""
-    try:
-        device = KernelDevice(path)
-    except OSError as error:
-        return str(error)
-    return watchdog.arm(device, timeout_s)
+def reserve_resources() -> None:
+    """Lock the memory, raise the priority and allow a pidfd for each guest, as far as permitted."""
+    with contextlib.suppress(AttributeError):
+        LIBC.mallopt(M_ARENA_MAX, 1)
+    LIBC.mlockall(LOCK_CURRENT_AND_FUTURE_MEMORY)
+    with contextlib.suppress(OSError):
+        os.nice(-20)
+    with contextlib.suppress(OSError, ValueError):
+        _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    threading.stack_size(STACK_BYTES)
 
 
 def main() -> None:
     """Run the watchdog with the arguments `DIRECTORY [DEVICE TIMEOUT_S]`.
 
-    The process ignores termination signals, locks its memory and raises its priority. SIGUSR1 makes
-    it stand down. It takes over from a previous watchdog, and prints a `ready` line with the
-    inherited deadline. An unusable device is reported in that line, and otherwise ignored.
+    An unusable device is reported in the `ready` line, and otherwise ignored.
     """
-    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE):
+    for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGPIPE):
         signal.signal(signum, signal.SIG_IGN)
-    # With a handler, even an empty one, SIGCONT interrupts the wait, so the clock is checked
-    # immediately.
-    signal.signal(signal.SIGCONT, lambda *_: None)
-    with contextlib.suppress(OSError, AttributeError):
-        LIBC.mlockall(LOCK_CURRENT_AND_FUTURE_MEMORY)
-        os.nice(-20)
-    threading.stack_size(STACK_BYTES)
-    watchdog = Watchdog(Path(sys.argv[1]))
-    signal.signal(signal.SIGUSR1, lambda *_: watchdog.stand_down())
-    refusal = arm_device(watchdog, sys.argv[2], int(sys.argv[3])) if len(sys.argv) > 3 else ""
-    deadline = watchdog.order["deadline"] if watchdog.was_taken_over else "none"
-    os.write(1, f"ready {json.dumps([deadline, refusal])}\n".encode())
+    # SIGCONT interrupts the wait, so the clock is checked immediately after a stall.
+    handled = (signal.SIGTERM, STAND_DOWN, signal.SIGCONT)
+    # The workers inherit this mask, so only the main thread receives the signals.
+    signal.pthread_sigmask(signal.SIG_BLOCK, handled)
+    os.set_blocking(0, False)
+    reserve_resources()
+    predecessors = json.loads(os.environ.get(PREDECESSORS_VARIABLE, "[]"))
+    watchdog = Watchdog(
+        Path(sys.argv[1]),
+        {Process(pidfd): signum for pidfd, signum in predecessors},
+        device=(sys.argv[2], int(sys.argv[3])) if len(sys.argv) > 3 else None,
+    )
+    for signum in handled:
+        signal.signal(signum, watchdog.handle_signal)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, handled)
     watchdog.run()
+    os._exit(0)  # Workers may still be blocked.
 
 
 if __name__ == "__main__":

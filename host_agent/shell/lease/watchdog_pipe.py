@@ -1,8 +1,9 @@
 """The agent's side of the watchdog: starts the process, sends deadlines, and replaces it.
 
 Only `start` waits for the watchdog, so a slow watchdog never delays a lease renewal. A watchdog
-that stops acknowledging orders, or whose pipe is broken or full, is replaced. The new process takes
-over the deadline.
+that stops acknowledging orders, or has exited, gets a successor. The agent never kills a watchdog:
+the successor does that once it enforces the deadline. Until then both receive every order, so
+neither acts on an outdated one.
 """
 
 import contextlib
@@ -15,22 +16,38 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TypeVar
 
 import anyio
 import structlog
 
 from host_agent.shell.lease import watchdog as watchdog_program
+from host_agent.shell.lease.watchdog import PREDECESSORS_VARIABLE, STAND_DOWN
+from host_agent.shell.lease.watchdog_guests import Process
+from host_agent.shell.lease.watchdog_takeover import (
+    OrderMemory,
+    RunningWatchdog,
+    find_watchdogs,
+    newest_order,
+    saved_order,
+)
 from host_agent.shell.ports.watchdog import KILL_ALL, FencingOptions
 from shared.protocol.unbound import UnboundGuests
 
 ACK_TIMEOUT_S: Final = 3.0
 START_TIMEOUT_S: Final = 30.0
 START_POLL_INTERVAL_S: Final = 0.01
+# Without the state file, the agent starts with a deadline of one lease time.
+STATE_FILE_TIMEOUT_S: Final = 5.0
+REPLACE_INTERVAL_S: Final = 1.0
+PROCESSES_MAX: Final = 8
 # The pipe must be large, because an order lists every spared guest. Linux allows only root to
 # exceed this size.
 ORDERS_BYTES_MAX: Final = 1 << 20
+
+T = TypeVar("T")
 
 log = structlog.get_logger(__name__)
 
@@ -40,12 +57,14 @@ class Targets:
     """How the watchdog finds and stops the guests.
 
     Attributes:
-        pid_files: glob patterns of the guests' PID files.
+        pid_files: the guests' PID files, with wildcards in the file names.
         spared: the PID files of guests that keep running.
         pids: further guest processes.
         process_name: the prefix that the name of a guest process must have.
         command: kills guests that are not processes.
         freeze_command: runs instead of `command` while freezing is allowed, and spares frozen guests.
+        launcher_pid_file: the PID file of the daemon that may still start a guest after the agent
+            has exited.
     """
 
     pid_files: tuple[str, ...] = ()
@@ -54,6 +73,7 @@ class Targets:
     process_name: str = ""
     command: tuple[str, ...] = ()
     freeze_command: tuple[str, ...] = ()
+    launcher_pid_file: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +93,98 @@ class WatchdogError(OSError):
     """The watchdog process does not start, or cannot use the required device."""
 
 
+class _Child:
+    """A watchdog process that this agent has started, and the pipes to it. No method waits."""
+
+    def __init__(
+        self,
+        arguments: list[str],
+        first_order: bytes,
+        *,
+        memory: OrderMemory,
+        predecessors: dict[int, int],
+    ) -> None:
+        """Start the process. `predecessors` maps pidfds to the signals that it must send them."""
+        self.is_ready, self.refusal, self.unanswered_orders = False, "", 0
+        self.inherited_deadline: float | None = None
+        self._unread = self._unsent = self._next_order = b""
+        # The latest of: the process's start, its last response, and an order sent while none was
+        # pending.
+        self._waiting_since = time.monotonic()
+        with contextlib.ExitStack() as own_ends, contextlib.ExitStack() as other_ends:
+            orders_read, self._orders = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+            own_ends.callback(os.close, self._orders)
+            other_ends.callback(os.close, orders_read)
+            self._answers, answers_write = os.pipe()
+            own_ends.callback(os.close, self._answers)
+            other_ends.callback(os.close, answers_write)
+            os.set_blocking(self._answers, False)
+            with contextlib.suppress(OSError):  # The user's total pipe size may be at its limit.
+                fcntl.fcntl(self._orders, fcntl.F_SETPIPE_SZ, ORDERS_BYTES_MAX)
+            self.send(first_order)
+            inherited = [(each, each) for each in (*memory.descriptors, *predecessors)]
+            self.pid = os.posix_spawn(
+                sys.executable,
+                [sys.executable, "-I", "-S", "-B", watchdog_program.__file__, *arguments],
+                {**os.environ, PREDECESSORS_VARIABLE: json.dumps(list(predecessors.items()))},
+                file_actions=[
+                    (os.POSIX_SPAWN_DUP2, *pair)
+                    for pair in ((orders_read, 0), (answers_write, 1), *inherited)
+                ],
+                setsid=True,
+            )
+            other_ends.close()  # This frees a descriptor for the pidfd.
+            self.process = Process(os.pidfd_open(self.pid))
+            self.pipes = own_ends.pop_all()
+
+    def send(self, order: bytes) -> None:
+        """Send an order. While the pipe is full, only the newest order is kept for later."""
+        if self.is_ready and not self.unanswered_orders:
+            self._waiting_since = time.monotonic()
+        if order and not self._next_order:
+            self.unanswered_orders += 1
+        self._next_order = order
+        self._flush()
+
+    def is_responsive(self) -> bool:
+        """Read the responses, and return whether the process is alive and responds in time."""
+        self._flush()
+        if not self._read_answers():
+            return False
+        waited_s = time.monotonic() - self._waiting_since
+        if self.is_ready:
+            return not self.unanswered_orders or waited_s < ACK_TIMEOUT_S
+        return waited_s < START_TIMEOUT_S
+
+    def _flush(self) -> None:
+        with contextlib.suppress(OSError):  # The order then remains unanswered.
+            while self._unsent or self._next_order:
+                if not self._unsent:
+                    self._unsent, self._next_order = self._next_order, b""
+                self._unsent = self._unsent[os.write(self._orders, self._unsent) :]
+
+    def _read_answers(self) -> bool:
+        """Process the lines that have arrived; return False if the watchdog has exited."""
+        with contextlib.suppress(BlockingIOError):
+            while data := os.read(self._answers, 65_536):
+                self._waiting_since = time.monotonic()
+                *lines, self._unread = (self._unread + data).split(b"\n")
+                for line in lines:
+                    if line.startswith(b"ready "):
+                        self._handle_ready(*json.loads(line.removeprefix(b"ready ")))
+                    else:
+                        self.unanswered_orders -= 1
+            return False
+        return True
+
+    def _handle_ready(self, deadline: float | str | None, refusal: str) -> None:
+        if refusal and refusal != self.refusal:
+            log.warning("watchdog.no_device", why=refusal)
+        self.is_ready, self.refusal = True, refusal
+        if deadline != "none":
+            self.inherited_deadline = math.inf if deadline is None else float(deadline)
+
+
 class PipeWatchdog:
     """A watchdog in its own process, which outlives the agent."""
 
@@ -88,16 +200,25 @@ class PipeWatchdog:
         self._directory = directory
         self._targets = targets
         self._hardware = hardware
-        self._pid = 0
-        self._orders = -1
-        self._answers = -1
-        self._unread = b""
-        self._unanswered_orders = 0
-        # The latest of: the process's start, its last acknowledgement, and an order sent while none
-        # was pending.
-        self._waiting_since = math.inf
-        self._is_ready = False
-        self._inherited_deadline: float | None = None
+        self._memory: OrderMemory | None = None
+        # The watchdogs of earlier agents, and this agent's own with the newest last.
+        self._predecessors: list[RunningWatchdog] = []
+        self._children: list[_Child] = []
+        # The attempts to replace the watchdog since one last worked.
+        self._replacements = 0
+        self._replace_at = -math.inf
+
+    async def revive(self) -> None:
+        """Start a watchdog for the saved deadline, if the previous one has died with its agent.
+
+        Call this before any step that can keep the agent from reaching `start`.
+        """
+        running, order = await self._find_predecessors()
+        if not running and order and order["deadline"] is not None:
+            try:
+                await self.start()
+            finally:
+                await self.close()
 
     async def start(self) -> float | None:
         """Start the process, which replaces any previous watchdog, and return that one's deadline.
@@ -105,109 +226,110 @@ class PipeWatchdog:
         None means that there was no previous watchdog, and infinity that it had no deadline.
 
         Raises:
-            WatchdogError: the process does not start, or the required device is unsuitable.
+            OSError: the process does not start, or the required device is unsuitable. A previous
+                deadline is still enforced.
         """
-        self._spawn()
-        while self._is_responsive() and not self._is_ready:  # noqa: ASYNC110 - a plain pipe
+        self._predecessors, order = await self._find_predecessors()
+        child = self._spawn(json.dumps(order).encode() + b"\n" if order else b"")
+        while child.is_responsive() and not child.is_ready:  # noqa: ASYNC110 - a plain pipe
             await anyio.sleep(START_POLL_INTERVAL_S)
-        return self._inherited_deadline
+        if not child.is_ready:
+            raise WatchdogError("the watchdog process failed to start")
+        if error := self._device_error(child):
+            raise WatchdogError(error)
+        return child.inherited_deadline
 
     async def set_deadline(self, deadline: float, options: FencingOptions = KILL_ALL) -> None:
-        """Send a deadline (infinity for never), and replace the process if it is unresponsive.
-
-        Raises:
-            WatchdogError: a replacement for the watchdog has failed to start.
-        """
+        """Send a deadline (infinity for never), and start a successor if the process is unusable."""
         order = self._encode_order(deadline, options)
-        if not self._is_responsive() or not self._send(order):
-            log.error("watchdog.replaced", pid=self._pid)
-            self._kill_process()
-            self._spawn()
-            # The new process begins with the old deadline, which may have passed. It reads this
-            # order first.
-            self._send(order)
+        self._remember(order)
+        newest = self._newest_if_usable()
+        for child in self._children:
+            child.send(order)
+        if newest is None and time.monotonic() >= self._replace_at:
+            self._replace(order)
 
     def is_up_to_date(self) -> bool:
-        """Return whether the watchdog has acknowledged all orders.
+        """Return whether a watchdog runs, and all that may still act have acknowledged all orders."""
+        newest = self._newest_if_usable()
+        # An acknowledgement implies that all older processes were terminated.
+        return newest is not None and not newest.unanswered_orders
 
-        False if the process has exited. A replacement that has failed to start raises
-        WatchdogError.
-        """
-        return self._is_responsive() and not self._unanswered_orders
+    def has_failed(self) -> bool:
+        """Return whether no watchdog works, and the first attempt to replace it has failed."""
+        is_starting = bool(self._usable_children())
+        return self._replacements > (1 if is_starting else 0)
 
     async def close(self) -> None:
         """Disconnect; the process keeps its last deadline."""
-        self._close_pipes()
+        while self._children:
+            self._children.pop().pipes.close()
+        if self._memory is not None:
+            self._memory.close()
+        self._memory, self._predecessors = None, []
 
-    def _spawn(self) -> None:
-        orders_read, self._orders = os.pipe()
-        self._answers, answers_write = os.pipe()
-        argv = [sys.executable, "-I", "-S", watchdog_program.__file__, str(self._directory)]
-        actions = [
-            (os.POSIX_SPAWN_DUP2, orders_read, 0),
-            (os.POSIX_SPAWN_DUP2, answers_write, 1),
-        ]
+    async def _find_predecessors(self) -> tuple[list[RunningWatchdog], dict[str, Any] | None]:
+        running = await _read_in_thread(partial(find_watchdogs, self._directory))
+        order = await _read_in_thread(partial(newest_order, running))
+        with anyio.move_on_after(STATE_FILE_TIMEOUT_S):
+            order = order or await _read_in_thread(partial(saved_order, self._directory))
+        return running, order
+
+    def _usable_children(self) -> list[_Child]:
+        """Return the processes that work or are still starting, and forget those that have exited."""
+        for child in [each for each in self._children if each.process.has_exited()]:
+            self._children.remove(child)
+            child.pipes.close()
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(child.pid, os.WNOHANG)
+        usable = [x for x in self._children if x.is_responsive() and not self._device_error(x)]
+        if any(child.is_ready for child in usable):
+            self._replacements, self._replace_at = 0, -math.inf
+        return usable
+
+    def _newest_if_usable(self) -> _Child | None:
+        usable = self._usable_children()
+        return usable[-1] if usable and usable[-1] is self._children[-1] else None
+
+    def _device_error(self, child: _Child) -> str:
+        if child.refusal and self._hardware is not None and self._hardware.is_required:
+            return f"watchdog_device {self._hardware.device}: {child.refusal}"
+        return ""
+
+    def _replace(self, order: bytes) -> None:
+        self._replacements += 1
+        self._replace_at = time.monotonic() + REPLACE_INTERVAL_S
+        pids = [child.pid for child in self._children]
+        log.error("watchdog.replaced", pids=pids, attempt=self._replacements)
         try:
-            self._pid = os.posix_spawn(
-                sys.executable,
-                [*argv, *self._device_arguments()],
-                os.environ,
-                file_actions=actions,
-                setsid=True,
-            )
-        finally:
-            os.close(orders_read)
-            os.close(answers_write)
-        self._unread, self._unanswered_orders, self._is_ready = b"", 0, False
-        self._waiting_since = time.monotonic()
-        os.set_blocking(self._answers, False)
-        os.set_blocking(self._orders, False)
-        with contextlib.suppress(OSError):  # The user's total pipe size may be at its limit.
-            fcntl.fcntl(self._orders, fcntl.F_SETPIPE_SZ, ORDERS_BYTES_MAX)
+            self._spawn(order)
+        except OSError as error:
+            log.error("watchdog.start_failed", why=str(error))  # noqa: TRY400 - not a bug
 
-    def _device_arguments(self) -> list[str]:
+    def _remember(self, order: bytes) -> OrderMemory:
+        """Store `order`, unless it is empty, where the next agent finds it."""
+        self._memory = self._memory or OrderMemory()
+        try:
+            if order:
+                self._memory.store(order)
+        except OSError as error:
+            log.warning("watchdog.order_not_stored", why=str(error))
+        return self._memory
+
+    def _spawn(self, order: bytes) -> _Child:
+        if len(self._children) >= PROCESSES_MAX:
+            raise WatchdogError(f"{PROCESSES_MAX} watchdog processes are already unresponsive")
         hardware = self._hardware
-        return [] if hardware is None else [hardware.device, str(hardware.timeout_s)]
-
-    def _is_responsive(self) -> bool:
-        """Read the watchdog's answers, and return whether it is alive and answers in time.
-
-        The result is False if the process has exited, or has acknowledged no pending order for
-        ACK_TIMEOUT_S. A process that is still starting counts as responsive.
-
-        Raises:
-            WatchdogError: it has failed to start, or the required device is unsuitable.
-        """
-        is_open = self._read_answers()
-        waited_s = time.monotonic() - self._waiting_since
-        if self._is_ready:
-            return is_open and (not self._unanswered_orders or waited_s < ACK_TIMEOUT_S)
-        if not is_open or waited_s >= START_TIMEOUT_S:
-            raise WatchdogError("the watchdog process failed to start")
-        return True
-
-    def _read_answers(self) -> bool:
-        """Process the lines that have arrived; return False if the watchdog has exited."""
-        with contextlib.suppress(BlockingIOError):
-            while data := os.read(self._answers, 65_536):
-                self._waiting_since = time.monotonic()
-                *lines, self._unread = (self._unread + data).split(b"\n")
-                for line in lines:
-                    if line.startswith(b"ready "):
-                        self._handle_ready(*json.loads(line.removeprefix(b"ready ")))
-                    else:
-                        self._unanswered_orders -= 1
-            return False
-        return True
-
-    def _handle_ready(self, deadline: float | str | None, refusal: str) -> None:
-        if refusal and self._hardware is not None:
-            if self._hardware.is_required:
-                raise WatchdogError(f"watchdog_device {self._hardware.device}: {refusal}")
-            log.warning("watchdog.no_device", device=self._hardware.device, why=refusal)
-        self._is_ready = True
-        if deadline != "none":
-            self._inherited_deadline = math.inf if deadline is None else float(deadline)
+        device = [hardware.device, str(hardware.timeout_s)] if hardware else []
+        signals: dict[int, int] = {x.process.pidfd: signal.SIGKILL for x in self._children}
+        for previous in self._predecessors:
+            # SIGKILL leaves a device armed, which resets the machine unless the successor feeds it.
+            must_disarm = previous.device not in ("", *device[:1])
+            signals[previous.process.pidfd] = STAND_DOWN if must_disarm else signal.SIGKILL
+        arguments = [str(self._directory), *device]
+        child = _Child(arguments, order, memory=self._remember(order), predecessors=signals)
+        self._children.append(child)
+        return child
 
     def _encode_order(self, deadline: float, options: FencingOptions) -> bytes:
         order = {
@@ -219,28 +341,11 @@ class PipeWatchdog:
         }
         return json.dumps(order).encode() + b"\n"
 
-    def _send(self, line: bytes) -> bool:
-        try:
-            is_sent = os.write(self._orders, line) == len(line)
-        except OSError:
-            return False
-        if self._is_ready and not self._unanswered_orders:
-            self._waiting_since = time.monotonic()
-        self._unanswered_orders += 1
-        return is_sent
 
-    def _kill_process(self) -> None:
-        self._close_pipes()
-        with contextlib.suppress(OSError):
-            os.kill(self._pid, signal.SIGKILL)
-        with contextlib.suppress(OSError):
-            os.waitpid(self._pid, os.WNOHANG)
-
-    def _close_pipes(self) -> None:
-        for descriptor in (self._orders, self._answers):
-            if descriptor >= 0:
-                os.close(descriptor)
-        self._orders = self._answers = -1
+async def _read_in_thread(read: Callable[[], T]) -> T:
+    with anyio.move_on_after(START_TIMEOUT_S):
+        return await anyio.to_thread.run_sync(read, abandon_on_cancel=True)
+    raise WatchdogError("reading the state of the previous watchdog timed out")
 
 
 class NoWatchdog:
@@ -259,9 +364,9 @@ class NoWatchdog:
 
         That watchdog would otherwise kill the guests for lack of new deadlines.
         """
-        with contextlib.suppress(OSError, ValueError):
-            state = json.loads((self._directory / "watchdog.json").read_text())
-            watchdog_program.signal_previous_watchdog(state, signal.SIGUSR1)
+        for previous in await _read_in_thread(partial(find_watchdogs, self._directory)):
+            previous.process.send_signal(STAND_DOWN)
+            previous.process.send_signal(signal.SIGCONT)
         return None
 
     async def set_deadline(self, deadline: float, options: FencingOptions = KILL_ALL) -> None:
@@ -270,6 +375,10 @@ class NoWatchdog:
     def is_up_to_date(self) -> bool:
         """Return True."""
         return True
+
+    def has_failed(self) -> bool:
+        """Return False."""
+        return False
 
     async def close(self) -> None:
         """Do nothing."""

@@ -58,6 +58,13 @@ class Watchdog(Protocol):
         """Return whether the watchdog has received the latest deadline, and acts on no earlier one."""
         ...
 
+    def has_failed(self) -> bool:
+        """Return whether the watchdog does not work, and could not be replaced so far.
+
+        Calls of `set_deadline` keep trying to replace it.
+        """
+        ...
+
     async def close(self) -> None:
         """Disconnect from the watchdog, which keeps running."""
         ...

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from host_agent.core.domains.xml import NAME_PREFIX
-from host_agent.shell.lease.watchdog import freeze_process, is_frozen
+from host_agent.shell.lease.watchdog_guests import freeze_process, is_frozen
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
 from shared.protocol.unbound import UnboundGuests
 

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ import msgspec
 import pytest
 
 from host_agent.shell.hypervisors import libvirt_targets
-from host_agent.shell.lease.watchdog import Watchdog
+from host_agent.shell.lease.watchdog_guests import GuestTracker
 from host_agent.shell.libvirt.process import ignoring, open_libvirt
 from host_agent.shell.ports.hypervisor import Hypervisor
 from shared.protocol.found_domains import HARDWARE, FindDomains, FoundDomain
@@ -72,10 +73,11 @@ def wanted(found: FoundDomain, own: str, incarnation: int = 7) -> DomainConfig:
 
 def watched() -> list[int]:
     """The processes that a watchdog would kill now."""
-    targets = libvirt_targets(uri(), NONE_UNBOUND)
-    watchdog = Watchdog.__new__(Watchdog)
-    watchdog.order = {"pid_files": targets.pid_files, "process_name": targets.process_name}
-    return watchdog.targets()
+    targets, tracker = libvirt_targets(uri(), NONE_UNBOUND), GuestTracker(pytest.fail)
+    tracker.select(asdict(targets))
+    tracker.scan()
+    assert Path(targets.launcher_pid_file).read_text().strip().isdigit()
+    return [guest.pid for guest in tracker.targets()]
 
 
 async def test_an_adopted_guest_keeps_running_and_stops_when_its_hosts_lease_expires(

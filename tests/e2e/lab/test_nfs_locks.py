@@ -22,7 +22,7 @@ import XenAPI
 
 from deploy.lab.hosts import Lab, LabHost
 from deploy.lab.preflight import lab_unavailable_reason
-from host_agent.shell.lease.watchdog import is_frozen
+from host_agent.shell.lease.watchdog_guests import is_frozen
 from tests.support.http import short_directory
 from tests.support.lab.networks import own_network
 from tests.support.nfs import CAN_SERVE, running_nfs_server

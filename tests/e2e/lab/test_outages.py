@@ -16,7 +16,7 @@ from typing import Final
 import pytest
 
 from deploy.lab.preflight import lab_unavailable_reason
-from host_agent.shell.lease.watchdog import is_frozen
+from host_agent.shell.lease.watchdog_guests import is_frozen
 from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MIN
 from tests.e2e.lab.test_first_night import installs, pool_with_guests
 from tests.e2e.lab.test_joining import client_of

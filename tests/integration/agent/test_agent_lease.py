@@ -59,6 +59,20 @@ async def test_an_isolated_host_kills_its_guests_in_time() -> None:
 
 
 @virtual
+async def test_a_host_has_no_lease_while_its_watchdog_has_failed() -> None:
+    async with pool_of(3) as pool:
+        pool.watchdogs[1].is_broken = True
+        await anyio.sleep(LEASE_S + FENCE_S)
+        assert pool.running() == []
+
+        pool.watchdogs[1].is_broken = False
+        await anyio.sleep(10.0)
+        start = StartDomain(config=domain(incarnation=2))
+        await pool.leader.send(HOST, command("again", start, incarnation=2))
+        assert isinstance(await pool.leader.outcome("again"), CommandSucceeded)
+
+
+@virtual
 async def test_an_unbound_guest_keeps_running_without_a_lease() -> None:
     async with pool_of(3) as pool:
         await told_of(pool, ALL_VMS)

@@ -2,13 +2,12 @@
 
 import asyncio
 import json
-import os
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,7 @@ from host_agent.shell.simulated.fabric_store import DirectoryStore
 from shared.messaging.topics import Topics
 from shared.process.tls import CRL_NAME, TlsSettings
 from shared.protocol.messages import CommandSucceeded, DestroyDomain, ShutdownDomain, StartDomain
+from tests.integration.agent.test_watchdog import eventually, kill_watchdogs, state
 from tests.support.agents import (
     FENCE_S,
     HOST,
@@ -78,8 +78,7 @@ class Program:
     def end(self, process: subprocess.Popen[bytes]) -> None:
         process.kill()
         process.wait()
-        with suppress(OSError):
-            os.kill(self.watchdog, signal.SIGKILL)
+        kill_watchdogs(self.data)
 
     @property
     def watchdog(self) -> int:
@@ -172,6 +171,25 @@ async def test_a_frozen_agents_guests_are_dead_before_the_pool_may_restart_them(
         finally:
             process.send_signal(signal.SIGCONT)
             program.end(process)
+
+
+@pytest.mark.nats
+async def test_an_agent_that_cannot_start_still_replaces_a_dead_watchdog(tmp_path: Path) -> None:
+    async with leading(tmp_path / "nats") as (server, leader):
+        program = Program(tmp_path, server.url)
+        process = program.start()
+        try:
+            await leader.send(HOST, START)
+            await leader.outcome("start")
+            await eventually(lambda: state(program.data)["order"]["deadline"])
+        finally:
+            program.end(process)
+    # NATS has stopped, so this agent never gets as far as its lease.
+    process = program.start()
+    try:
+        await asyncio.to_thread(until, lambda: not program.running(), what="the guest is killed")
+    finally:
+        program.end(process)
 
 
 @pytest.mark.nats

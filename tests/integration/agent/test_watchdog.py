@@ -17,7 +17,8 @@ import anyio
 import pytest
 
 from host_agent.shell.lease import watchdog_pipe
-from host_agent.shell.lease.watchdog import EXIT_DELAY_S, SAVE_TIMEOUT_S, freeze_process, is_frozen
+from host_agent.shell.lease.watchdog import EXIT_DELAY_S, WRITE_TIMEOUT_S
+from host_agent.shell.lease.watchdog_guests import Process, freeze_process, is_frozen
 from host_agent.shell.lease.watchdog_pipe import (
     HardwareWatchdog,
     NoWatchdog,
@@ -25,8 +26,10 @@ from host_agent.shell.lease.watchdog_pipe import (
     Targets,
     WatchdogError,
 )
+from host_agent.shell.lease.watchdog_takeover import find_watchdogs
 from host_agent.shell.ports.watchdog import FencingOptions
 from tests.support.nats import frozen
+from tests.support.pool import until
 
 SLEEPER = "sleep"
 WAIT_S = 300.0  # for what must happen, however slow the machine
@@ -56,6 +59,7 @@ def is_alive(process: subprocess.Popen[bytes]) -> bool:
 
 def state(folder: Path) -> dict[str, Any]:
     """Return what the watchdog leaves for the next one."""
+    until((folder / "watchdog.json").exists, what="the watchdog has saved its state")
     found: dict[str, Any] = json.loads((folder / "watchdog.json").read_text())
     return found
 
@@ -63,6 +67,11 @@ def state(folder: Path) -> dict[str, Any]:
 def watchdog_pid(folder: Path) -> int:
     pid: int = state(folder)["pid"]
     return pid
+
+
+def kill_watchdogs(folder: Path) -> None:
+    for each in find_watchdogs(folder):
+        each.process.send_signal(signal.SIGKILL)
 
 
 @asynccontextmanager
@@ -75,9 +84,7 @@ async def watchdog(
         yield guard
     finally:
         await guard.close()
-        with suppress(OSError):
-            pid = watchdog_pid(folder)
-            os.kill(pid, signal.SIGKILL)
+        kill_watchdogs(folder)
 
 
 async def eventually(is_so: Callable[[], object]) -> None:
@@ -95,10 +102,11 @@ async def test_guests_live_while_the_deadline_moves_on_and_die_when_it_does_not(
     with sleeper() as guest:
         async with watchdog(tmp_path, guest.pid) as guard:
             assert await guard.start() is None
+            pid = watchdog_pid(tmp_path)
             # Opening the FIFO blocks until it has a reader.
             os.mkfifo(tmp_path / "watchdog.new")
             # It would die of the first of them.
-            async with frozen(watchdog_pid(tmp_path)):
+            async with frozen(pid):
                 for ahead_s in (0.5, WAIT_S):
                     await guard.set_deadline(time.monotonic() + ahead_s)
             await anyio.sleep(1.0)
@@ -114,9 +122,9 @@ async def test_orders_do_not_queue_up_while_the_disk_stalls(tmp_path: Path) -> N
     with sleeper() as guest:
         async with watchdog(tmp_path, guest.pid) as guard:
             await guard.start()
-            os.mkfifo(tmp_path / "watchdog.new")
             first = watchdog_pid(tmp_path)
-            for _ in range(round(2 * WAIT_S / SAVE_TIMEOUT_S)):
+            os.mkfifo(tmp_path / "watchdog.new")
+            for _ in range(round(2 * WAIT_S / WRITE_TIMEOUT_S)):
                 await guard.set_deadline(time.monotonic() + 3 * WAIT_S)
             await guard.set_deadline(time.monotonic())
 
@@ -130,8 +138,8 @@ async def test_a_watchdog_that_cannot_store_its_state_still_kills(tmp_path: Path
     """A full disk also terminates the agent, so only the watchdog can kill the guests."""
     with sleeper() as guest:
         async with watchdog(tmp_path, guest.pid) as guard:
-            assert await guard.start() is None
             (tmp_path / "watchdog.new").mkdir()
+            assert await guard.start() is None
             await guard.set_deadline(time.monotonic() + 0.5)
             await guard.close()
             await eventually(lambda: not is_alive(guest))
@@ -234,8 +242,7 @@ def agent(folder: Path, guest: int, *, deadline_s: float) -> Iterator[subprocess
 def orphan(tmp_path: Path) -> Iterator[Path]:
     """A folder whose watchdog, which outlives its agent, is killed after the test."""
     yield tmp_path
-    with suppress(OSError):
-        os.kill(watchdog_pid(tmp_path), signal.SIGKILL)
+    kill_watchdogs(tmp_path)
 
 
 async def test_a_frozen_agents_guests_die(orphan: Path) -> None:
@@ -278,7 +285,7 @@ async def test_a_restarted_agents_watchdog_inherits_the_deadline_and_replaces_th
             inherited = await successor.start()
             assert inherited is not None
             assert 0.0 < inherited - time.monotonic() <= WAIT_S
-            assert watchdog_pid(orphan) != first
+            await eventually(lambda: watchdog_pid(orphan) != first)
             await eventually(lambda: not is_running(first))
             assert is_alive(guest)
             await successor.set_deadline(time.monotonic() + 0.5)
@@ -287,10 +294,8 @@ async def test_a_restarted_agents_watchdog_inherits_the_deadline_and_replaces_th
 
 def is_running(pid: int) -> bool:
     """Whether any of its threads runs: the first one may be dead already, while others still hold the pipes."""
-    for stat in Path(f"/proc/{pid}/task").glob("*/stat"):
-        with suppress(OSError):
-            if stat.read_text().rsplit(")", 1)[1].split()[0] not in "ZX":
-                return True
+    with suppress(OSError):
+        return not Process(os.pidfd_open(pid)).has_exited()
     return False
 
 
@@ -346,8 +351,7 @@ async def test_a_replaced_watchdog_does_not_act_on_the_old_deadline(
             guard = PipeWatchdog(tmp_path, lambda _unbound: targets)
             await guard.start()
             await guard.set_deadline(time.monotonic())
-            state = tmp_path / "watchdog.json"
-            await eventually(lambda: json.loads(state.read_text())["order"]["deadline"])
+            await eventually(lambda: state(tmp_path)["order"]["deadline"])
             first = watchdog_pid(tmp_path)
             os.kill(first, signal.SIGKILL)
             await eventually(lambda: not is_running(first))
@@ -356,7 +360,7 @@ async def test_a_replaced_watchdog_does_not_act_on_the_old_deadline(
             assert not guard.is_up_to_date(), "the agent must not wait for the new watchdog"
             await eventually(guard.is_up_to_date)
             await anyio.sleep(0.5)
-            assert watchdog_pid(tmp_path) != first
+            await eventually(lambda: watchdog_pid(tmp_path) != first)
             assert is_alive(guest)
             await guard.close()
 
@@ -417,17 +421,10 @@ async def test_an_agent_that_wants_no_watchdog_any_more_loses_no_guests(orphan: 
     with sleeper() as guest:
         with agent(orphan, guest.pid, deadline_s=WAIT_S):
             pass
+        pid = watchdog_pid(orphan)
         await NoWatchdog(orphan).start()
-        await eventually(lambda: not is_running(watchdog_pid(orphan)))
+        await eventually(lambda: not is_running(pid))
         assert is_alive(guest)
-
-
-async def test_an_unwritable_directory_is_reported_at_the_start(tmp_path: Path) -> None:
-    async with watchdog(tmp_path) as _:
-        guard = PipeWatchdog(tmp_path / "missing", lambda _unbound: Targets())
-        with pytest.raises(OSError, match="failed to start"):
-            await guard.start()
-        await guard.close()
 
 
 def freezing(for_s: float = WAIT_S, *, last_s: float = WAIT_S) -> FencingOptions:
@@ -476,9 +473,12 @@ async def test_a_guest_that_is_continued_without_a_lease_is_killed(tmp_path: Pat
             await anyio.sleep(0.5)
             assert is_alive(guest)
 
-            guest.send_signal(signal.SIGCONT)
+            def is_killed_when_continued() -> bool:
+                # On a slow machine the watchdog may freeze the guest again before it sees it run.
+                guest.send_signal(signal.SIGCONT)
+                return not is_alive(guest)
 
-            await eventually(lambda: not is_alive(guest))
+            await eventually(is_killed_when_continued)
 
 
 # The main thread waits uninterruptibly in vfork, as it would for an NFS server. Another thread

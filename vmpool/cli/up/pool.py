@@ -24,6 +24,7 @@ from typing import Any, Final, TypeVar
 import XenAPI
 from rich.console import Console
 
+from host_agent.shell.lease.watchdog_takeover import find_watchdogs
 from pool_master.shell.process.nats_server import NatsServerError
 from shared.process.files import write_atomically
 from shared.process.package_signature import EXTRA_KEYS_DIRECTORY
@@ -289,10 +290,10 @@ def _kill_watchdogs_and_guests(data: Path, hosts: list[Machine]) -> None:
     """Kill the hosts' watchdogs and embedded QEMU guests, which would outlive their agents."""
     for host in hosts:
         directory = data / host.name
-        with contextlib.suppress(OSError, ValueError):
-            watchdog = json.loads((directory / AGENT_DATA / "watchdog.json").read_text())
+        for watchdog in find_watchdogs(directory / AGENT_DATA):
             # The watchdog leads its own process group, so kill its children with it.
-            _kill(watchdog["pid"], directory, os.killpg)
+            with contextlib.suppress(OSError):
+                _kill(watchdog.pid, directory, os.killpg)
         for pid_file in (directory / "embed/run/qemu").glob("*.pid"):
             with contextlib.suppress(OSError, ValueError):
                 _kill(int(pid_file.read_text()), directory, os.kill)

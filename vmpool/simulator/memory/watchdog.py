@@ -23,6 +23,7 @@ class MemoryWatchdog:
         self._timer: asyncio.TimerHandle | None = None
         self.kills = 0
         self.is_enabled = True
+        self.is_broken = False
         # The context in which the timer fires, or None for that of the last `set_deadline` call.
         self.context: contextvars.Context | None = None
         self.on_kill: Callable[[], None] = lambda: None
@@ -38,6 +39,9 @@ class MemoryWatchdog:
     def is_up_to_date(self) -> bool:
         return True
 
+    def has_failed(self) -> bool:
+        return self.is_broken
+
     async def close(self) -> None:
         pass
 
@@ -50,6 +54,8 @@ class MemoryWatchdog:
             self._timer = loop.call_at(moment, self._fire, context=self.context)
 
     def _fire(self) -> None:
+        if self.is_broken:
+            return
         if asyncio.get_running_loop().time() < self.options.kill_at:
             _run_in_one_step(self._hypervisor.freeze_guests(self.options.unbound))
             self._fire_at(self.options.kill_at)

@@ -1,6 +1,7 @@
 """The hardware watchdog, with a fake device, resets the machine before the deadline."""
 
 import errno
+import math
 import time
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -11,8 +12,7 @@ import pytest
 from host_agent.__main__ import hardware_watchdog_of
 from host_agent.config import AgentConfig
 from host_agent.core.control.lease import LeaseGuard
-from host_agent.shell.lease import watchdog as watchdog_program
-from host_agent.shell.lease.watchdog import Watchdog
+from host_agent.shell.lease.watchdog_device import DeviceFeeder
 from host_agent.shell.lease.watchdog_pipe import HardwareWatchdog
 from pool_master.core.leases.lease import LeaseTimes
 from shared.protocol.ha_timeout import TIMEOUT_S_MIN
@@ -49,35 +49,28 @@ class FakeDevice:
         self.released.append(self.fed)
 
 
-class OneGuest(Watchdog):
-    """A watchdog whose host runs a guest, or none."""
-
-    has_guest = True
-
-    def targets(self) -> list[int]:
-        return [17] if self.has_guest else []
+def feeder(left_s: float = math.inf) -> DeviceFeeder:
+    return DeviceFeeder(lambda: left_s, lambda _line: None)
 
 
-def armed(folder: Path, device: FakeDevice) -> OneGuest:
-    watchdog = OneGuest(folder)
+def armed(device: FakeDevice) -> DeviceFeeder:
+    watchdog = feeder()
     assert watchdog.arm(device, TIMEOUT_S) == ""
     return watchdog
 
 
-def is_fed(watchdog: OneGuest, device: FakeDevice, *, left_s: float, timeout_s: int = 0) -> bool:
-    watchdog.order = {
-        "deadline": time.monotonic() + left_s,
-        "last_s": LAST_S,
-        "device_timeout_s": timeout_s,
-    }
+def is_fed(
+    watchdog: DeviceFeeder, device: FakeDevice, *, left_s: float, timeout_s: int = 0
+) -> bool:
+    watchdog.time_left_s = lambda: left_s + LAST_S
     before = device.fed
-    watchdog.feed_device()
+    watchdog.feed(timeout_s)
     return device.fed > before
 
 
-def test_the_device_timeout_is_set_explicitly(tmp_path: Path) -> None:
+def test_the_device_timeout_is_set_explicitly() -> None:
     device = FakeDevice()
-    armed(tmp_path, device)
+    armed(device)
     assert device.timeout_s == TIMEOUT_S
 
 
@@ -88,26 +81,27 @@ def test_the_device_timeout_is_set_explicitly(tmp_path: Path) -> None:
         (FakeDevice(least_s=30), "its timeout is 30 s, but must be at most 6 s"),
     ],
 )
-def test_a_device_whose_timeout_is_too_long_is_released(
-    device: FakeDevice, reason: str, tmp_path: Path
-) -> None:
-    watchdog = OneGuest(tmp_path)
+def test_a_device_whose_timeout_is_too_long_is_released(device: FakeDevice, reason: str) -> None:
+    watchdog = feeder()
     assert watchdog.arm(device, TIMEOUT_S).startswith(reason)
     assert device.released == [0]
-    watchdog.feed_device()
+    watchdog.feed(0)
     assert device.fed == 0
 
 
-def test_frozen_guests_count_as_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    device = FakeDevice()
-    watchdog = armed(tmp_path, device)
-    assert not is_fed(watchdog, device, left_s=-300.0)
-    monkeypatch.setattr(watchdog_program, "is_frozen", lambda _pid: True)
-    assert is_fed(watchdog, device, left_s=-300.0)
+@pytest.mark.parametrize(("left_s", "expected_s"), [(60.0, TIMEOUT_S), (3.0, 3), (-5.0, 2)])
+def test_a_takeover_does_not_postpone_a_reset_by_a_whole_timeout(
+    left_s: float, expected_s: int
+) -> None:
+    device, watchdog = FakeDevice(), feeder(left_s)
+    assert watchdog.arm(device, TIMEOUT_S) == ""
+    assert device.timeout_s == expected_s
+    assert is_fed(watchdog, device, left_s=71.0, timeout_s=69)
+    assert device.timeout_s == 69
 
 
 def test_the_device_is_fed_only_while_its_reset_would_come_in_time(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A host that freezes right after a feeding is reset one timeout later.
 
@@ -116,18 +110,16 @@ def test_the_device_is_fed_only_while_its_reset_would_come_in_time(
     now = time.monotonic()
     monkeypatch.setattr(time, "monotonic", lambda: now)
     device = FakeDevice()
-    watchdog = armed(tmp_path, device)
+    watchdog = armed(device)
     assert is_fed(watchdog, device, left_s=TIMEOUT_S - LAST_S + 0.1)
     assert not is_fed(watchdog, device, left_s=TIMEOUT_S - LAST_S - 0.1)
     assert not is_fed(watchdog, device, left_s=-1.0)
-    watchdog.has_guest = False
-    assert is_fed(watchdog, device, left_s=-1.0)
 
 
-def test_the_device_is_fed_if_there_is_no_deadline(tmp_path: Path) -> None:
+def test_the_device_is_fed_if_there_is_no_deadline() -> None:
     device = FakeDevice()
-    watchdog = armed(tmp_path, device)
-    watchdog.feed_device()
+    watchdog = armed(device)
+    watchdog.feed(0)
     assert device.fed == 1
 
 
@@ -148,9 +140,9 @@ def test_its_timeout_outlasts_the_ha_timeout_and_a_punctual_lease_keeps_it_fed(
     assert timeout_s + 8 < guard.hardware_timeout_s <= must_be_dead_s - times.lease_s / 3 - 1.0
 
 
-def test_its_timeout_follows_the_order_but_never_exceeds_the_time_left(tmp_path: Path) -> None:
+def test_its_timeout_follows_the_order_but_never_exceeds_the_time_left() -> None:
     device = FakeDevice()
-    watchdog = armed(tmp_path, device)
+    watchdog = armed(device)
     assert is_fed(watchdog, device, left_s=30.0, timeout_s=69)
     assert device.timeout_s == TIMEOUT_S
     assert is_fed(watchdog, device, left_s=71.0, timeout_s=69)
@@ -164,19 +156,18 @@ def test_its_timeout_follows_the_order_but_never_exceeds_the_time_left(tmp_path:
     ("device", "expected_s"), [(FakeDevice(most_s=37), 37), (FakeDevice(step_s=6), 66)]
 )
 def test_a_limited_device_gets_its_longest_timeout_that_is_safe(
-    device: FakeDevice, expected_s: int, tmp_path: Path
+    device: FakeDevice, expected_s: int
 ) -> None:
-    assert is_fed(armed(tmp_path, device), device, left_s=71.0, timeout_s=69)
+    assert is_fed(armed(device), device, left_s=71.0, timeout_s=69)
     assert device.timeout_s == expected_s
 
 
 def test_it_does_not_reset_a_machine_whose_peers_give_short_promises(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     device, now = FakeDevice(), 1_000.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    monkeypatch.setattr(time, "clock_gettime", lambda _clock: now)
-    watchdog = armed(tmp_path, device)
+    watchdog = armed(device)
     assert is_fed(watchdog, device, left_s=69.0, timeout_s=69)
     now += 60.0
     assert not is_fed(watchdog, device, left_s=9.0, timeout_s=69)
