@@ -19,7 +19,7 @@ from tests.support.cli import (
     xe_on,
 )
 from tests.support.pool import RunningPool, running_pool
-from vmpool.client.errors import NotFound
+from vmpool.client.errors import NotFound, OperationError
 from vmpool.client.pool_client import open_client
 from vmpool.client.settings import options_from_directory, resolve_target
 from vmpool.machine.doctor.pool_state import check_pool
@@ -135,6 +135,17 @@ def test_a_vm_goes_through_a_compressed_file(xe: Xe, tmp_path: Path) -> None:
     assert xe(f"vm-param-get uuid={copy} param-name=name-label") == "packed"
     xe(f"vm-export vm={copy} filename={tmp_path}/what.xva metadata=true")
     assert xe(f"vm-import filename={tmp_path}/what.xva metadata=true") not in {"", copy}
+
+
+def test_a_vm_that_cannot_be_exported_does_not_stop_the_other_exports(
+    xe: Xe, tmp_path: Path
+) -> None:
+    first, _, last = (xe("vm-create name-label=mixed") for _ in range(3))
+    for vm in (first, last):
+        xe(f"vm-param-set uuid={vm} blocked-operations:export=no")
+    with pytest.raises(OperationError, match="2 of 3 failed"):
+        xe(f"vm-export name-label=mixed filename={tmp_path}/vm.xva --multiple")
+    assert len(list(tmp_path.iterdir())) == 1
 
 
 def test_a_link_named_xe_takes_the_commands_alone(pool: RunningPool, tmp_path: Path) -> None:

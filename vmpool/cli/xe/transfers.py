@@ -16,7 +16,7 @@ from vmpool.cli.disks.contents import XVA_PATH, export_disk, fill_disk, import_x
 from vmpool.cli.vm.vm_import import XVA, detect_export_format
 from vmpool.cli.xe.arguments import Arguments
 from vmpool.cli.xe.params import find_object
-from vmpool.cli.xe.selection import select_vms
+from vmpool.cli.xe.selection import for_each, select_vms
 from vmpool.cli.xe.vms import Command
 from vmpool.cli.xe.xe_classes import XE_CLASSES
 from vmpool.client.errors import OperationError, UsageError
@@ -93,11 +93,11 @@ def _export(client: PoolClient, terminal: Terminal, vms: list[str], arguments: A
 
     Each file is written atomically with a progress bar, followed by a success message. If filename=
     is empty, all exports go to standard output. compress= selects gzip or zstd, which is applied
-    locally. metadata=true omits the disks.
+    locally. metadata=true omits the disks. A failed export to a file does not stop the others.
 
     Raises:
         UsageError: filename= is missing, or compress= is invalid.
-        OperationError: A file already exists, or an unsupported option is given.
+        OperationError: A file already exists, an option is unsupported, or some exports failed.
     """
     _reject_unsupported(arguments)
     name, compress = arguments.require("filename"), arguments.values.get("compress", "")
@@ -116,7 +116,10 @@ def _export(client: PoolClient, terminal: Terminal, vms: list[str], arguments: A
                     receive(client, path, sink, on_progress, ref=vm)
         return
     names = [name, *(f"{name}{number}" for number in range(2, len(vms) + 1))]
-    for vm, file_path in zip(vms, [unused_path(each) for each in names], strict=True):
+    file_paths = dict(zip(vms, map(unused_path, names), strict=True))
+
+    def export(vm: str) -> None:
+        file_path = file_paths[vm]
         with (
             transfer_progress(terminal, f"Exporting to {file_path.name}") as on_progress,
             atomic_output(file_path) as file,
@@ -124,6 +127,8 @@ def _export(client: PoolClient, terminal: Terminal, vms: list[str], arguments: A
         ):
             receive(client, path, sink, on_progress, ref=vm)
         terminal.print_text("Export succeeded")
+
+    for_each(client, XE_CLASSES["vm"], vms, export)
 
 
 def _import_vm(client: PoolClient, terminal: Terminal, arguments: Arguments) -> None:
