@@ -32,6 +32,13 @@ def _(pool: Pool, event: ev.EvacuationAccepted, recorded: ev.RecordedEvent) -> T
     return [*touched, ("host", event.host)]
 
 
+@applies_placement_neutral
+def _(pool: Pool, event: ev.EvacuationForced, _recorded: ev.RecordedEvent) -> Touched:
+    if isinstance(evacuation := pool.operations.get(event.task), Evacuation):
+        pool.operations[event.task] = with_changes(evacuation, is_forced=True)
+    return []
+
+
 @applies
 def _(pool: Pool, event: ev.EjectionAccepted, recorded: ev.RecordedEvent) -> Touched:
     host = pool.hosts.get(event.host)

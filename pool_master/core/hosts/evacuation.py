@@ -88,7 +88,7 @@ def begin_evacuation(
     if accepted.by is EvacuationMethod.MIGRATE:
         assert_all_can_migrate(pool, host, context, allow_overcommit=allow_overcommit)
     draft = Draft(pool, context)
-    draft.add(*_disable_until_boot(host), accepted)
+    draft.add(*disable_until_boot(host), accepted)
     if accepted.by is not EvacuationMethod.MIGRATE:
         evacuation = draft.pool.in_flight(Evacuation)[accepted.task]
         for vm in guests_to_evacuate(pool, host.ref):
@@ -111,7 +111,7 @@ def assert_all_can_migrate(
         XenApiError: the first obstacle.
     """
     disabled = Draft(pool, context)
-    disabled.add(*_disable_until_boot(host))
+    disabled.add(*disable_until_boot(host))
     plan = plan_evacuation(disabled.pool, host.ref)
     for error in plan.errors.values():
         raise error
@@ -119,7 +119,8 @@ def assert_all_can_migrate(
         _check_failover_plan(pool, host, plan, context)
 
 
-def _disable_until_boot(host: Host) -> list[ev.Event]:
+def disable_until_boot(host: Host) -> list[ev.Event]:
+    """Return the event that disables the host until its next boot, if it is enabled."""
     return [ev.HostDisabled(host=host.ref, until_boot=True)] if host.enabled else []
 
 
@@ -132,7 +133,7 @@ def _check_failover_plan(pool: Pool, host: Host, plan: EvacuationPlan, context: 
         ev.VmMigrated(vm=vm, host=destination, domid=0)
         for vm, destination in plan.destinations.items()
     ]
-    guard_failover_plan(pool, [*_disable_until_boot(host), *moved], context)
+    guard_failover_plan(pool, [*disable_until_boot(host), *moved], context)
 
 
 def accept_evacuation(

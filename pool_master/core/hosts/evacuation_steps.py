@@ -16,6 +16,8 @@ Rules:
   They stop in reverse start order across all such hosts, with `shutdown_delay` before the next
   `order`. These waits are limited (rules/waits.py). The host gets its command after the last guest
   has stopped.
+- An evacuation is forced if the host's operating system is shutting down. It then shuts down each
+  guest that cannot migrate or be suspended, or has repeatedly failed to, instead of waiting for it.
 - An internal error in the migration or shutdown of one guest does not affect the others.
 
 Safety: all progress is in the event log, as the evacuation's record and the subtasks of its task. A
@@ -31,13 +33,17 @@ from typing import Final
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.hosts.evacuation_plan import (
+    FORCED_ATTEMPTS_MAX,
+    EvacuationPlan,
     guests_to_evacuate,
+    has_exhausted_attempts,
     is_occupied,
     plan_evacuation,
 )
 from pool_master.core.hosts.power import accept_stop_after_evacuation
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.disks import attach_error
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.internal_errors import (
     contain_errors,
@@ -46,16 +52,25 @@ from pool_master.core.rules.internal_errors import (
     step_of_vm,
 )
 from pool_master.core.rules.needs import StartOrder, start_order
+from pool_master.core.rules.vm_operations import operation_error
 from pool_master.core.rules.waits import TOTAL_WAIT_MAX, has_recent_operation, shutdown_delay
 from pool_master.core.state.evacuation import Evacuation, EvacuationMethod
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.migration import accept_migration
 from pool_master.core.vm.shutdown import shutdown
 from pool_master.core.vm.suspend import suspend
 from shared.process.backoff import backoff_delay_s
-from shared.xenapi.errors import HostOffline, OperationNotAllowed, TaskCancelled, XenApiError
+from shared.xenapi.enums import VmOperation
+from shared.xenapi.errors import (
+    HostOffline,
+    OperationNotAllowed,
+    OtherOperationInProgress,
+    TaskCancelled,
+    XenApiError,
+)
 from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VmRef
 
 # After this many failed attempts for a guest, the delay starts at BACKOFF_INITIAL_S and doubles up
@@ -99,7 +114,7 @@ def advance_evacuation(draft: Draft, task: TaskRef) -> None:
     if is_live and not (evacuation.is_cancelling or has_booted):
         if evacuation.by is EvacuationMethod.MIGRATE:
             _begin_migrations(draft, evacuation)
-        else:
+        if evacuation.by is not EvacuationMethod.MIGRATE or evacuation.is_forced:
             _begin_stops(draft, evacuation)
     evacuation = draft.pool.in_flight(Evacuation)[task]
     _record_progress(draft, evacuation)
@@ -135,6 +150,19 @@ def _finish(draft: Draft, evacuation: Evacuation) -> None:
         draft.add(accept_stop_after_evacuation(host, evacuation.then, draft.context))
 
 
+def _plan(pool: Pool, evacuation: Evacuation) -> EvacuationPlan:
+    return plan_evacuation(
+        pool, evacuation.host, evacuation.setbacks, is_forced=evacuation.is_forced
+    )
+
+
+def _guests_to_stop(pool: Pool, evacuation: Evacuation) -> list[Vm]:
+    """Return the guests that the evacuation suspends or shuts down instead of migrating them."""
+    if evacuation.by is not EvacuationMethod.MIGRATE:
+        return guests_to_evacuate(pool, evacuation.host)
+    return [pool.vms[ref] for ref in _plan(pool, evacuation).errors] if evacuation.is_forced else []
+
+
 def _begin_stops(draft: Draft, evacuation: Evacuation) -> None:
     """Suspend or shut down the guests that are next in reverse start order.
 
@@ -144,10 +172,8 @@ def _begin_stops(draft: Draft, evacuation: Evacuation) -> None:
     order no longer delays any guest.
     """
     pool, context = draft.pool, draft.context
-    stopping = [
-        x for x in pool.in_flight(Evacuation).values() if x.by is not EvacuationMethod.MIGRATE
-    ]
-    guests = [(vm, each) for each in stopping for vm in guests_to_evacuate(pool, each.host)]
+    evacuations = pool.in_flight(Evacuation).values()
+    guests = [(vm, each) for each in evacuations for vm in _guests_to_stop(pool, each)]
     last_first = sorted(guests, key=lambda guest: start_order(pool, guest[0]), reverse=True)
     is_overdue = context.now >= pool.tasks[evacuation.task].created + TOTAL_WAIT_MAX
     delaying = None if is_overdue else _last_delaying_order(pool, context)
@@ -195,7 +221,7 @@ def stop_guest(pool: Pool, evacuation: Evacuation, vm: Vm, context: Context) -> 
     Raises:
         XenApiError: the VM does not allow the operation now.
     """
-    stop = suspend if evacuation.by is EvacuationMethod.SUSPEND else shutdown
+    stop = suspend if _should_suspend(pool, evacuation, vm, context) else shutdown
     subtask_context = replace(
         context, command_id=f"{context.command_id}/{vm.uuid}", label=f"VM.{stop.__name__}"
     )
@@ -207,19 +233,35 @@ def stop_guest(pool: Pool, evacuation: Evacuation, vm: Vm, context: Context) -> 
     ]
 
 
+def _should_suspend(pool: Pool, evacuation: Evacuation, vm: Vm, context: Context) -> bool:
+    """Return whether a guest that must stop is suspended instead of shut down."""
+    if evacuation.by is not EvacuationMethod.SUSPEND:
+        return False
+    if not evacuation.is_forced:
+        return True
+    try:
+        suspend(pool, context, vm)
+    except XenApiError as error:
+        return isinstance(error, OtherOperationInProgress)
+    return not has_exhausted_attempts(vm, evacuation.setbacks)
+
+
 def _begin_migrations(draft: Draft, evacuation: Evacuation) -> None:
     """Add the next migrations to the draft, up to the evacuation's batch size.
 
     Guests that are busy, in backoff or without a destination are skipped.
     """
-    failures, free_slots = evacuation.setbacks, evacuation.batch_size - len(evacuation.moves)
-    plan = plan_evacuation(draft.pool, evacuation.host, failures)
+    operations = draft.pool.in_flight(Operation)
+    migrating = sum(operations[task].kind is VmOperation.POOL_MIGRATE for task in evacuation.moves)
+    failures, free_slots = evacuation.setbacks, evacuation.batch_size - migrating
+    plan = _plan(draft.pool, evacuation)
     # Retry failed migrations last, because their cause may be gone by then.
     for ref in sorted(plan.destinations, key=lambda ref: ref in failures):
         if free_slots <= 0:
             return
         vm, destination = draft.pool.vms[ref], plan.destinations[ref]
-        if _is_busy(draft.pool, vm) or _is_backing_off(evacuation, ref, draft.context):
+        is_busy = _is_busy(draft.pool, vm) or attach_error(draft.pool, vm) is not None
+        if is_busy or _is_backing_off(evacuation, ref, draft.context):
             continue
         move = partial(_accept_migration_subtask, draft, vm, destination, evacuation.task)
         if accepted := isolate(draft, step_of_vm("migration", vm), move, None):
@@ -249,10 +291,12 @@ def _is_busy(pool: Pool, vm: Vm) -> bool:
 
 def _is_backing_off(evacuation: Evacuation, ref: VmRef, context: Context) -> bool:
     failures = evacuation.setbacks.get(ref)
-    if failures is None or failures.tries < ATTEMPTS_WITHOUT_BACKOFF:
+    # The shutdown that follows the last attempt of a forced evacuation must not be delayed.
+    immediate = ATTEMPTS_WITHOUT_BACKOFF + (FORCED_ATTEMPTS_MAX if evacuation.is_forced else 0)
+    if failures is None or failures.tries < immediate:
         return False
     delay_s = backoff_delay_s(
-        failures.tries - ATTEMPTS_WITHOUT_BACKOFF, initial_s=BACKOFF_INITIAL_S, max_s=BACKOFF_MAX_S
+        failures.tries - immediate, initial_s=BACKOFF_INITIAL_S, max_s=BACKOFF_MAX_S
     )
     return context.now < failures.failed_at + timedelta(seconds=delay_s)
 
@@ -290,8 +334,7 @@ def _describe_blocked_guests(pool: Pool, evacuation: Evacuation) -> str:
     At most VMS_LISTED_MAX are named. The text is "" while the evacuation is being cancelled.
     """
     guests = [] if evacuation.is_cancelling else guests_to_evacuate(pool, evacuation.host)
-    moves = guests and evacuation.by is EvacuationMethod.MIGRATE
-    errors = plan_evacuation(pool, evacuation.host, evacuation.setbacks).errors if moves else {}
+    errors = _obstacles(pool, evacuation) if guests else {}
     blocked = []
     for vm in guests:
         failures = evacuation.setbacks.get(vm.ref)
@@ -300,11 +343,21 @@ def _describe_blocked_guests(pool: Pool, evacuation: Evacuation) -> str:
         elif error := errors.get(vm.ref):
             reason = _summarize_error(error.description)
         elif failures is not None and failures.tries >= ATTEMPTS_WITHOUT_BACKOFF:
-            reason = f"{_summarize_error(failures.error_info)}; retrying"
+            is_stopping = VmOperation.SHUTDOWN in vm.current_operations.values()
+            next_step = "shutting down" if is_stopping else "retrying"
+            reason = f"{_summarize_error(failures.error_info)}; {next_step}"
         else:
             continue
         blocked.append(f"{vm.config.name_label} ({reason})")
     return f"waiting for {join_truncated(blocked, VMS_LISTED_MAX)}" if blocked else ""
+
+
+def _obstacles(pool: Pool, evacuation: Evacuation) -> dict[VmRef, XenApiError]:
+    """Return why guests cannot migrate or, in a forced evacuation, cannot even be shut down."""
+    if not evacuation.is_forced:
+        return _plan(pool, evacuation).errors if evacuation.by is EvacuationMethod.MIGRATE else {}
+    idle = (vm for vm in _guests_to_stop(pool, evacuation) if not vm.current_operations)
+    return {vm.ref: error for vm in idle if (error := operation_error(vm, VmOperation.SHUTDOWN))}
 
 
 def _summarize_error(error_info: Sequence[str]) -> str:

@@ -5,24 +5,29 @@ guests, the host is evacuated first. The guests return when the host is enabled 
 automatically at its next boot.
 """
 
-from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from pool_master.core.hosts.evacuation import accept_evacuation, begin_evacuation
+from pool_master.core.apply.transaction import Draft
+from pool_master.core.hosts.evacuation import (
+    accept_evacuation,
+    begin_evacuation,
+    disable_until_boot,
+)
+from pool_master.core.hosts.evacuation_steps import advance_evacuation
 from pool_master.core.hosts.power import accept_stop
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.host_operations import host_operation_error
 from pool_master.core.schema.datamodel import operation
-from pool_master.core.state.evacuation import EvacuationMethod
+from pool_master.core.state.evacuation import Evacuation, EvacuationMethod
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.settings import GUESTS_AT_HOST_STOP
 from shared.xenapi.enums import HostOperation, Role
-from shared.xenapi.errors import InvalidValue, XenApiError
+from shared.xenapi.errors import InvalidValue
 from shared.xenapi.refs import HostRef
 
 # The value of `guests` that selects the pool's setting.
@@ -58,18 +63,28 @@ def shutdown(
 def decide_system_shutdown(pool: Pool, ref: HostRef, context: Context) -> list[ev.Event]:
     """Return the events that evacuate a host whose operating system is shutting down.
 
-    The pool's default method is tried first, and then a shutdown of the guests. The failover plan
-    is ignored. The result is empty if neither is possible, or if the host already has an evacuation
-    or another operation.
+    The pool cannot refuse that shutdown, so the evacuation is forced, and the failover plan is
+    ignored. Each guest leaves by the pool's default method if it can, and is otherwise shut down.
+    An evacuation that is already in progress keeps its method, and is forced too. None begins if
+    the host is unreachable, or is already being stopped by the pool.
     """
+    if task := pool.evacuation_of(ref):
+        is_forced = pool.in_flight(Evacuation)[task].is_forced
+        return [] if is_forced else [ev.EvacuationForced(task=task, host=ref)]
     host = pool.hosts[ref]
-    if pool.evacuation_of(ref) is not None or pool.operations_on(ref):
+    if host_operation_error(pool, host, HostOperation.EVACUATE):
         return []
     context = replace(context, label=f"shutdown of {host.name_label}")
-    for guests in (POOL_DEFAULT, EvacuationMethod.SHUTDOWN):
-        with suppress(XenApiError):
-            return _stop_host(pool, context, host, HostOperation.SHUTDOWN, (guests, True))
-    return []
+    method = EvacuationMethod(GUESTS_AT_HOST_STOP.value_in(pool.record.other_config))
+    accepted = with_changes(
+        accept_evacuation(pool, host, context), by=method, then=HostOperation.SHUTDOWN
+    )
+    draft = Draft(pool, context)
+    draft.add(
+        *disable_until_boot(host), accepted, ev.EvacuationForced(task=accepted.task, host=ref)
+    )
+    advance_evacuation(draft, accepted.task)
+    return draft.events
 
 
 def _stop_host(

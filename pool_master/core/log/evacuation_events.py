@@ -31,6 +31,13 @@ class EvacuationAccepted(Event, frozen=True, kw_only=True):
     boot_id: str = ""
 
 
+class EvacuationForced(Event, frozen=True, kw_only=True):
+    """The host's operating system is shutting down, so guests that cannot leave are shut down."""
+
+    task: TaskRef
+    host: HostRef
+
+
 class ReturnsEnded(Event, frozen=True, kw_only=True):
     """The failback of these evacuated VMs has ended: they have returned, or stay where they are."""
 

@@ -55,6 +55,7 @@ class Evacuation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
         by: whether the guests are migrated, suspended or shut down.
         then: the reboot or shutdown that follows when the host is empty, if any.
         boot_id: the host's boot ID at the start. If it changes, `then` is no longer needed.
+        is_forced: a guest that cannot leave as `by` specifies is shut down instead.
     """
 
     task: TaskRef
@@ -67,3 +68,4 @@ class Evacuation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     by: EvacuationMethod = EvacuationMethod.MIGRATE
     then: HostOperation | None = None
     boot_id: str = ""
+    is_forced: bool = False

@@ -56,6 +56,7 @@ _TYPES_BY_CATEGORY: Final = {
         HostDescribed HostCameAlive HostConfirmed HostLost HostUnresponsive HostResponsive
         HostSilent HostDeathConfirmed HostsAwaited HostAdmitted HostWatchdogSeen HostBootAccepted
         FenceDeviceVerified FenceDeviceFailed ReturnsEnded HaRestartsHeld FailoverPlanned
+        EvacuationForced
         StaleDomainFound StaleDomainDropped StaleDomainKept CrashdumpCreated CrashdumpFailed
         VmRebooted VmGuestSeen VmWatchdogExpired VmGuestAgentSilent VmGuestAgentResponded VmAnswered
         VmRestartDue VmRestartPlanned VmRestartTried VmRestartWaitLimited VmRestartPostponed
