@@ -19,6 +19,7 @@ from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.xenapi.jobs import BackupTargetJob, decode_job
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.vm_keys import BACKUP_FAILED
+from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, ask_at, attach, get, new_disk, put
 from tests.e2e.test_update import target_of
 from tests.support.backup_store import BackedUpVm, flip_guest_byte
@@ -620,3 +621,18 @@ def test_a_schedule_asks_before_it_prunes_a_target_that_only_the_pool_reads(
     finally:
         schedule("--off")
         shutil.rmtree(store.directory)
+
+
+def test_an_unknown_name_does_not_prevent_the_pools_backup_of_the_other_vms(
+    pool: RunningPool, xenapi: Any, make_vm: MakeVm, tmp_path: Path
+) -> None:
+    make_vm("still here")
+    (pool_ref,) = xenapi.pool.get_all()
+    xenapi.pool.set_backup_schedule(pool_ref, {"target": str(tmp_path)})
+    try:
+        vmpool(pool, "backup", "run", "--vm", "renamed", "--vm", "deleted", code=1)
+        result = vmpool(pool, "backup", "run", "--vm", "renamed", "--vm", "still here", code=1)
+    finally:
+        xenapi.pool.set_backup_schedule(pool_ref, {})
+    assert [backup.name for backup in Store(tmp_path).backups()] == ["still here"]
+    assert "renamed" in result.stderr

@@ -16,6 +16,7 @@ from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.backup.jobs.operations import select_vms_by_tags
 from vmpool.cli.disks.contents import show_new_vm
 from vmpool.client.alerts import describe_error
+from vmpool.client.batch import Batch
 from vmpool.client.errors import ApiError, NotFound, OperationError
 from vmpool.client.lookup import find
 from vmpool.client.output.quiescence import quiescence_cell
@@ -59,12 +60,16 @@ def run_in_pool(
     """Run a backup task in the pool, and wait for it.
 
     The task backs up `vms` (names or UUIDs), or else the VMs with one of `tags`, or else the VMs of
-    the schedule `schedule_name`.
+    the schedule `schedule_name`. An unknown name fails the command after the other VMs' backups.
     """
-    refs = [find(client, "VM", name) for name in vms] or (
-        list(select_vms_by_tags(client, tags)) if tags else []
-    )
-    run_command_task(client, terminal, "VM_backup.run", refs, schedule_name, label="Backing up")
+    batch = Batch(client, terminal, len(vms))
+    refs = list(select_vms_by_tags(client, tags)) if tags and not vms else []
+    for name in vms:
+        with batch.item(name):
+            refs.append(find(client, "VM", name))
+    if refs or not vms:  # An empty list selects all VMs of the schedule.
+        run_command_task(client, terminal, "VM_backup.run", refs, schedule_name, label="Backing up")
+    batch.finish()
 
 
 def list_in_pool(client: PoolClient, terminal: Terminal) -> None:
