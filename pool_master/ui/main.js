@@ -1,1 +1,1 @@
-import"./chunk-NVISNO7M.js";
+import"./chunk-OSUFSERQ.js";

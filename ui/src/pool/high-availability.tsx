@@ -1,7 +1,6 @@
 // The High availability card: its state, the protected VMs, and the number of host failures to tolerate.
 
 import { useSignal } from "@preact/signals";
-import { errorMessage } from "../api/errors";
 import { pastRecords } from "../api/live";
 import type { Pool, Vm } from "../api/records";
 import { reportFailure, runTask } from "../api/tasks";
@@ -9,6 +8,7 @@ import { call } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { useQuery } from "../use-query";
 import { showDialog } from "../dialog";
+import { tryEach } from "../try-each";
 import { Explanation } from "../history/explanation";
 import { EditForm, Select, type FormValues, type Option } from "../form";
 import { FormDialog } from "../form-dialog";
@@ -113,10 +113,7 @@ function timeoutOf({ ha_configuration: { timeout = "" } }: Pool): number {
 
 /** Set the restart priority of each VM to "restart", and list the failures in a dialog. */
 async function protectAll(vms: Vm[]): Promise<void> {
-  const failures: string[] = [];
-  for (const vm of vms) await call("VM.set_ha_restart_priority", vm.ref, "restart").catch((error) => failures.push(`${vm.name_label}: ${errorMessage(error)}`));
-  const detail = <ul>{failures.map((failure) => <li key={failure}>{failure}</li>)}</ul>;
-  if (failures.length > 0) await showDialog({ title: "Unprotected VMs", detail, confirmLabel: "Close", isNotice: true });
+  await tryEach("Unprotected VMs", vms, (vm) => call("VM.set_ha_restart_priority", vm.ref, "restart"));
 }
 
 /**

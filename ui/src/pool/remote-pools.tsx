@@ -8,6 +8,7 @@ import { reportFailure } from "../api/tasks";
 import { call, originOf } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
+import { tryEach } from "../try-each";
 import { FormDialog } from "../form-dialog";
 import { FailoverAllButton, SiteReplica } from "../vm/site-replica";
 import { REPLICA_OF, isRemoteReplica, remotePools } from "../vm/site-replication";
@@ -123,7 +124,7 @@ function DisconnectButton({ name }: { name: string }) {
     const replicated = replicatedTo(name);
     const detail = replicated.length ? `${pluralize(replicated.length, "VM")} will no longer be replicated, and their working snapshots will be deleted. Existing replicas in ${name} are kept.` : `Existing replicas in ${name} are kept.`;
     if (!(await showDialog({ title: `Disconnect ${name}`, detail, confirmLabel: "Disconnect", isDestructive: true }))) return;
-    for (const vm of replicated) await call("VM.replicate_to_pool", vm.ref, "");
+    if (!(await tryEach("VMs still replicated", replicated, (vm) => call("VM.replicate_to_pool", vm.ref, "")))) return;
     await call("pool.set_site_account", name, {});
   }
 

@@ -2,13 +2,13 @@
 
 import { useSignal } from "@preact/signals";
 import { pastRecords } from "../api/live";
-import type { Pool, Vm } from "../api/records";
+import { isFullyLoaded, type Pool, type Vm } from "../api/records";
 import { reportFailure, runTask, guardUnload } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
 import { AffectedVms } from "./affected-vms";
-import { pluralize, guests, hosts, pool } from "./view";
+import { formatNames, pluralize, guests, hosts, pool } from "./view";
 
 const runningVms = (): Vm[] => guests.value.filter((vm) => ["Running", "Paused"].includes(vm.power_state));
 
@@ -17,7 +17,7 @@ export function Shutdown() {
   const start = () => reportFailure("Shut down pool", confirmShutdown((text) => (progress.value = text)).finally(() => (progress.value = "")));
   return (
     <RequirePermission method="host.shutdown">
-      <button class="danger" disabled={!!pastRecords.value || progress.value !== ""} onClick={start}>Shut down pool…</button>
+      <button class="danger" disabled={!!pastRecords.value || !guests.value.every(isFullyLoaded) || progress.value !== ""} onClick={start}>Shut down pool…</button>
       {progress.value && <span role="status" class="detail">{progress}</span>}
     </RequirePermission>
   );
@@ -35,13 +35,18 @@ async function confirmShutdown(onProgress: (progress: string) => void): Promise<
 }
 
 /**
- * Shut down all running or paused VMs, then disable all live hosts and request their shutdown, the
+ * Shut down all running VMs, then disable all live hosts and request their shutdown, the
  * leader last. If a VM fails to shut down, the error is thrown and no host is affected. Machines
- * that are not hosts keep running.
+ * that are not hosts keep running. Nothing is shut down if a VM does not allow a clean shutdown.
  */
 async function shutDownAll(onProgress: (progress: string) => void): Promise<void> {
-  onProgress("Shutting down VMs. Keep this browser tab open.");
   const vms = runningVms();
+  const blockers = vms.filter((vm) => !vm.allowed_operations.includes("clean_shutdown"));
+  if (blockers.length > 0) {
+    const detail = `These VMs cannot shut down now: ${formatNames(blockers)}. They are paused, busy, blocked or on an unreachable host. Resolve this or power them off, and try again.`;
+    return void (await showDialog({ title: "Pool not shut down", detail, confirmLabel: "Close", isNotice: true }));
+  }
+  onProgress("Shutting down VMs. Keep this browser tab open.");
   // If any VM fails to shut down, all machines stay on so that an administrator can investigate.
   await Promise.all(vms.map((vm) => runTask("VM.clean_shutdown", vm.ref)));
   onProgress("Shutting down hosts.");

@@ -10,7 +10,7 @@ import { IconButton } from "../icon";
 import { byName, formatBytes, formatNames, linkTo, nameOf, pluralize } from "../pool/view";
 import { RequirePermission } from "../require-permission";
 import { Badge } from "../severity";
-import { Table, type Column } from "../table";
+import { forEachRow, Table, type Column } from "../table";
 import { attachedVms, deleteDisk, DiskActions } from "./disk";
 
 const diskName = (vdi: Vdi) => vdi.name_label || vdi.location;
@@ -51,13 +51,13 @@ function Actions({ vdi }: { vdi: Vdi }) {
 }
 
 /** After confirmation, delete those of `disks` that are not attached to a VM or snapshot. */
-async function deleteUnattached(disks: Vdi[]): Promise<void> {
+async function deleteUnattached(disks: Vdi[], onFailure: (disk: Vdi, error: unknown) => void): Promise<void> {
   const deletable = disks.filter(isDeletable);
   if (deletable.length === 0) return void (await showDialog({ title: "No disks to delete", detail: "All selected disks are attached or in use.", confirmLabel: "Close", isNotice: true }));
   const kept = deletable.length < disks.length ? " Attached disks are kept." : "";
   const detail = `All data on these disks will be lost: ${formatNames(deletable.map((vdi) => ({ name_label: diskName(vdi) })))}.${kept}`;
   if (!(await showDialog({ title: `Delete ${pluralize(deletable.length, "disk")}`, detail, confirmLabel: "Delete", isDestructive: true }))) return;
-  for (const vdi of deletable) await runTask("VDI.destroy", vdi.ref);
+  await forEachRow((vdi: Vdi) => runTask("VDI.destroy", vdi.ref))(deletable, onFailure);
 }
 
 /** The disks in `sr`, or in all SRs. Regular disks precede snapshots, of which there may be many. */

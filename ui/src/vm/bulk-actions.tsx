@@ -6,7 +6,7 @@ import { pastRecords } from "../api/live";
 import { isPermitted } from "../api/role";
 import type { Ref, Vm } from "../api/records";
 import { runTask, guardUnload } from "../api/tasks";
-import { call } from "../api/xenapi";
+import { call, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { ActionList, optionsOf } from "../form";
 import { AffectedVms } from "../pool/affected-vms";
@@ -108,7 +108,7 @@ export function BulkActions() {
   const deletable = eligibleVms("destroy");
   const menuItems = [
     ...renderButtons([...COMMON_ACTIONS.slice(1), ...MENU_ACTIONS]),
-    isPermitted("VM.snapshot") && <button key="snapshot" onClick={() => void snapshot(eligibleVms("snapshot"))}>Snapshot</button>,
+    isPermitted("VM.snapshot") && <button key="snapshot" onClick={() => void snapshot(vms)}>Snapshot</button>,
     isPermitted("VM.set_ha_restart_priority") && unprotected.length > 0 && <button key="protect" title="Restart these VMs on another host if their host fails" onClick={() => void protect(unprotected)}>Protect</button>,
     ...renderButtons(FORCED_ACTIONS),
     deletable.length > 0 && <button key="delete" class="danger" onClick={() => void remove(deletable)}>Delete {deletable.length < vms.length && <span class="count">{formatCount(deletable.length)}</span>}</button>,
@@ -119,7 +119,7 @@ export function BulkActions() {
         <div class="actions">
           <strong>{formatCount(vms.length)} selected</strong>
           {renderButtons([...START_ACTIONS, COMMON_ACTIONS[0]!])}
-          <Migrate vms={eligibleVms("pool_migrate")} />
+          {eligibleVms("pool_migrate").length > 0 && <Migrate vms={vms.filter((vm) => vm.resident_on !== NULL_REF)} />}
           {isPermitted("VM.add_tags") && <button onClick={() => void tag(vms)}>Tag</button>}
           {menuItems.some(Boolean) && <Menu label="More">{menuItems}</Menu>}
           <IconButton icon="close" label="Clear selection" onClick={() => (selectedRefs.value = new Set())} />
@@ -132,7 +132,7 @@ export function BulkActions() {
 
 function Migrate({ vms }: { vms: Vm[] }) {
   const destinations = hosts.value.filter((host) => host.live && host.enabled);
-  if (vms.length === 0 || destinations.length < 2) return null;
+  if (destinations.length < 2) return null;
   const migrate = (host: Ref) => runBulk("Migrate", vms.filter((vm) => vm.resident_on !== host), (vm) => runTask("VM.pool_migrate", vm.ref, host, {}));
   return <ActionList label="Migrate to" aria-label="Migrate the selected VMs to host" options={optionsOf(destinations)} onPick={migrate} />;
 }

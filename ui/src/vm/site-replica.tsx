@@ -6,6 +6,7 @@ import type { Vm } from "../api/records";
 import { reportFailure } from "../api/tasks";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
+import { tryEach } from "../try-each";
 import { pluralize } from "../pool/view";
 import { formatMoment } from "../time";
 import { replicaTimes, REPLICA_OF, requestFailover, FAILOVER_REQUEST } from "./site-replication";
@@ -35,7 +36,8 @@ async function failOver(vms: Vm[], last: string, replicaTime = ""): Promise<void
   const choice = { label: `Unplanned failover (${source} is down)`, value: false };
   const input = await showDialog({ title: `Fail over ${name} to this pool`, detail, confirmLabel: "Fail over", choice });
   if (!input) return;
-  for (const vm of vms) await requestFailover(vm, `${input.choice ? "unplanned-failover" : "planned-failover"} ${replicaTime}`.trim());
+  const request = `${input.choice ? "unplanned-failover" : "planned-failover"} ${replicaTime}`.trim();
+  await tryEach("VMs not failed over", vms, (vm) => requestFailover(vm, request));
 }
 
 function describeRequest(request: string, source: string): string {

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-3SOI5CYV.js";import"./chunk-SBPWULTX.js";import"./chunk-5S6HQ2BN.js";import"./chunk-ZNVAIB77.js";import"./chunk-SZY4GP4C.js";import"./chunk-NVISNO7M.js";export{a as CreateVm,c as images,b as isos};

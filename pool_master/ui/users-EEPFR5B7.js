@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-KDHJKFPM.js";import"./chunk-QVOG234E.js";import"./chunk-KAJLZPB4.js";import"./chunk-HMIOI2RG.js";import"./chunk-X75ISPHT.js";import"./chunk-NVISNO7M.js";export{a as UsersView,b as issueToken};
