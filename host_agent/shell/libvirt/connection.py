@@ -42,6 +42,7 @@ from host_agent.core.domains.xml import (
     read_nics,
 )
 from host_agent.shell.libvirt.addresses import define_with_addresses
+from host_agent.shell.libvirt.apparmor import discard_job_rules
 from host_agent.shell.libvirt.disk_errors import disk_error
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, OPERATION, SAVING, current_job, is_incoming
 from host_agent.shell.libvirt.migration import migrate
@@ -310,6 +311,7 @@ class LibvirtConnection:
         For a boot, the devices get their recorded addresses. A saved guest keeps those in `xml`.
         The domain is undefined again if `create` fails with a libvirt error.
         """
+        discard_job_rules(vm_uuid)
         xml = prepare_host(self._connections.uri, xml, is_resume=not is_boot)
         connection = self._connection
         domain = define_with_addresses(connection, xml) if is_boot else connection.defineXML(xml)
@@ -621,6 +623,7 @@ class LibvirtConnection:
     def _undefine(self, domain: Any) -> None:
         self._adopted.forget(domain.UUIDString())
         self._resets.forget(domain.UUIDString())
+        discard_job_rules(domain.UUIDString())
         with ignoring(libvirt.VIR_ERR_NO_DOMAIN):
             if self.driver == "qemu":
                 flags = libvirt.VIR_DOMAIN_UNDEFINE_MANAGED_SAVE

@@ -28,6 +28,7 @@ from host_agent.core.domains.xml import (
     read_nics,
 )
 from host_agent.shell.images.merges import roll_back_unrecorded_merges
+from host_agent.shell.libvirt.apparmor import protect_new_disk
 from host_agent.shell.libvirt.image_chains import record_disk_in_metadata, use_mirror, use_overlays
 from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.settings import add_backing_chains, assert_disk_exists
@@ -64,7 +65,7 @@ def change_device(
     The change attaches a device, updates a NIC, requests a detach, replaces a medium, or switches
     disks to overlays or to a mirror. It affects only the live domain, because the next incarnation
     is defined from the pool's configuration. A new disk or medium is also recorded in the domain's
-    metadata. Detaching a disk first aborts the domain's merges.
+    metadata. A new device or medium, and the detaching of a disk, first abort the domain's merges.
 
     Raises:
         OperationNotAllowed: another disk uses the device name, or the drive does not exist.
@@ -108,6 +109,7 @@ def _attach_nic(domain: Any, xml: str, change: AttachNic, emulation: DomainEmula
         definition, metadata = nic_xml(nic), read_metadata(xml)
         if metadata is not None and emulation.driver == "qemu":
             definition = with_nic_queues(definition, metadata.config)
+        abort_merges(domain)
         domain.attachDeviceFlags(with_hotplug_address(definition, change.address, xml), _LIVE)
     elif update_xml := nic_update_xml(xml, nic):
         create_internal_bridges((nic,))
@@ -148,6 +150,8 @@ def _attach_disk(domain: Any, xml: str, change: AttachDisk, emulation: DomainEmu
             disk = replace(disk, serial=f"{disk.serial}-{disk.device}")
         definition = with_hotplug_address(_disk_definition(disk, emulation), change.address, xml)
         definition = with_io_uring(definition, suits_io_uring, domain_xml=xml)
+        abort_merges(domain)
+        protect_new_disk(domain, definition)
         try:
             domain.attachDeviceFlags(definition, _LIVE)
         except libvirt.libvirtError as error:
@@ -167,6 +171,8 @@ def _change_medium(domain: Any, xml: str, disk: DiskConfig, emulation: DomainEmu
     record_disk_in_metadata(domain, xml, disk)
     if sources[disk.device] != disk.source:
         definition = _disk_definition(disk, emulation, _drive(domain, disk.device))
+        abort_merges(domain)
+        protect_new_disk(domain, definition)
         try:
             domain.updateDeviceFlags(definition, _LIVE | _FORCE)
         except libvirt.libvirtError as error:

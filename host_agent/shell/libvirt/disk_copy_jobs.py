@@ -21,6 +21,7 @@ import libvirt
 
 from host_agent.core.domains.images_xml import source_kind
 from host_agent.core.domains.xml import DomainEmulation, disk_xml, read_disks
+from host_agent.shell.libvirt.apparmor import allow_copy
 from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.process import ignoring
 from shared.protocol.storage import DiskConfig
@@ -60,11 +61,16 @@ def begin_copies(domain: Any, targets: tuple[DiskConfig, ...]) -> None:
     if missing := [target.device for target in targets if target.device not in devices]:
         raise OperationNotAllowed(f"the guest has no disk {missing[0]}")
     flags = libvirt.VIR_DOMAIN_BACKUP_BEGIN_REUSE_EXTERNAL
+    allow_copy(domain, (target.source for target in targets))
     domain.backupBegin(backup_xml(targets, devices), None, flags)
 
 
 def abort_copies(domain: Any) -> None:
-    """Abort the domain's backup job, if any, and wait up to five seconds for it to end."""
+    """Abort the domain's backup job, if any, and wait up to five seconds for it to end.
+
+    Raises:
+        SrBackendFailure: the job is still running.
+    """
     for attempt in range(_ABORT_POLLS_MAX):
         if _running_backup_stats(domain) is None:
             return
@@ -73,6 +79,7 @@ def abort_copies(domain: Any) -> None:
             with ignoring(libvirt.VIR_ERR_OPERATION_INVALID):
                 domain.abortJob()
         time.sleep(_ABORT_POLL_INTERVAL_S)
+    raise SrBackendFailure("", "", "the hypervisor has not stopped copying the guest's disks")
 
 
 def copy_progress(domain: Any) -> float:
@@ -117,6 +124,7 @@ def begin_mirror(domain: Any, disk: DiskConfig) -> None:
     for driver in target.findall("driver"):
         driver.attrib = {"type": disk.format}
     flags = libvirt.VIR_DOMAIN_BLOCK_COPY_REUSE_EXT | libvirt.VIR_DOMAIN_BLOCK_COPY_TRANSIENT_JOB
+    allow_copy(domain, [disk.source])
     domain.blockCopy(disk.device, tostring(target, encoding="unicode"), {}, flags)
 
 

@@ -35,10 +35,10 @@ from host_agent.shell.libvirt.clocks import LibvirtClocks
 from host_agent.shell.libvirt.connection import LibvirtConnection
 from host_agent.shell.libvirt.devices import change_device
 from host_agent.shell.libvirt.disk_errors import DiskErrorRecovery
+from host_agent.shell.libvirt.disk_jobs import run_job
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
 from host_agent.shell.libvirt.guest import query_filesystems, query_guest_info, vcpu_times
 from host_agent.shell.libvirt.hotplug import bring_dimms_online, bring_online
-from host_agent.shell.libvirt.image_chains import job_steps
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, SAVES_MEMORY
 from host_agent.shell.libvirt.local_vtpms import create_local_vtpms
 from host_agent.shell.libvirt.migration_relay import relay_if_needed
@@ -67,7 +67,6 @@ from host_agent.shell.ports.hypervisor import (
     HypervisorUnavailable,
     Image,
     LiveChange,
-    MergeDisk,
     MigrationStatus,
     Progress,
     StalledGuest,
@@ -103,7 +102,6 @@ from shared.xenapi.enums import Quiescence
 from shared.xenapi.errors import (
     OperationNotAllowed,
     PifConfigurationError,
-    SrBackendFailure,
     VmMigrateFailed,
     VmNoSuspendSr,
     XenApiError,
@@ -395,23 +393,11 @@ class LibvirtHypervisor:
                 just before the abort counts as a success instead.
             SrBackendFailure: the job has failed.
         """
-        steps = job_steps(job)
 
-        def action(step: Callable[[Any], T]) -> Callable[[LibvirtConnection], T]:
-            return lambda libvirt: libvirt.on_process(vm_uuid, incarnation, step)
+        async def call(step: Callable[[Any], T]) -> T:
+            return await self._call(lambda libvirt: libvirt.on_process(vm_uuid, incarnation, step))
 
-        async with self._lock(vm_uuid):
-            await self._call(action(steps.begin))
-        while (fraction := await self._call(action(steps.progress))) < 1.0:
-            control.on_progress(fraction)
-            if control.is_cancelled():
-                await self._call(action(steps.abort))
-                # A merge that finished just before the abort must be recorded in the event log.
-                with contextlib.suppress(SrBackendFailure):
-                    if isinstance(job, MergeDisk) and await self._call(action(steps.progress)) >= 1:
-                        return
-                control.check()
-            await control.sleep(_PROGRESS_INTERVAL_S)
+        await run_job(job, control, call=call, lock=self._lock(vm_uuid))
 
     async def signal(self, vm_uuid: str, incarnation: int, signal: DomainSignal) -> None:
         """Send a key or a trigger; its effect on the guest is reported as an event."""

@@ -35,6 +35,7 @@ from host_agent.core.domains.xml import (
     metadata_with,
     read_disks,
 )
+from host_agent.shell.libvirt.apparmor import allow_commit, protect_backing_images
 from host_agent.shell.libvirt.disk_copy_jobs import (
     abort_copies,
     abort_mirror,
@@ -119,6 +120,7 @@ def use_overlays(domain: Any, overlays: tuple[DiskConfig, ...], memory: Path | N
         domain.snapshotCreateXML(overlays_xml(overlays, list(sources)), _FLAGS)
     for disk in overlays:
         record_disk_in_metadata(domain, domain.XMLDesc(0), disk)
+    protect_backing_images(domain)
 
 
 def _snapshot_with_memory(domain: Any, overlays: tuple[DiskConfig, ...], memory: Path) -> None:
@@ -228,15 +230,19 @@ def backing_indexes(xml: str, device: str) -> dict[str, int]:
     Raises:
         OperationNotAllowed: the domain has no disk `device`.
     """
+    return {path.name: index for path, index in _backing_images(xml, device).items()}
+
+
+def _backing_images(xml: str, device: str) -> dict[Path, int]:
     disks = defusedxml.ElementTree.fromstring(xml).iterfind("devices/disk")
     disk = next((each for each in disks if each.find("target").get("dev") == device), None)
     if disk is None:
         raise OperationNotAllowed(f"the guest has no disk {device}")
-    chain: dict[str, int] = {}
+    chain: dict[Path, int] = {}
     while (disk := disk.find("backingStore")) is not None:
         source = disk.find("source")
         if source is not None:
-            chain[Path(source_path(source)).name] = int(disk.get("index", "0"))
+            chain[Path(source_path(source))] = int(disk.get("index", "0"))
     return chain
 
 
@@ -246,7 +252,8 @@ def _begin_merge(domain: Any, job: MergeDisk) -> None:
     Raises:
         OperationNotAllowed: the disk is missing, or its chain does not match `job`.
     """
-    chain = backing_indexes(domain.XMLDesc(0), job.device)
+    xml = domain.XMLDesc(0)
+    chain = backing_indexes(xml, job.device)
     if job.top not in chain or merge_job(domain, job.device):
         return  # A previous agent started this merge.
     names = [*chain, ""]
@@ -262,6 +269,9 @@ def _begin_merge(domain: Any, job: MergeDisk) -> None:
         domain.blockRebase(job.device, base, 0, flags)
         return
     _enable_zero_unmap(domain, [chain[name] for name in names[names.index(job.base) : -1]])
+    # QEMU also writes the new backing file name into the image above `top`.
+    changed = (job.base, *names[: names.index(job.top)][-1:])
+    allow_commit(domain, (str(x) for x in _backing_images(xml, job.device) if x.name in changed))
     domain.blockCommit(job.device, base, top, 0, libvirt.VIR_DOMAIN_BLOCK_COMMIT_RELATIVE)
 
 

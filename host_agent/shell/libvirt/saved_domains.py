@@ -63,7 +63,8 @@ def remove_console_log(connection: Any, path: Path) -> None:
 
 
 def dump(domain: Any, path: Path) -> None:
-    """Write the domain's memory, without device state, to an ELF core file."""
+    """Write the domain's memory, without device state, to an ELF core file. Merges are aborted."""
+    abort_merges(domain)
     domain.coreDumpWithFormat(str(path), _ELF, _MEMORY_ONLY)
 
 

@@ -1,4 +1,4 @@
-"""Runs the LVM and NFS tests under a distribution's kernel if this one lacks them."""
+"""Runs the LVM, NFS and AppArmor tests under a distribution's kernel if this one lacks them."""
 
 import json
 import shlex
@@ -10,12 +10,24 @@ import pytest
 
 from deploy.lab.hosts import default_cache
 from deploy.lab.preflight import lab_unavailable_reason
+from tests.contract.storage.test_apparmor import DIRECTORY_VARIABLE
 from tests.support.linux import san as lab
 from tests.support.linux.machine import run_under_linux
 from tests.support.volume_groups import LUN_VARIABLE
 
 FOLDER: Final = Path(__file__).parent
 SECONDS_MAX: Final = 7_200
+# Starts libvirtd with the distribution's settings and profiles. The files are on ext4, because
+# older kernels have no O_DIRECT on tmpfs.
+START_CONFINED_LIBVIRT: Final = """
+set -e
+modprobe loop
+mount -t securityfs securityfs /sys/kernel/security
+truncate --size=2G /disk.img && mkfs.ext4 -q /disk.img && mount -o loop /disk.img /srv
+apparmor_parser --skip-cache /etc/apparmor.d/usr.*libvirt*
+virtlogd --daemon
+libvirtd --daemon
+"""
 
 
 @pytest.mark.nightly
@@ -71,3 +83,20 @@ def test_the_lvm_driver_on_an_iscsi_lun_with_two_paths(tmp_path: Path) -> None:
     with lab.running_san(tmp_path, hosts=1) as san:
         script = f"cd {FOLDER} && {variable} {sys.executable} {tests}"
         assert " passed" in san.hosts[0].check(script, timeout_s=SECONDS_MAX)
+
+
+@pytest.mark.nightly
+@pytest.mark.lab
+@pytest.mark.timeout(SECONDS_MAX + 300)
+def test_disk_jobs_under_enforcing_apparmor() -> None:
+    if reason := lab_unavailable_reason():
+        pytest.skip(reason)
+    tests = "-m pytest -p no:cacheprovider -o timeout=3600 test_apparmor.py -m nightly"
+    ended = run_under_linux(
+        f"{START_CONFINED_LIBVIRT}cd {FOLDER}; {DIRECTORY_VARIABLE}=/srv {sys.executable} {tests}",
+        cache=default_cache(),
+        packages=("apparmor",),
+        timeout_s=SECONDS_MAX,
+    )
+    assert ended.code == 0, ended.output
+    assert " skipped" not in ended.output, ended.output

@@ -250,6 +250,7 @@ def _prepare_kernel(layer: Path, work: Path, command: str, *, memory: str) -> li
     return [
         *(str(layer / "usr/bin/linux.uml"), f"mem={memory}", f"initrd={work}/initrd"),
         *("con=null", "con0=null,fd:1", "quiet", f"uml_dir={work}", f"packages={layer}"),
+        "security=apparmor",  # As in Debian's kernels. It confines nothing until profiles are loaded.
     ]
 
 

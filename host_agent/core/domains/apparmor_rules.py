@@ -1,0 +1,77 @@
+"""Derives AppArmor rules for a guest's images from libvirt's XML, and adds them to a profile.
+
+shell/libvirt/apparmor.py explains why libvirt's own rules are not sufficient. The syntax is that of
+apparmor.d(5). Paths in rules must not contain symbolic links.
+"""
+
+import re
+from collections.abc import Collection, Iterable
+from typing import Final
+from xml.etree.ElementTree import Element
+
+import defusedxml.ElementTree
+
+from host_agent.core.domains.images_xml import source_path
+
+# Quotes, control characters, and the characters of patterns and variables.
+_SPECIAL_CHARACTER: Final = re.compile(r'[\x00-\x1f"\\*?\[\]{}^]')
+_GENERATED_INCLUDE: Final = re.compile(
+    r"^[ \t]*#?include (if exists )?<libvirt/libvirt-[-0-9a-f]+\.files>.*\n", re.MULTILINE
+)
+
+
+def has_generated_profile(xml: str) -> bool:
+    """Return whether libvirt maintains an AppArmor profile for the running domain with this XML."""
+    label = "seclabel[@model='apparmor'][@type='dynamic']/label"
+    return defusedxml.ElementTree.fromstring(xml).find(label) is not None
+
+
+def read_only_images(*definitions: str) -> list[str]:
+    """Return the paths of all backing images and read-only disks in these domain or disk XMLs.
+
+    An image that is also a writable disk is omitted.
+    """
+    roots = map(defusedxml.ElementTree.fromstring, definitions)
+    disks = [disk for root in roots for disk in root.iter("disk")]
+    writable = _paths(disk.find("source") for disk in disks if disk.find("readonly") is None)
+    sources = (disk.find("source") for disk in disks)
+    backing = (source for disk in disks for source in disk.iterfind(".//backingStore/source"))
+    return [path for path in _paths((*sources, *backing)) if path not in writable]
+
+
+def job_targets(xml: str) -> list[str]:
+    """Return the paths of the mirrors in a domain's XML, or of the targets in a backup job's XML."""
+    root = defusedxml.ElementTree.fromstring(xml)
+    return _paths((*root.findall("devices/disk/mirror/source"), *root.findall("disks/disk/target")))
+
+
+def _paths(sources: Iterable[Element | None]) -> list[str]:
+    return list(dict.fromkeys(filter(None, map(source_path, sources))))
+
+
+def missing_deny_rules(rules: str, paths: Iterable[str]) -> str:
+    """Return the lines that `rules` lacks to deny writes to all `paths`."""
+    return "".join(rule for rule in map(_deny_rule, paths) if rule not in rules)
+
+
+def with_generated_rules(profile: str, rules: str) -> str:
+    """Return a profile that contains libvirt's generated `rules` instead of including their file."""
+    return _GENERATED_INCLUDE.sub(lambda _: rules, profile)
+
+
+def with_write_access(profile: str, paths: Collection[str]) -> str:
+    """Return a profile that allows writes to `paths`, and has no own rule that denies them."""
+    for path in paths:
+        # libvirt does not escape the path.
+        profile = profile.replace(_deny_rule(path), "").replace(f'  deny "{path}" w,\n', "")
+    body, brace, rest = profile.rpartition("\n}")
+    return "".join((body, *(f"\n  {_quote(path)} rwk," for path in paths), brace, rest))
+
+
+def _deny_rule(path: str) -> str:
+    return f"  deny {_quote(path)} w,\n"
+
+
+def _quote(path: str) -> str:
+    escaped = _SPECIAL_CHARACTER.sub(lambda found: f"\\x{ord(found[0]):02x}", path)
+    return f'"{escaped}"'

@@ -1,0 +1,104 @@
+"""The changes to a guest's AppArmor profile. tests/contract/storage has tests with the kernel."""
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import pytest
+from hypothesis import given, strategies
+
+from host_agent.core.domains.apparmor_rules import job_targets, read_only_images, with_write_access
+from host_agent.shell.libvirt import apparmor
+from shared.xenapi.errors import SrBackendFailure
+
+UUID: Final = "0b5f3c1e-0000-4000-8000-000000000001"
+LABEL: Final = "<seclabel type='dynamic' model='apparmor'><label>libvirt</label></seclabel>"
+DISK: Final = """<disk><source file='/sr/active'/><backingStore><source file='/sr/base'/>
+<backingStore><source file='/sr/template'/><backingStore/></backingStore></backingStore>
+<mirror><source file='/sr/mirror'/></mirror></disk>"""
+
+
+@dataclass
+class Domain:
+    label: str = LABEL
+
+    def UUIDString(self) -> str:
+        return UUID
+
+    def XMLDesc(self, _flags: int) -> str:
+        return f"<domain><devices>{DISK}</devices>{self.label}</domain>"
+
+
+@pytest.fixture(params=["#include", "#include if exists"], ids=["libvirt 9", "libvirt 11"])
+def profile(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Path:
+    monkeypatch.setattr(apparmor, "PROFILE_DIRECTORY", tmp_path)
+    monkeypatch.setattr(apparmor, "_PARSER", "true")
+    path = tmp_path / f"libvirt-{UUID}"
+    path.write_text(f"profile p {{\n  {request.param} <libvirt/{path.name}.files>\n\n}}\n")
+    path.with_suffix(".files").write_text('  "/sr/active" rwk,\n  deny "/sr/base" w,\n')
+    return path
+
+
+def test_a_commit_lifts_only_the_deny_rules_of_its_images(profile: Path) -> None:
+    apparmor.allow_commit(Domain(), ["/sr/base"])
+    rules = [line.strip() for line in profile.read_text().splitlines()[1:-1] if line]
+    assert rules == ['"/sr/active" rwk,', 'deny "/sr/template" w,', '"/sr/base" rwk,']
+
+
+def test_the_original_profile_is_restored_after_the_last_job(profile: Path) -> None:
+    original, files = profile.read_text(), sorted(profile.parent.iterdir())
+    apparmor.allow_copy(Domain(), ["/sr/mirror"])
+    apparmor.allow_commit(Domain(), ["/sr/base"])
+
+    apparmor.revoke_job_rules(UUID, keep=job_targets(Domain().XMLDesc(0)))
+    assert profile.read_text() == original.replace("}", '  "/sr/mirror" rwk,\n}')
+
+    apparmor.revoke_job_rules(UUID, keep=[])
+    assert (profile.read_text(), sorted(profile.parent.iterdir())) == (original, files)
+
+
+def test_a_revocation_that_was_not_loaded_stays_due(
+    profile: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = sorted(profile.parent.iterdir())
+    apparmor.allow_commit(Domain(), ["/sr/base"])
+    monkeypatch.setattr(apparmor, "_PARSER", "false")
+    with pytest.raises(SrBackendFailure):
+        apparmor.revoke_job_rules(UUID, keep=[])
+    assert apparmor.has_job_rules(UUID)
+
+    apparmor.discard_job_rules(UUID)
+    assert sorted(profile.parent.iterdir()) == files
+
+
+def test_rules_that_a_full_disk_has_truncated_are_not_copied(profile: Path) -> None:
+    profile.with_suffix(".files").write_text("")
+    with pytest.raises(SrBackendFailure):
+        apparmor.allow_commit(Domain(), ["/sr/base"])
+    assert not apparmor.has_job_rules(UUID)
+
+
+def test_a_rule_names_the_device_behind_a_volumes_link(profile: Path) -> None:
+    (volume := profile.with_name("volume")).symlink_to("/dev/dm-7")
+    apparmor.allow_copy(Domain(), [str(volume), "rbd-pool/image"])
+    assert re.findall('"(.*)"', profile.read_text()) == ["/dev/dm-7"]
+
+
+@pytest.mark.usefixtures("profile")
+def test_the_profile_of_an_unconfined_guest_is_not_changed() -> None:
+    apparmor.allow_commit(Domain(label=""), ["/sr/base"])
+    assert not apparmor.has_job_rules(UUID)
+
+
+def test_an_image_that_is_also_a_writable_disk_stays_writable() -> None:
+    disks = (f"<disk><source file='/sr/{x}'/><readonly/></disk>" for x in ("active", "cd"))
+    assert read_only_images(DISK, *disks) == ["/sr/cd", "/sr/base", "/sr/template"]
+
+
+@given(strategies.text('a /,@"\\\n*?[]{}^#'))
+def test_a_path_cannot_add_a_rule_or_a_pattern(path: str) -> None:
+    text = with_write_access("{\n}", [path])
+    assert re.fullmatch(r'\{\n  "([a /,@#]|\\x[0-9a-f]{2})*" rwk,\n\}', text)
