@@ -11,7 +11,8 @@ depends only on the pool state, so a new leader continues the work.
 
 Safety: a merge locks every disk that depends on its images, and starts only if none of them is
 locked. An operation that needs such a disk cancels the merge, and waits until the merge's host has
-reported the end or has been declared dead (I17).
+reported the end or has been declared dead (I17). A live commit gives the guest's QEMU write access
+to backing images, so it does not start if another VM depends on them.
 """
 
 from collections import Counter
@@ -62,7 +63,7 @@ from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.storage import COALESCING
 from shared.xenapi.enums import StorageOperation, VbdMode
 from shared.xenapi.errors import VdiInUse, XenApiError
-from shared.xenapi.refs import NULL_VDI, NULL_VM, HostRef, PbdRef, SrRef, VdiRef
+from shared.xenapi.refs import NULL_VDI, NULL_VM, HostRef, PbdRef, SrRef, VdiRef, VmRef
 
 LABEL: Final = "VDI.merge"
 OFFLINE_MERGES_PER_HOST_MAX: Final = 2
@@ -157,7 +158,9 @@ def _is_garbage(pool: Pool, image: Vdi, context: Context) -> bool:
 def _possible_merge(pool: Pool, lower: Vdi, context: Context) -> _MergeCandidate | None:
     """Return the merge of an image with its only child, or None if it cannot start now.
 
-    The result is also None if the upper image is a managed disk of a replicated VM or of a replica.
+    The result is also None if the upper image is a managed disk of a replicated VM or of a replica,
+    or if a guest would commit images that another VM depends on.
+
     During a retry delay, a candidate is returned only if its disk needs a new overlay
     (`adds_overlay`).
     """
@@ -176,16 +179,23 @@ def _possible_merge(pool: Pool, lower: Vdi, context: Context) -> _MergeCandidate
         return None
     plan = plan_merge(pool, lower, is_live=bool(live))
     assert plan is not None, "a guest changes only the direction"
+    is_shared = any(_has_other_vm(pool, vms, guest=vbd.config.VM) for vbd in live)
     # Replication will soon snapshot such a disk again, and finds its changes by comparing images
     # with the last replica.
     is_replicated = any(_snapshot_source(pool, vm).replication for vm in vms)
-    if plan.upper.managed and (is_replicated or is_disk_of_replica(pool, plan.upper)):
+    is_kept = plan.upper.managed and (is_replicated or is_disk_of_replica(pool, plan.upper))
+    if is_kept or (is_shared and not plan.is_pull):
         return None
     vbd, depth = live[0] if live else None, len(layers_of(pool, lower))
     is_due = is_retry_due(pool, plan.removed_image, context.now)
     adds_overlay = not is_due and needs_overlay(pool, plan, is_live=bool(live))
     merge = _MergeCandidate(plan=plan, disks=disks, vbd=vbd, depth=depth, adds_overlay=adds_overlay)
     return merge if is_due or adds_overlay else None
+
+
+def _has_other_vm(pool: Pool, vms: list[Vm], *, guest: VmRef) -> bool:
+    """Return whether `vms` has a VM or template besides `guest` and the snapshots of `guest`."""
+    return any(guest not in {vm.ref, _snapshot_source(pool, vm).ref} for vm in vms)
 
 
 def _is_attached_for_writing(pool: Pool, vbd: Vbd) -> bool:

@@ -93,6 +93,12 @@ def test_images_that_two_guests_have_open_are_not_merged() -> None:
     assert is_idle(example)
 
 
+def test_a_guest_does_not_write_an_image_that_a_halted_vm_depends_on() -> None:
+    clone = an_image(CLONE, "1", managed=True), vbd_created(OTHER_VBD, vm=OTHER_VM, vdi=CLONE)
+    assert is_idle(chain(0, 0).and_given(*clone, vm_started()))
+    assert settle(chain(0, 0).and_given(*clone)) == ("0",), "a host merges them offline"
+
+
 def test_an_offline_merge_copies_the_smaller_image() -> None:
     action = next_action(coalesce(chain(10 * MIB, 120 * MIB)))
     assert (action.top, action.target, action.base) == ("0", "1", "")
