@@ -26,14 +26,18 @@ def has_generated_profile(xml: str) -> bool:
     return defusedxml.ElementTree.fromstring(xml).find(label) is not None
 
 
+def writable_images(*definitions: str) -> list[str]:
+    """Return the paths of the active images of all writable disks in these domain or disk XMLs."""
+    disks = _disks(definitions)
+    return _paths(disk.find("source") for disk in disks if disk.find("readonly") is None)
+
+
 def read_only_images(*definitions: str) -> list[str]:
     """Return the paths of all backing images and read-only disks in these domain or disk XMLs.
 
     An image that is also a writable disk is omitted.
     """
-    roots = map(defusedxml.ElementTree.fromstring, definitions)
-    disks = [disk for root in roots for disk in root.iter("disk")]
-    writable = _paths(disk.find("source") for disk in disks if disk.find("readonly") is None)
+    disks, writable = _disks(definitions), writable_images(*definitions)
     sources = (disk.find("source") for disk in disks)
     backing = (source for disk in disks for source in disk.iterfind(".//backingStore/source"))
     return [path for path in _paths((*sources, *backing)) if path not in writable]
@@ -45,13 +49,23 @@ def job_targets(xml: str) -> list[str]:
     return _paths((*root.findall("devices/disk/mirror/source"), *root.findall("disks/disk/target")))
 
 
+def _disks(definitions: Iterable[str]) -> list[Element]:
+    roots = map(defusedxml.ElementTree.fromstring, definitions)
+    return [disk for root in roots for disk in root.iter("disk")]
+
+
 def _paths(sources: Iterable[Element | None]) -> list[str]:
     return list(dict.fromkeys(filter(None, map(source_path, sources))))
 
 
-def missing_deny_rules(rules: str, paths: Iterable[str]) -> str:
-    """Return the lines that `rules` lacks to deny writes to all `paths`."""
-    return "".join(rule for rule in map(_deny_rule, paths) if rule not in rules)
+def missing_rules(rules: str, *, writable: Iterable[str], read_only: Collection[str]) -> str:
+    """Return the lines that `rules` lacks to allow exactly this access to these paths."""
+    wanted = (
+        *(f"  {_quote(path)} rwk,\n" for path in writable),
+        *(f"  {_quote(path)} rk,\n" for path in read_only),
+        *map(_deny_rule, read_only),
+    )
+    return "".join(rule for rule in wanted if rule not in rules)
 
 
 def with_generated_rules(profile: str, rules: str) -> str:

@@ -26,10 +26,11 @@ from typing import Any, Final
 
 from host_agent.core.domains.apparmor_rules import (
     has_generated_profile,
-    missing_deny_rules,
+    missing_rules,
     read_only_images,
     with_generated_rules,
     with_write_access,
+    writable_images,
 )
 from shared.process.files import write_atomically
 from shared.process.programs import run_for_error
@@ -54,7 +55,7 @@ def allow_commit(domain: Any, images: Iterable[str]) -> None:
     """Allow writes to the images that a commit changes. libvirt loads the rules at its start."""
     if has_generated_profile(xml := domain.XMLDesc(0)):
         with _changing_profile(domain.UUIDString()) as profile:
-            text = with_generated_rules(_read(profile), _deny_writes(profile, xml))
+            text = with_generated_rules(_read(profile), _complete_rules(profile, xml))
             _modify(profile, with_write_access(text, _resolve(images)))
 
 
@@ -62,14 +63,14 @@ def protect_new_disk(domain: Any, definition: str) -> None:
     """Deny writes to the read-only images in a disk's XML, before libvirt attaches the disk."""
     if has_generated_profile(xml := domain.XMLDesc(0)):
         with _changing_profile(domain.UUIDString()) as profile:
-            _deny_writes(profile, xml, definition)
+            _complete_rules(profile, xml, definition)
 
 
 def protect_backing_images(domain: Any) -> None:
     """Deny writes to all backing images immediately. libvirt does not do so after a snapshot."""
     if has_generated_profile(xml := domain.XMLDesc(0)):
         with _changing_profile(domain.UUIDString()) as profile:
-            _deny_writes(profile, xml)
+            _complete_rules(profile, xml)
             _load(profile)
 
 
@@ -78,12 +79,14 @@ def has_job_rules(vm_uuid: str) -> bool:
     return os.path.exists(_profile(vm_uuid).with_suffix(_ORIGINAL_SUFFIX))
 
 
-def revoke_job_rules(vm_uuid: str, *, keep: Iterable[str]) -> None:
+def revoke_job_rules(domain: Any, *, keep: Iterable[str]) -> None:
     """Remove the job rules of a running guest immediately, except those for the targets `keep`.
 
     The profile must have job rules, and no commit may be running.
     """
-    with _changing_profile(vm_uuid) as profile:
+    with _changing_profile(domain.UUIDString()) as profile:
+        # libvirt 9 does not regenerate its rules after a switch to a mirror.
+        _complete_rules(profile, domain.XMLDesc(0))
         original = profile.with_suffix(_ORIGINAL_SUFFIX)
         if targets := _resolve(keep):
             _modify(profile, with_write_access(_read(original), targets))
@@ -141,17 +144,18 @@ def _restore(profile: Path) -> None:
     profile.touch()  # The parser would prefer a newer entry of its cache.
 
 
-def _deny_writes(profile: Path, *definitions: str) -> str:
-    """Append deny rules for read-only images to libvirt's generated rules, and return all rules.
+def _complete_rules(profile: Path, *definitions: str) -> str:
+    """Append the rules that libvirt's generated file lacks for these disks, and return all rules.
 
     libvirt drops them at its next regeneration, together with the grants that they override.
     """
-    paths = _resolve(read_only_images(*definitions))
+    writable = _resolve(writable_images(*definitions))
+    read_only = _resolve(read_only_images(*definitions))
     generated = profile.with_suffix(_GENERATED_SUFFIX)
     rules = _read(generated)
     if not rules.endswith("\n"):
         raise OSError(f"libvirt has not finished writing {generated}")
-    if missing := os.fsencode(missing_deny_rules(rules, paths)):
+    if missing := os.fsencode(missing_rules(rules, writable=writable, read_only=read_only)):
         with generated.open("ab", buffering=0) as file:
             if (written := file.write(missing)) < len(missing):
                 file.truncate(file.tell() - written)  # A partial rule would be a syntax error.

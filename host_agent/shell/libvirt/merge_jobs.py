@@ -48,10 +48,11 @@ def revoke_ended_jobs(domain: Any) -> None:
     if not has_job_rules(domain.UUIDString()):
         return
     xml = domain.XMLDesc(0)
-    merges = (merge_job(domain, disk.device) for disk in read_disks(xml) if disk.source)
-    if any(merge.get("type") == libvirt.VIR_DOMAIN_BLOCK_JOB_TYPE_COMMIT for merge in merges):
+    jobs = {domain.blockJobInfo(x.device, 0).get("type") for x in read_disks(xml) if x.source}
+    if libvirt.VIR_DOMAIN_BLOCK_JOB_TYPE_COMMIT in jobs:
         return
     targets = job_targets(xml)
-    with ignoring(libvirt.VIR_ERR_NO_DOMAIN_BACKUP):
-        targets += job_targets(domain.backupGetXMLDesc(0))
-    revoke_job_rules(domain.UUIDString(), keep=targets)
+    if libvirt.VIR_DOMAIN_BLOCK_JOB_TYPE_BACKUP in jobs:
+        with ignoring(libvirt.VIR_ERR_NO_DOMAIN_BACKUP):  # The job may have just finished.
+            targets += job_targets(domain.backupGetXMLDesc(0))
+    revoke_job_rules(domain, keep=targets)

@@ -44,7 +44,7 @@ def profile(
 
 def test_a_commit_lifts_only_the_deny_rules_of_its_images(profile: Path) -> None:
     apparmor.allow_commit(Domain(), ["/sr/base"])
-    rules = [line.strip() for line in profile.read_text().splitlines()[1:-1] if line]
+    rules = [line.strip() for line in profile.read_text().splitlines() if "w" in line]
     assert rules == ['"/sr/active" rwk,', 'deny "/sr/template" w,', '"/sr/base" rwk,']
 
 
@@ -53,11 +53,18 @@ def test_the_original_profile_is_restored_after_the_last_job(profile: Path) -> N
     apparmor.allow_copy(Domain(), ["/sr/mirror"])
     apparmor.allow_commit(Domain(), ["/sr/base"])
 
-    apparmor.revoke_job_rules(UUID, keep=job_targets(Domain().XMLDesc(0)))
+    apparmor.revoke_job_rules(Domain(), keep=job_targets(Domain().XMLDesc(0)))
     assert profile.read_text() == original.replace("}", '  "/sr/mirror" rwk,\n}')
 
-    apparmor.revoke_job_rules(UUID, keep=[])
+    apparmor.revoke_job_rules(Domain(), keep=[])
     assert (profile.read_text(), sorted(profile.parent.iterdir())) == (original, files)
+
+
+def test_a_guest_keeps_access_to_the_mirror_that_it_has_switched_to(profile: Path) -> None:
+    profile.with_suffix(".files").write_text('  "/sr/former" rwk,\n')
+    apparmor.allow_copy(Domain(), ["/sr/active"])
+    apparmor.revoke_job_rules(Domain(), keep=[])
+    assert '"/sr/active" rwk,' in profile.with_suffix(".files").read_text()
 
 
 def test_a_revocation_that_was_not_loaded_stays_due(
@@ -67,7 +74,7 @@ def test_a_revocation_that_was_not_loaded_stays_due(
     apparmor.allow_commit(Domain(), ["/sr/base"])
     monkeypatch.setattr(apparmor, "_PARSER", "false")
     with pytest.raises(SrBackendFailure):
-        apparmor.revoke_job_rules(UUID, keep=[])
+        apparmor.revoke_job_rules(Domain(), keep=[])
     assert apparmor.has_job_rules(UUID)
 
     apparmor.discard_job_rules(UUID)
