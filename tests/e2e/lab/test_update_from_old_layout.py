@@ -3,7 +3,7 @@
 The old code drives the update and starts the new code, so this checks every module name that
 crosses the two versions (ADR 76). The pool has one master, which therefore still leads while its
 own machine is updated. It replicates `web` to another host, and `db` to a recovery site that is
-updated later. Disks are local, so the guests stay on their host during the update;
+updated first. Disks are local, so the guests stay on their host during the update;
 test_updated_pool.py covers an update with evacuation. The tests share these machines and run in order.
 """
 
@@ -71,6 +71,21 @@ def test_a_partial_update_can_be_rolled_back(
     wait_for_versions(master, "0.1.0", "0.1.0")
 
 
+def test_jobs_run_between_unpacking_and_configuring_the_new_package(
+    machines: Machines, next_package: Path
+) -> None:
+    """`apt-get upgrade` can take minutes between the two steps. The old services keep running."""
+    master, _, site = machines
+    site.command("dpkg", "--unpack", f"/srv/{next_package.name}")
+    assert_backup_succeeds(site, "mail")
+    site.command("dpkg", "--configure", "vmpool")
+    wait_for_versions(site, "0.1.1")
+
+    assert_backup_succeeds(site, "mail")
+    wait_for_new_replicas(master)
+    assert_guest_was_started_once(site, "mail")
+
+
 def test_guests_backups_and_replication_continue_after_a_rolling_update(
     machines: Machines, next_package: Path
 ) -> None:
@@ -112,21 +127,6 @@ def test_a_guest_of_the_old_version_migrates_resumes_and_keeps_its_hardware(
     master.vmpool("vm", "start", "router", "--on", second.name)
     del hardware[nic_key(MACS[0])]
     assert read_hardware(second, "router") == hardware
-
-
-def test_jobs_run_between_unpacking_and_configuring_the_new_package(
-    machines: Machines, next_package: Path
-) -> None:
-    """`apt-get upgrade` can take minutes between the two steps. The old services keep running."""
-    master, _, site = machines
-    site.command("dpkg", "--unpack", f"/srv/{next_package.name}")
-    assert_backup_succeeds(site, "mail")
-    site.command("dpkg", "--configure", "vmpool")
-    wait_for_versions(site, "0.1.1")
-
-    assert_backup_succeeds(site, "mail")
-    wait_for_new_replicas(master)
-    assert_guest_was_started_once(site, "mail")
 
 
 def create_pools(master: BootedMachine, second: BootedMachine, site: BootedMachine) -> None:
