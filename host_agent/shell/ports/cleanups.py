@@ -18,6 +18,7 @@ from typing import Final
 
 import anyio
 import structlog
+from msgspec import to_builtins
 
 from host_agent.shell.ports.notifier import Notifier
 from shared.process.backoff import Backoff
@@ -58,7 +59,7 @@ class Cleanups:
         except (OSError, XenApiError) as error:
             state, problem = self._begin(cleanup), str(error)[:PROBLEM_LENGTH_MAX]
             if problem != state.problem:
-                log.warning("cleanup.failed", cleanup=cleanup, why=problem)
+                log.warning("cleanup.failed", why=problem, **to_builtins(cleanup))
             state.problem = problem
         else:
             if (ended := self._open.pop(cleanup, None)) and ended.is_reported:
@@ -72,7 +73,7 @@ class Cleanups:
     def give_up(self, cleanup: Cleanup, error: Exception | str) -> None:
         """Report a failed step immediately, because repeating it could undo a later command."""
         problem = str(error)[:PROBLEM_LENGTH_MAX]
-        log.warning("cleanup.failed", cleanup=cleanup, why=problem)
+        log.warning("cleanup.failed", why=problem, **to_builtins(cleanup))
         self._unreported[cleanup] = CleanupChanged(
             cleanup=cleanup, is_overdue=True, problem=problem
         )
