@@ -55,7 +55,11 @@ def unknown_word(command: Any, arguments: str) -> str:
         if word not in command.commands:
             return word
         command = command.commands[word]
-    known |= {name for parameter in command.params for name in parameter.opts}
+    known |= {
+        name
+        for parameter in command.params
+        for name in (*parameter.opts, *parameter.secondary_opts)
+    }
     options = (word.partition("=")[0] for word in words)
     return next((word for word in options if OPTION.fullmatch(word) and word not in known), "")
 
