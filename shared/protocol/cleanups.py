@@ -14,6 +14,7 @@ class CleanupKind(StrEnum):
     THAW = "thaw"
     SWITCH_DISKS = "switch_disks"
     ABORT_MIRROR = "abort_mirror"
+    REVOKE_ACCESS = "revoke_access"
     SAVE_VTPM = "save_vtpm"
     DELETE_VTPM = "delete_vtpm"
     RELEASE_VOLUMES = "release_volumes"

@@ -18,6 +18,7 @@ _SPECIAL_CHARACTER: Final = re.compile(r'[\x00-\x1f"\\*?\[\]{}^]')
 _GENERATED_INCLUDE: Final = re.compile(
     r"^[ \t]*#?include (if exists )?<libvirt/libvirt-[-0-9a-f]+\.files>.*\n", re.MULTILINE
 )
+_DENIED_VOLUME: Final = re.compile(r'^  deny "(/dev/dm-\d+)" w,$', re.MULTILINE)
 
 
 def has_generated_profile(xml: str) -> bool:
@@ -66,6 +67,16 @@ def missing_rules(rules: str, *, writable: Iterable[str], read_only: Collection[
         *map(_deny_rule, read_only),
     )
     return "".join(rule for rule in wanted if rule not in rules)
+
+
+def without_former_volumes(rules: str, *, read_only: Collection[str]) -> str:
+    """Return `rules` without those for write-protected volumes that are not in `read_only`.
+
+    The kernel reuses device numbers, so a stale deny rule would apply to the guest's next volume.
+    """
+    former = [_quote(path) for path in _DENIED_VOLUME.findall(rules) if path not in read_only]
+    lines = rules.splitlines(keepends=True)
+    return "".join(line for line in lines if not any(path in line for path in former))
 
 
 def with_generated_rules(profile: str, rules: str) -> str:

@@ -30,6 +30,7 @@ from host_agent.core.domains.apparmor_rules import (
     read_only_images,
     with_generated_rules,
     with_write_access,
+    without_former_volumes,
     writable_images,
 )
 from shared.process.files import write_atomically
@@ -147,7 +148,8 @@ def _restore(profile: Path) -> None:
 def _complete_rules(profile: Path, *definitions: str) -> str:
     """Append the rules that libvirt's generated file lacks for these disks, and return all rules.
 
-    libvirt drops them at its next regeneration, together with the grants that they override.
+    libvirt drops them at its next regeneration, together with the grants that they override. The
+    rules of former backing volumes are removed.
     """
     writable = _resolve(writable_images(*definitions))
     read_only = _resolve(read_only_images(*definitions))
@@ -155,6 +157,9 @@ def _complete_rules(profile: Path, *definitions: str) -> str:
     rules = _read(generated)
     if not rules.endswith("\n"):
         raise OSError(f"libvirt has not finished writing {generated}")
+    if (current := without_former_volumes(rules, read_only=read_only)) != rules:
+        write_atomically(generated, os.fsencode(current))
+        rules = current
     if missing := os.fsencode(missing_rules(rules, writable=writable, read_only=read_only)):
         with generated.open("ab", buffering=0) as file:
             if (written := file.write(missing)) < len(missing):

@@ -397,7 +397,8 @@ class LibvirtHypervisor:
         async def call(step: Callable[[Any], T]) -> T:
             return await self._call(lambda libvirt: libvirt.on_process(vm_uuid, incarnation, step))
 
-        await run_job(job, control, call=call, lock=self._lock(vm_uuid))
+        lock = self._lock(vm_uuid)
+        await run_job(job, control, vm_uuid=vm_uuid, call=call, lock=lock, cleanups=self.cleanups)
 
     async def signal(self, vm_uuid: str, incarnation: int, signal: DomainSignal) -> None:
         """Send a key or a trigger; its effect on the guest is reported as an event."""

@@ -35,6 +35,12 @@ _ALERTS: Final = {
         "stop copying a disk of {vm} after a failed move",
         "The copy may keep its space until the VM is shut down.",
     ),
+    CleanupKind.REVOKE_ACCESS: (
+        3,
+        "restore the AppArmor profile of {vm} after a merge or a copy",
+        "Its snapshots, hot-plugs and migrations may fail. The host keeps trying. Check that its "
+        "/etc is writable and has free space.",
+    ),
     CleanupKind.SAVE_VTPM: (
         2,
         "save the TPM state of {vm}",

@@ -1,6 +1,8 @@
 """The changes to a guest's AppArmor profile. tests/contract/storage has tests with the kernel."""
 
+import asyncio
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -10,24 +12,33 @@ from hypothesis import given, strategies
 
 from host_agent.core.domains.apparmor_rules import job_targets, read_only_images, with_write_access
 from host_agent.shell.libvirt import apparmor
+from host_agent.shell.libvirt.disk_jobs import run_job
+from host_agent.shell.ports.cleanups import Cleanups
+from host_agent.shell.ports.hypervisor import MergeDisk
+from host_agent.shell.ports.storage import CommandControl
 from shared.xenapi.errors import SrBackendFailure
+from tests.support.cleanups import next_report
 
 UUID: Final = "0b5f3c1e-0000-4000-8000-000000000001"
 LABEL: Final = "<seclabel type='dynamic' model='apparmor'><label>libvirt</label></seclabel>"
 DISK: Final = """<disk><source file='/sr/active'/><backingStore><source file='/sr/base'/>
 <backingStore><source file='/sr/template'/><backingStore/></backingStore></backingStore>
-<mirror><source file='/sr/mirror'/></mirror></disk>"""
+<mirror><source file='/sr/mirror'/></mirror><target dev='vda'/></disk>"""
 
 
 @dataclass
 class Domain:
     label: str = LABEL
+    disk: str = DISK
 
     def UUIDString(self) -> str:
         return UUID
 
     def XMLDesc(self, _flags: int) -> str:
-        return f"<domain><devices>{DISK}</devices>{self.label}</domain>"
+        return f"<domain><devices>{self.disk}</devices>{self.label}</domain>"
+
+    def blockJobInfo(self, _device: str, _flags: int) -> dict[str, int]:
+        return {}
 
 
 @pytest.fixture(params=["#include", "#include if exists"], ids=["libvirt 9", "libvirt 11"])
@@ -109,3 +120,31 @@ def test_an_image_that_is_also_a_writable_disk_stays_writable() -> None:
 def test_a_path_cannot_add_a_rule_or_a_pattern(path: str) -> None:
     text = with_write_access("{\n}", [path])
     assert re.fullmatch(r'\{\n  "([a /,@#]|\\x[0-9a-f]{2})*" rwk,\n\}', text)
+
+
+def test_the_device_of_a_former_backing_volume_can_become_an_overlay(profile: Path) -> None:
+    domain = Domain(disk=DISK.replace("/sr/base", "/dev/dm-51"))
+    former, current = (f'  "/dev/dm-{n}" rwk,\n  deny "/dev/dm-{n}" w,\n' for n in (5, 51))
+    (generated := profile.with_suffix(".files")).write_text(former + current)
+    apparmor.allow_copy(domain, ["/sr/active"])
+    apparmor.revoke_job_rules(domain, keep=[])
+    assert generated.read_text().startswith(current)
+
+
+@pytest.mark.usefixtures("profile")
+async def test_a_finished_merge_succeeds_while_its_revocation_is_retried(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def call(step: Callable[[Domain], object]) -> object:
+        return await asyncio.to_thread(step, Domain(disk=re.sub("<mirror>.*</mirror>", "", DISK)))
+
+    cleanups = Cleanups()
+    await asyncio.to_thread(apparmor.allow_commit, Domain(), ["/sr/base"])
+    monkeypatch.setattr(apparmor, "_PARSER", "false")
+    job = MergeDisk(device="vda", top="merged", base="base", is_pull=False)
+    control = CommandControl(lambda _: None, lambda: False)
+    await run_job(job, control, vm_uuid=UUID, call=call, lock=asyncio.Lock(), cleanups=cleanups)
+
+    monkeypatch.setattr(apparmor, "_PARSER", "true")
+    assert await next_report(cleanups) == ("revoke_access", False)
+    assert not await asyncio.to_thread(apparmor.has_job_rules, UUID)
