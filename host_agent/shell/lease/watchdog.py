@@ -29,6 +29,7 @@ Safety (ADR 96):
 """
 
 import contextlib
+import errno
 import json
 import math
 import os
@@ -388,7 +389,11 @@ class Watchdog:
             self.feeder.feed(self.order.fields.get("device_timeout_s", 0))
 
     def arm_device(self, path: str, timeout_s: int) -> str:
-        """Open and arm the device. Return "" on success, or the reason for the failure."""
+        """Open and arm the device. Return "" on success, or the reason for the failure.
+
+        A predecessor may have left the device armed. A failure to open it is then only recorded in
+        `refusal`, and is retried until this process exits or another program has the device.
+        """
         gives_up_at = time.monotonic() + DEVICE_RETRY_S
         while True:
             # A killed process keeps the device for as long as one of its threads waits for a disk.
@@ -398,7 +403,10 @@ class Watchdog:
                 return self.feeder.arm(KernelDevice(path), timeout_s)
             except OSError as error:
                 if not is_held and time.monotonic() > gives_up_at:
-                    return str(error)
+                    if not self.predecessors or error.errno == errno.EBUSY or self.is_exiting:
+                        return str(error)
+                    self.refusal = str(error)
+                    time.sleep(IDLE_POLL_INTERVAL_S)
             time.sleep(RESPONSE_POLL_INTERVAL_S)
 
     def save_state(self) -> None:

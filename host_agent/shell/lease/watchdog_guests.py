@@ -28,6 +28,8 @@ SCAN_THREADS = 4
 READERS_PER_FILE_MAX = 2
 # An older scan no longer proves that all guests are known.
 SCAN_AGE_S_MAX = 5.0
+# The index among the fields of /proc/PID/stat that follow the name.
+EXIT_SIGNAL_FIELD = 35
 UNOBSERVED = (-math.inf, False)
 LIBC = ctypes.CDLL(None)
 
@@ -272,7 +274,9 @@ def _is_running(pid: int, name_prefix: str) -> bool:
     except (FileNotFoundError, ProcessLookupError):
         return False
     name, _, rest = stat.partition(b"(")[2].rpartition(b") ")
-    return not rest.startswith(b"Z") and name.startswith(name_prefix.encode())
+    # A thread may have reused the PID. Only threads have no exit signal.
+    is_thread = rest.split()[EXIT_SIGNAL_FIELD] == b"-1"
+    return not (rest.startswith(b"Z") or is_thread) and name.startswith(name_prefix.encode())
 
 
 def _list_threads(pid: int) -> list[int]:

@@ -10,8 +10,10 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import asdict, replace
 from fnmatch import fnmatch
@@ -299,6 +301,16 @@ async def test_an_unreadable_pid_file_hides_no_other_guest(fault: str, tmp_path:
             await host.wait_until_killed()
 
 
+async def test_a_stale_pid_file_that_names_a_thread_is_ignored(tmp_path: Path) -> None:
+    """A watchdog that cannot complete its scan acknowledges no order, which costs the lease."""
+    async with a_host(tmp_path) as host:
+        host.targets = replace(host.targets, process_name="")
+        with ThreadPoolExecutor() as threads:
+            thread_id = threads.submit(threading.get_native_id).result()
+            (tmp_path / "run/guest2.pid").write_text(str(thread_id))
+            await host.running_agent()
+
+
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_a_guest_whose_threads_are_unknown_is_killed(fault: str, tmp_path: Path) -> None:
     """Its CPUs would keep running if its main thread were waiting for storage."""
@@ -355,6 +367,18 @@ async def test_takeovers_need_no_state_file_and_keep_the_device_armed(
             await host.wait_until_fed()
         assert is_alive(host.guest)
         assert not host.was_disarmed()
+
+
+async def test_an_inherited_device_is_fed_once_it_can_be_opened(tmp_path: Path) -> None:
+    """It is still armed, and would reset a healthy machine."""
+    async with a_host(tmp_path) as host:
+        agent, first = await host.running_agent()
+        await agent.close()
+        host.inject("fail", "open device")
+        await host.agent().start()
+        await eventually(lambda: not is_running(first))
+        host.repair("fail")
+        await host.wait_until_fed()
 
 
 async def test_a_watchdog_stays_until_its_last_order_is_saved(tmp_path: Path) -> None:
