@@ -78,6 +78,8 @@ from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VmRef
 ATTEMPTS_WITHOUT_BACKOFF: Final = 3
 BACKOFF_INITIAL_S: Final = 15.0
 BACKOFF_MAX_S: Final = 120.0
+# Half of the agent's default `leave_s_max`, so that the last guests still have time to shut down.
+FORCED_WAIT_MAX: Final = timedelta(minutes=5)
 # The maximum number of VMs that the task's description lists.
 VMS_LISTED_MAX: Final = 5
 
@@ -169,13 +171,14 @@ def _begin_stops(draft: Draft, evacuation: Evacuation) -> None:
     A guest that cannot be stopped now is retried later. Neither such a guest nor one whose
     operation takes too long delays the following guests. The order spans all evacuations that stop
     guests, but only this evacuation's events are added to the draft. After TOTAL_WAIT_MAX, the
-    order no longer delays any guest.
+    order no longer delays any guest. The limit of a forced evacuation is FORCED_WAIT_MAX.
     """
     pool, context = draft.pool, draft.context
     evacuations = pool.in_flight(Evacuation).values()
     guests = [(vm, each) for each in evacuations for vm in _guests_to_stop(pool, each)]
     last_first = sorted(guests, key=lambda guest: start_order(pool, guest[0]), reverse=True)
-    is_overdue = context.now >= pool.tasks[evacuation.task].created + TOTAL_WAIT_MAX
+    wait_max = FORCED_WAIT_MAX if evacuation.is_forced else TOTAL_WAIT_MAX
+    is_overdue = context.now >= pool.tasks[evacuation.task].created + wait_max
     delaying = None if is_overdue else _last_delaying_order(pool, context)
     for order, group in groupby(last_first, key=lambda guest: start_order(pool, guest[0])):
         is_blocked = delaying is not None and delaying > order

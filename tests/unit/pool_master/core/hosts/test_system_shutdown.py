@@ -151,6 +151,19 @@ def test_pinned_guests_stop_in_reverse_order_without_waiting_for_migrations() ->
     assert operations(example) == {A: MIGRATE, C: SHUTDOWN}
 
 
+@pytest.mark.parametrize("has_halted", [False, True], ids=["ignored", "shutdown_delay"])
+def test_the_order_leaves_each_guest_half_of_the_machines_wait(*, has_halted: bool) -> None:
+    example = shutting_down(
+        *guest("a", order=3, shutdown_delay=600, **PINNED),
+        *guest("b", order=2, **PINNED),
+        *guest("c", order=1, **PINNED),
+    )
+    if has_halted:
+        halt(example, "a")
+    assert C not in operations(example.after(200))
+    assert operations(example.after(100))[C] is SHUTDOWN
+
+
 def test_an_earlier_evacuation_stops_waiting_for_a_guest_that_cannot_migrate() -> None:
     example = two_hosts(*guest("a"), *guest("b")).when_called("host.evacuate", HOST).then_apply()
     failed(example, B)
