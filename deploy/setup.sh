@@ -64,6 +64,7 @@ readonly TEST_PACKAGES=(
     "xvfb command -v Xvfb"
     "npm command -v npm"
     "restic command -v restic"
+    "bindfs command -v bindfs"
     "bzip2 command -v bzip2"
     "python3-guestfs $SYSTEM_PYTHON -c 'import guestfs'"
     "bubblewrap command -v bwrap"

@@ -12,16 +12,19 @@ On SIGTERM or SIGINT the agent stops accepting commands and exits. The next agen
 commands in progress. Guests keep running until the watchdog's deadline.
 """
 
+import asyncio
+import os
+import traceback
+
 import shared.process.lean_imports  # noqa: F401 - before all that logs
 from host_agent.shell.metrics.endpoint import serving_metrics
+from shared.process.programs import avoid_blocking_vfork
 
 # isort: split
 import argparse
-import asyncio
 import contextlib
 import fcntl
 import logging
-import os
 import signal
 import sys
 import time
@@ -283,8 +286,8 @@ async def _identify_machine(config: AgentConfig, bus: NatsBus) -> MachineIdentit
         # This agent shares a machine with others, or its data directory may be moved between
         # machines.
         return MachineIdentity(boot_id())
-    machine = this_machine()
-    if is_clone():
+    machine = await asyncio.to_thread(this_machine)
+    if await asyncio.to_thread(is_clone):
         log.error("agent.is_copy", why=CLONE_ERROR, advice=CLONE_ADVICE)
         address = ""
         with contextlib.suppress(OSError):
@@ -463,7 +466,16 @@ def main() -> None:
     reset_priority_on_fork()
     logging.basicConfig(level=logging.WARNING, stream=sys.stderr)
     log_as_json()
-    sys.exit(start(arguments.config))
+    avoid_blocking_vfork()
+    code = 1
+    try:
+        code = start(arguments.config)
+    finally:
+        if sys.exception():
+            traceback.print_exc()
+        # A normal exit would wait for the threads that are blocked on stalled storage. The next
+        # agent could then not renew the lease.
+        os._exit(code)
 
 
 if __name__ == "__main__":

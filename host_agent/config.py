@@ -169,7 +169,7 @@ class AgentConfig:
         50.0, "interval between periodic full inventory reports (seconds)"
     )
     guest_period_s: float = setting(30.0, "interval between queries of the guest agents (seconds)")
-    starts_max: int = setting(8, "maximum number of concurrent guest starts")
+    starts_max: int = setting(8, "maximum number of concurrent starts of guests on the same SRs")
     pending_commands_max: int = setting(10_000, "maximum number of pending commands")
     batch_reports_max: int = setting(100, "maximum number of reports in one NATS message")
     journal_commands_max: int = setting(

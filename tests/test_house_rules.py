@@ -291,7 +291,7 @@ def is_unsandboxed(name: str, text: str) -> bool:
     uses = re.sub(r"def \w+", "", text)
     if any(re.search(use, uses) and name not in allowed for use, allowed in READERS):
         return True
-    return bool(TOOLS.search(text)) and "start_sandboxed(" not in text and name != DOCTOR
+    return bool(TOOLS.search(text)) and "start_sandboxed" not in text and name != DOCTOR
 
 
 def test_untrusted_files_are_read_within_limits() -> None:

@@ -1,16 +1,20 @@
 """Asyncio helpers for background tasks, subprocesses and shielding from cancellation."""
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from subprocess import DEVNULL, PIPE, CompletedProcess
-from typing import Final, TypeVar
+from functools import partial
+from subprocess import DEVNULL, CompletedProcess, Popen
+from threading import Thread
+from typing import IO, Any, Final, TypeVar
 
 from shared.process.internal_errors import InternalErrorHandler, function_name
+from shared.process.threads import in_sr_thread
 
 T = TypeVar("T")
 
-# How long to wait for a killed process. Its own children may keep its pipes open.
+# How long to wait for a killed process. Stalled storage can delay its exit.
 _KILL_TIMEOUT_S: Final = 1.0
 
 
@@ -47,23 +51,77 @@ async def run_program_async(argv: Sequence[str], *, timeout_s: float) -> Complet
     As in `programs.run_program`, a failure to start or a timeout gives exit code 1, with the reason
     in `stderr`. A timeout or a cancellation kills the process.
     """
+    with _memory_file() as stdout, _memory_file() as stderr:
+        process = None
+        try:
+            async with asyncio.timeout(timeout_s):
+                start = partial(Popen, argv, stdin=DEVNULL, stdout=stdout, stderr=stderr)
+                process = await start_process(start)
+                code = await wait_for_exit(process)
+            return CompletedProcess(argv, code, _read_text(stdout), _read_text(stderr))
+        except TimeoutError:
+            return CompletedProcess(argv, 1, "", "timed out")
+        except OSError as error:
+            return CompletedProcess(argv, 1, "", str(error))
+        finally:
+            if process is not None and process.returncode is None:
+                await kill_process(process)
+
+
+def _memory_file() -> IO[bytes]:
+    """Return an anonymous file that needs no space on a disk."""
+    return open(os.memfd_create("output"), "ab+")
+
+
+def _read_text(file: IO[bytes]) -> str:
+    file.seek(0)
+    return file.read().decode(errors="replace")
+
+
+async def kill_process(process: Popen[bytes]) -> None:
+    """Kill a process, and wait briefly for its exit."""
+    process.kill()
     try:
-        process = await asyncio.create_subprocess_exec(
-            *argv, stdin=DEVNULL, stdout=PIPE, stderr=PIPE
-        )
-    except OSError as error:
-        return CompletedProcess(argv, 1, "", str(error))
-    try:
-        async with asyncio.timeout(timeout_s):
-            stdout, stderr = (x.decode(errors="replace") for x in await process.communicate())
-            return CompletedProcess(argv, await process.wait(), stdout, stderr)
-    except TimeoutError:
-        return CompletedProcess(argv, 1, "", "timed out")
-    finally:
-        with suppress(ProcessLookupError, TimeoutError):
-            process.kill()
+        with suppress(TimeoutError):
             async with asyncio.timeout(_KILL_TIMEOUT_S):
-                await process.wait()
+                await wait_for_exit(process)
+    finally:
+        if process.returncode is None:
+            _kill_and_reap(process)
+
+
+def _kill_and_reap(process: Popen[bytes]) -> None:
+    """Kill a process without waiting. A thread collects its exit code."""
+    process.kill()
+    Thread(target=process.wait, name="reaper", daemon=True).start()
+
+
+async def start_process(
+    start: Callable[[], Popen[Any]],
+    sr: frozenset[str] = frozenset(),
+    *,
+    on_abandoned: Callable[[Popen[bytes]], object] = _kill_and_reap,
+) -> Popen[bytes]:
+    """Call `start` in a thread, and return the process. `in_sr_thread` describes the arguments.
+
+    Any start can wait for stalled storage, because the child closes the files that it inherits, and
+    closing a file on NFS flushes it. asyncio's own subprocesses would wait on the event loop.
+    """
+    return await in_sr_thread(sr, start, on_abandoned=on_abandoned)
+
+
+async def wait_for_exit(process: Popen[bytes]) -> int:
+    """Wait for a process to exit, and return its exit code."""
+    if process.poll() is None:
+        loop, exited = asyncio.get_running_loop(), asyncio.Event()
+        handle = os.pidfd_open(process.pid)
+        loop.add_reader(handle, exited.set)
+        try:
+            await exited.wait()
+        finally:
+            loop.remove_reader(handle)
+            os.close(handle)
+    return process.wait()
 
 
 async def shield(awaitable: Awaitable[T]) -> T:

@@ -3,6 +3,7 @@
 import ctypes
 import signal
 import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -40,6 +41,16 @@ def run_for_error(argv: Argv, *, timeout_s: float, **options: Any) -> str:
     """Run a program and return its error message (stderr or the exit code), or "" on success."""
     done = run_program(argv, timeout_s=timeout_s, **options)
     return done.stderr.strip() or f"exit code {done.returncode}" if done.returncode else ""
+
+
+def avoid_blocking_vfork() -> None:
+    """Make `subprocess` use fork if its vfork would stop all threads until the child's exec.
+
+    Debian 12's Python holds the global interpreter lock during that time (CPython gh-104372). The
+    child may be waiting for stalled storage, because it closes the files that it has inherited.
+    """
+    if sys.version_info < (3, 11, 5):
+        vars(subprocess)["_USE_VFORK"] = False
 
 
 def die_with_parent(number: signal.Signals = signal.SIGKILL) -> None:

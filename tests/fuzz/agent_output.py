@@ -112,7 +112,7 @@ def watching(folder: Path) -> Iterator[Watch]:
 
 
 class _NoLibvirt:
-    async def on_libvirt(self, action: Any) -> Any:
+    async def on_libvirt(self, action: Any, partition: object = None) -> Any:
         del action
         raise SrBackendFailure("", "", "there is no libvirt here")
 

@@ -124,7 +124,7 @@ async def run() -> None:
         asyncio.get_running_loop().add_signal_handler(number, running.cancel)
     with contextlib.suppress(asyncio.CancelledError):
         await running
-    if is_clone():
+    if await asyncio.to_thread(is_clone):
         return
     if await is_system_stopping():
         plan = PlanStore().read()
@@ -134,9 +134,9 @@ async def run() -> None:
 
 
 async def _run() -> None:
-    if is_clone():
+    if await asyncio.to_thread(is_clone):
         log.error("machine.is_copy", why=CLONE_ERROR, advice=CLONE_ADVICE)
-    while is_clone():  # noqa: ASYNC110 - `vmpool pool rejoin` writes a file
+    while await asyncio.to_thread(is_clone):  # noqa: ASYNC110 - `vmpool pool rejoin` writes a file
         await asyncio.sleep(MASTER_POLL_INTERVAL_S)
     store, identity = PlanStore(), Identity.load(ROOT)
     plan = store.read()
@@ -165,7 +165,7 @@ async def _run() -> None:
                 log.warning("machine.revoked", why=str(error))
                 for task in master_tasks:
                     task.cancel()
-                member.leave()
+                await asyncio.to_thread(member.leave)
                 await services.start()
             except (DeployError, OSError) as error:
                 log.warning("machine.sync_failed", why=str(error))
@@ -181,7 +181,7 @@ async def _run() -> None:
                 installing = partial(member.install_pending_update, plan)
                 group.create_task(internal_errors.run_with_restarts("installation", installing))
             await asyncio.sleep(interval_s)
-            while not member.needs_sync(plan):  # noqa: ASYNC110 - files must be polled
+            while not await asyncio.to_thread(member.needs_sync, plan):  # noqa: ASYNC110 - files must be polled
                 await asyncio.sleep(interval_s)
 
 

@@ -142,7 +142,7 @@ async def _start(
         return await _finish_start(host, pending, config)
     await _create_boot_images(host, pending, config)
     await host.activate(pending, () if config.adopts else config.disks)
-    async with host.start_slots.slot(pending.command.owner):
+    async with host.start_slots.slot(pending.command.owner, (x.source for x in config.disks)):
         observation = await host.hypervisor.start(config, paused=True)
     await _abort_start_if_lease_lost(host, pending, config)
     if paused or observation.state is not DomainState.PAUSED:

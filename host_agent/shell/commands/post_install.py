@@ -11,12 +11,16 @@ import contextlib
 import os
 import signal
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
+from subprocess import Popen
 from typing import Final
 
+import anyio
 import structlog
 
 from host_agent.shell.ports.storage import CommandControl
+from shared.process.background import kill_process, start_process, wait_for_exit
 from shared.protocol.storage import DiskSpec, PostInstall
 from shared.xenapi.errors import OperationNotAllowed, XapiHookFailed
 
@@ -84,8 +88,9 @@ class PostInstallScripts:
         """
         executable = self.find(request.script)
         with _capture_output() as (write_end, output), _liveness_pipe() as liveness_pipe:
-            process = await asyncio.create_subprocess_exec(
-                *("/bin/sh", "-c", _KILL_WITH_AGENT, executable),
+            start = partial(
+                Popen,
+                ("/bin/sh", "-c", _KILL_WITH_AGENT, executable),
                 cwd=executable.parent,
                 env={"PATH": _PATH, **script_environment(request, specs)},
                 stdin=liveness_pipe,
@@ -93,6 +98,7 @@ class PostInstallScripts:
                 stderr=write_end,
                 start_new_session=True,
             )
+            process = await start_process(start)
             reason = "the script failed"
             try:
                 async with asyncio.timeout(self._timeout_s):
@@ -102,7 +108,8 @@ class PostInstallScripts:
             finally:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
-                code = await process.wait()
+                await kill_process(process)
+        code = -signal.SIGKILL if process.returncode is None else process.returncode
         text = output.decode(errors="replace").strip()
         log.info(
             "post_install.ended", script=str(executable), vm=request.vm, code=code, output=text
@@ -126,14 +133,12 @@ def script_environment(request: PostInstall, specs: tuple[DiskSpec, ...]) -> dic
     return variables
 
 
-async def _wait_for_exit(process: asyncio.subprocess.Process, control: CommandControl) -> None:
+async def _wait_for_exit(process: Popen[bytes], control: CommandControl) -> None:
     """Wait for the process to exit, and raise `Cancelled` if the command is cancelled."""
-    ended = asyncio.ensure_future(process.wait())
-    try:
-        while not (await asyncio.wait({ended}, timeout=_POLL_INTERVAL_S))[0]:
-            control.check()
-    finally:
-        ended.cancel()
+    while process.returncode is None:
+        control.check()
+        with anyio.move_on_after(_POLL_INTERVAL_S):
+            await wait_for_exit(process)
 
 
 @contextlib.contextmanager

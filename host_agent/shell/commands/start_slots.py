@@ -3,18 +3,37 @@
 With a single queue, a restart after a host failure would wait for all starts that one user has
 requested before it. A free slot therefore goes to the pool's own starts first, and otherwise to the
 waiting users in round-robin order.
+
+Each set of SRs has separate slots, because a start on stalled storage keeps its slot.
 """
 
 from collections import deque
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from pathlib import Path
+from weakref import WeakValueDictionary
 
 import anyio
 
+from shared.process.threads import directories_of
 from shared.protocol.quotas import POOL
 
 
 class StartSlots:
+    """Limits the concurrent starts of guests on the same SRs to `count`."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._queues = WeakValueDictionary[frozenset[str], _FairQueue]()
+
+    def slot(
+        self, owner: str, files: Iterable[str | Path] = ()
+    ) -> AbstractAsyncContextManager[None]:
+        """Return the slot for a start that reads `files`. See `_FairQueue.slot`."""
+        return self._queues.setdefault(directories_of(files), _FairQueue(self._count)).slot(owner)
+
+
+class _FairQueue:
     """Limits the number of concurrent guest starts to `count`, with fair queueing."""
 
     def __init__(self, count: int) -> None:

@@ -120,7 +120,8 @@ async def _write_image(
 async def _(host: Host, pending: PendingCommand, resume: ResumeDomain) -> Result:
     image = await _find_image(host, pending.command.vm_uuid, resume)
     await host.activate(pending, resume.disks)
-    async with host.start_slots.slot(pending.command.owner):
+    files = (image, *(disk.source for disk in resume.disks))
+    async with host.start_slots.slot(pending.command.owner, files):
         observation = await host.hypervisor.resume(*pending.domain, image, resume)
     if host.has_lost_lease(pending):
         await host.hypervisor.destroy(*pending.domain)

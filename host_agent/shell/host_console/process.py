@@ -4,10 +4,13 @@ import asyncio
 import shlex
 import socket
 import sys
+from functools import partial
+from subprocess import Popen
 from typing import Final
 
 from host_agent.shell.ports.consoles import ConsoleStream
 from host_agent.shell.qemu.consoles import SocketConsole
+from shared.process.background import start_process, wait_for_exit
 from shared.protocol.console import CHUNK_BYTES_MAX, OPEN_TIMEOUT_S
 from shared.xenapi.enums import ConsoleProtocol
 from shared.xenapi.errors import OperationNotAllowed
@@ -46,9 +49,9 @@ class HostConsole:
         agent_end, child_end = socket.socketpair()
         with child_end:
             arguments = ("-P", "-m", _MODULE, protocol, self._host, *self._command)
-            process = await asyncio.create_subprocess_exec(
-                sys.executable, *arguments, stdin=child_end.fileno(), stdout=child_end.fileno()
+            process = await start_process(
+                partial(Popen, (sys.executable, *arguments), stdin=child_end, stdout=child_end)
             )
         async with asyncio.timeout(_TIMEOUT_FRACTION * OPEN_TIMEOUT_S):
-            await process.wait()  # The process forks, and its child serves the viewer.
+            await wait_for_exit(process)  # The process forks, and its child serves the viewer.
         return SocketConsole(*await asyncio.open_connection(sock=agent_end, limit=CHUNK_BYTES_MAX))

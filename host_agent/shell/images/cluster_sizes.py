@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-import anyio
 import structlog
 
 from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
@@ -19,6 +18,7 @@ from host_agent.shell.images.chains import resolve_chain
 from host_agent.shell.images.image_map import QEMU_IMAGES, differing_blocks
 from host_agent.shell.images.qemu_img import chain_options
 from host_agent.shell.ports.storage import CommandControl
+from shared.process.threads import on_sr_file
 from shared.protocol.disk_images import QCOW2
 from shared.xenapi.errors import XenApiError
 
@@ -42,7 +42,7 @@ async def choose_cluster_bytes(image: Path, size: int, control: CommandControl) 
     blocks in a sample of its large clusters.
     """
     try:
-        images = await anyio.to_thread.run_sync(_chain_if_large_overlay, image)
+        images = await on_sr_file(_chain_if_large_overlay, image)
         is_large = bool(images) and await _is_mostly_changed(images, size, control)
     except (OSError, XenApiError) as error:
         log.warning("cluster_size.unknown", image=image.name, why=str(error))

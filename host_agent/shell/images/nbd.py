@@ -19,10 +19,11 @@ from pathlib import Path
 from typing import IO, Final, TypeVar
 
 from host_agent.core.images.parts import DiskRange, FileRange, Part, Zeros
-from host_agent.shell.images.qemu_img import format_arguments, pass_key, wait_for_exit
+from host_agent.shell.images.qemu_img import format_arguments, pass_key
 from host_agent.shell.ports.storage import ImageOptions
-from shared.process.background import shield
+from shared.process.background import shield, start_process, wait_for_exit
 from shared.process.sandbox import start_sandboxed
+from shared.process.threads import directories_of, in_sr_thread
 from shared.xenapi.errors import SrBackendFailure
 
 T = TypeVar("T")
@@ -329,7 +330,8 @@ async def serve_image(
         TimeoutError: qemu-nbd has not exited within STOP_TIMEOUT_S after the block. It is killed.
     """
     extra_options = {"discard": "unmap", "detect-zeroes": "unmap"} if writes else {}
-    if writes and _can_bypass_cache(options):
+    sr = directories_of(options.files)
+    if writes and await in_sr_thread(sr, _can_bypass_cache, options):
         extra_options["cache.direct"] = "on"
     with (
         tempfile.TemporaryDirectory(prefix=f"{_DIRECTORY_PREFIX}{os.getpid()}-") as directory,
@@ -348,7 +350,8 @@ async def serve_image(
                 ("--image-opts", ImageOptions(options={**options.options, **extra_options}))
             ),
         )
-        process = start_sandboxed(
+        start = partial(
+            start_sandboxed,
             argv,
             options.files,
             stdout=subprocess.DEVNULL,
@@ -356,6 +359,7 @@ async def serve_image(
             pass_fds=key_fds,
             env=os.environ | _MALLOC_ENVIRONMENT,
         )
+        process = await start_process(start, sr)
         try:
             connection = await _connect_when_ready(process, stderr, partial(connect, path))
             try:

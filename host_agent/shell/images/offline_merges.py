@@ -19,6 +19,7 @@ import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -30,10 +31,11 @@ from host_agent.shell.images.chains import read_header, resolve_chain
 from host_agent.shell.images.image_map import list_extents
 from host_agent.shell.images.merges import set_backing_file
 from host_agent.shell.images.nbd import PIECE_BYTES, NbdImage, open_nbd_image
-from host_agent.shell.images.qemu_img import chain_options, run, wait_for_exit
+from host_agent.shell.images.qemu_img import chain_options, run
 from host_agent.shell.ports.storage import CommandControl, ImageOptions, validate_image_name
-from shared.process.background import in_background
+from shared.process.background import in_background, start_process, wait_for_exit
 from shared.process.files import fsync_path
+from shared.process.threads import in_sr_thread, on_sr_file
 from shared.protocol.disk_images import QCOW2
 from shared.protocol.storage import MergeImages
 from shared.xenapi.errors import SrBackendFailure
@@ -55,12 +57,12 @@ async def merge_offline(directory: Path, merge: MergeImages, control: CommandCon
     Raises:
         Cancelled, SrFull, SrBackendFailure: The merge is incomplete, and all disks read as before.
     """
-    chain = await anyio.to_thread.run_sync(resolve_merge_chain, directory, merge)
+    chain = await in_sr_thread(directory, resolve_merge_chain, directory, merge)
     if merge.is_pull:
         await _pull(chain, merge, control)
     else:
         await _commit(chain[1:], control)
-    await anyio.to_thread.run_sync(fsync_path, directory / merge.target)
+    await on_sr_file(fsync_path, directory / merge.target)
     await relink(directory, merge, control)
 
 
@@ -77,12 +79,12 @@ async def finish_live_merge(directory: Path, merge: MergeImages) -> None:
         CommandControl(lambda _share: None, lambda: False),
         directory / validate_image_name(merge.above),
     )
-    below = (await anyio.to_thread.run_sync(read_header, above)).below
+    below = (await on_sr_file(read_header, above)).below
     if below != merge.base:
         raise SrBackendFailure("", "", f"{merge.above} is based on {below}, not {merge.base}")
     if merge.is_pull:
         # QEMU changes the header before it writes the tables that point to the streamed data.
-        chain = await anyio.to_thread.run_sync(resolve_merge_chain, directory, merge)
+        chain = await in_sr_thread(directory, resolve_merge_chain, directory, merge)
         async with aclosing(extents_to_pull(chain, merge, control)) as extents:
             if await anext(extents, None) is not None:
                 raise SrBackendFailure("", "", f"{merge.above} lacks data of {merge.top}")
@@ -118,10 +120,10 @@ async def relink(directory: Path, merge: MergeImages, control: CommandControl) -
     base = directory / merge.base if merge.base else None
     for name in (merge.above, *merge.siblings):
         image = directory / validate_image_name(name)
-        if (await anyio.to_thread.run_sync(read_header, image)).below == merge.top:
+        if (await on_sr_file(read_header, image)).below == merge.top:
             control.check()
-            await anyio.to_thread.run_sync(set_backing_file, image, base)
-        await anyio.to_thread.run_sync(fsync_path, image)
+            await on_sr_file(set_backing_file, image, base)
+        await on_sr_file(fsync_path, image)
 
 
 async def _commit(chain: Sequence[Path], control: CommandControl) -> None:
@@ -173,7 +175,7 @@ async def extents_to_pull(
     A pull must copy these extents. Zero extents are skipped if there is no lower image
     (`merge.base`).
     """
-    size = (await anyio.to_thread.run_sync(read_header, chain[0])).virtual_size
+    size = (await on_sr_file(read_header, chain[0])).virtual_size
     async with aclosing(
         list_extents(chain_options(chain, disable_locking=True), size, control)
     ) as listed:
@@ -200,7 +202,9 @@ async def kill_tools_on_lease_expiry(
 
     images = (merge.top, merge.above, *merge.siblings)
     argv = (sys.executable, "-I", "-S", deadman.__file__, str(deadline()), *images)
-    process = subprocess.Popen(argv, stdin=subprocess.PIPE, start_new_session=True)  # noqa: S603, ASYNC220
+    process = await start_process(
+        partial(subprocess.Popen, argv, stdin=subprocess.PIPE, start_new_session=True)
+    )
     assert process.stdin is not None
     pipe = process.stdin
     os.set_blocking(pipe.fileno(), False)

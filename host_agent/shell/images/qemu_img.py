@@ -11,9 +11,9 @@ import re
 import resource
 import signal
 import socket
-import subprocess
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
@@ -28,7 +28,9 @@ from host_agent.shell.ports.storage import (
     ImageOptions,
     sr_full_error,
 )
+from shared.process.background import start_process, wait_for_exit
 from shared.process.sandbox import IMAGE_CHECK_CPU_S_MAX, start_sandboxed
+from shared.process.threads import directories_of, in_sr_thread
 from shared.protocol.disk_locks import lock_error
 from shared.protocol.foreign_addresses import TLS_HOSTNAME
 from shared.protocol.sr_locations import RbdAccess, host_and_port
@@ -179,7 +181,7 @@ async def run(
     Args:
         arguments: The subcommand and its arguments.
         size: The number of bytes that SrFull reports as needed.
-        directory: The working directory, whose free space SrFull reports as available.
+        directory: The directory whose free space SrFull reports as available.
         control: Receives progress, and cancels the process.
         key: The secret key that the images refer to, if any.
         success: The exit codes that are no failure.
@@ -189,21 +191,22 @@ async def run(
         SrFull, SrBackendFailure: qemu-img has failed.
     """
     # Measure the free space first, because an incomplete image uses space until it is removed.
-    free = os.statvfs(directory)
+    free = await in_sr_thread(directory, os.statvfs, directory)
     command, *words = format_arguments(arguments)
     with pass_key(key) as (key_arguments, key_fds), TemporaryFile() as stderr:
         parent_end, child_end = socket.socketpair()
         with child_end, ExitStack() as opened:
             opened.enter_context(parent_end)
-            process = start_sandboxed(
+            start = partial(
+                start_sandboxed,
                 ("qemu-img", command, *key_arguments, *words),
                 _sandbox_paths(arguments),
                 cpu_s_max=IMAGE_CHECK_CPU_S_MAX if command == "check" else resource.RLIM_INFINITY,
-                cwd=directory,
                 stdout=child_end,
                 stderr=stderr,
                 pass_fds=key_fds,
             )
+            process = await start_process(start, directories_of(_sandbox_paths(arguments)))
             opened.pop_all()
         reader, writer = await asyncio.open_connection(sock=parent_end)
         try:
@@ -289,17 +292,3 @@ def pass_key(key: bytes) -> Iterator[tuple[tuple[str, ...], tuple[int, ...]]]:
         yield ("--object", secret), (descriptor,)
     finally:
         os.close(descriptor)
-
-
-async def wait_for_exit(process: "subprocess.Popen[bytes]") -> int:
-    """Wait for a process to exit, and return its exit code."""
-    if process.poll() is None:
-        loop, exited = asyncio.get_running_loop(), asyncio.Event()
-        handle = os.pidfd_open(process.pid)
-        loop.add_reader(handle, exited.set)
-        try:
-            await exited.wait()
-        finally:
-            loop.remove_reader(handle)
-            os.close(handle)
-    return process.wait()

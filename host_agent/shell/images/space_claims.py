@@ -89,7 +89,7 @@ class SpaceClaim:
     """One job's claim on free space. The methods are thread-safe, and do blocking I/O."""
 
     def __init__(self, request: SpaceRequest) -> None:
-        self._request = request
+        self._request, self.directory = request, request.directory
         self._needed = request.needed
         self._path = request.directory / CLAIM_PREFIX
         self._lock = RLock()
@@ -114,9 +114,9 @@ class SpaceClaim:
             SrFull: The job does not fit.
         """
         self._allocated_before = allocated_bytes(*self._request.paths)
-        self._is_on_system_disk = _is_on_system_disk(self._request.directory)
+        self._is_on_system_disk = _is_on_system_disk(self.directory)
         if 0 < _RELEASE_FACTOR_MIN * self._needed <= self._request.released:
-            status = os.statvfs(self._request.directory)
+            status = os.statvfs(self.directory)
             usable = int(status.f_bavail * status.f_frsize * _BORROWED_FRACTION_MAX)
             self._borrowed = max(0, usable - self._headroom())
         self.expect(self._request.needed)
@@ -197,7 +197,7 @@ class SpaceClaim:
         The result is negative if the job is over its limit, and huge if the file system reports no
         size. Other jobs' claims are not deducted.
         """
-        status = os.statvfs(self._request.directory)
+        status = os.statvfs(self.directory)
         size, free = (blocks * status.f_frsize for blocks in (status.f_blocks, status.f_bavail))
         if not size:  # Some FUSE file systems report no size.
             return 1 << 62
@@ -215,7 +215,7 @@ class SpaceClaim:
 
     def _read_other_claims(self) -> int:
         """Return the total outstanding bytes of other jobs, and delete stale claim files."""
-        claims = self._request.directory.glob(f"{CLAIM_PREFIX}*")
+        claims = self.directory.glob(f"{CLAIM_PREFIX}*")
         return sum(_claimed_bytes(path) for path in claims if path != self._path)
 
     def _remove_file(self) -> None:

@@ -11,13 +11,12 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import Final
 
-import anyio
-
 from host_agent.core.images.blocks import BLOCK_BYTES, Extent
 from host_agent.shell.images.chains import open_image, read_header
 from host_agent.shell.images.image_map import list_extents
 from host_agent.shell.images.qemu_img import file_driver
 from host_agent.shell.ports.storage import CommandControl, ImageOptions
+from shared.process.threads import in_sr_thread, on_sr_file
 from shared.protocol.disk_images import RAW
 
 # qcow2 metadata: 10 bytes for each cluster of 64 KiB, in tables that are allocated whole.
@@ -40,8 +39,8 @@ async def estimate_merge_bytes(
     Raises:
         SrBackendFailure: An image cannot be read.
     """
-    size, _, _ = await anyio.to_thread.run_sync(_geometry, source)
-    target_size, unit, below = await anyio.to_thread.run_sync(_geometry, target)
+    size, _, _ = await on_sr_file(_geometry, source)
+    target_size, unit, below = await on_sr_file(_geometry, target)
     is_pull = Path(below).name == source.name and source.parent == target.parent
     incoming = await _cluster_runs(
         _without_backing(source), size, control, unit=unit, select=lambda x: x.depth == 0 and x.data
@@ -80,7 +79,11 @@ async def estimate_copy_bytes(
 
 
 async def estimate_overwrite_bytes(
-    ranges: Iterable[tuple[int, int]], target: ImageOptions, control: CommandControl
+    ranges: Iterable[tuple[int, int]],
+    target: ImageOptions,
+    control: CommandControl,
+    *,
+    source: Path,
 ) -> int:
     """Return the bytes that a disk grows by when these ranges are written to it.
 
@@ -90,9 +93,10 @@ async def estimate_overwrite_bytes(
         ranges: The start and the length of each range in bytes, in ascending order.
         target: The disk. Only clusters in its uppermost image can be overwritten in place.
         control: Cancels the estimate.
+        source: The file that is read during the iteration of `ranges`.
     """
     written = array("Q")
-    await anyio.to_thread.run_sync(_add_runs, written, ranges, BLOCK_BYTES)
+    await in_sr_thread(source.parent, _add_runs, written, ranges, BLOCK_BYTES)
     end = written[-1] * BLOCK_BYTES if written else 0
     present = await _cluster_runs(
         target, end, control, unit=BLOCK_BYTES, select=lambda x: x.depth == 0 and x.data

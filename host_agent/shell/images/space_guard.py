@@ -9,12 +9,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-import anyio
-
 from host_agent.shell.images.qemu_img import NO_SPACE
 from host_agent.shell.images.space_claims import SpaceClaim, SpaceRequest
 from host_agent.shell.ports.storage import Cancelled, CommandControl
 from shared.process.background import in_background
+from shared.process.threads import in_sr_thread
 from shared.xenapi.errors import SrBackendFailure, SrFull, XenApiError
 
 _ABORT_RETRY_DELAY_S: Final = 0.1
@@ -36,11 +35,11 @@ async def guard_space(
     claim = SpaceClaim(request)
 
     async def check() -> float:
-        await anyio.to_thread.run_sync(claim.check)
+        await in_sr_thread(request.directory, claim.check)
         return claim.check_delay_s
 
     try:
-        await anyio.to_thread.run_sync(claim.acquire)
+        await in_sr_thread(request.directory, claim.acquire)
         async with watch_space(check, control) as guarded:
             yield CommandControl(guarded.on_progress, guarded.is_cancelled, space=claim)
     except SrBackendFailure as error:
@@ -48,8 +47,7 @@ async def guard_space(
             raise
         raise SrFull(str(request.needed), "0") from error
     finally:
-        with anyio.CancelScope(shield=True):
-            await anyio.to_thread.run_sync(claim.release)
+        await in_sr_thread(request.directory, claim.release)
 
 
 @asynccontextmanager

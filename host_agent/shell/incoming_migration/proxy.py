@@ -47,6 +47,7 @@ from host_agent.shell.networks.mtu import protect_bridges
 from host_agent.shell.qemu.io_uring import suits_io_uring
 from shared.process.certificates import is_signed_by
 from shared.process.listener import ClientConnection, ConnectionLimits, LimitedListener
+from shared.process.threads import directories_of, in_sr_thread
 from shared.process.tls import TlsSettings, peer_names
 from shared.protocol.certificate import HostCa
 from shared.protocol.migration import IncomingVmPermit
@@ -215,10 +216,11 @@ class _ProxySession:
             return data
         data = with_adapted_cpu(data, call, await self._proxy.query_qemu())
         await asyncio.to_thread(protect_bridges, definition_of(call), permit.networks)
+        srs = directories_of(permit.files)
         try:
-            data = await asyncio.to_thread(with_local_backing_chains, data, call, resolve_chain)
+            data = await in_sr_thread(srs, with_local_backing_chains, data, call, resolve_chain)
             call = read_call(data, SYSTEM_URI)
-            return await asyncio.to_thread(with_local_io_modes, data, call, suits_io_uring)
+            return await in_sr_thread(srs, with_local_io_modes, data, call, suits_io_uring)
         except (OSError, XenApiError) as error:
             raise NotAllowed(f"a disk cannot be opened: {error}") from error
 

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 import anyio
-import anyio.to_thread
 from msgspec import structs
 
 from host_agent.core.control.lease import LeaseGuard, PeerRequest
 from host_agent.core.control.storage_heartbeat import HeartbeatExchange, HeartbeatRecord, Promise
 from shared.process.files import read_direct, write_direct
+from shared.process.threads import PartitionedThreads
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.sr_access import HEARTBEAT_VOLUME, HEARTBEAT_VOLUME_SIZE
 from shared.protocol.sr_locations import SHARED_GROUP_PREFIX
@@ -145,7 +145,7 @@ class BlockingHeartbeatStore(ABC):
 
     def __init__(self, directory: Path, host: str) -> None:
         self._directory, self._host = directory, host
-        self._is_busy = False
+        self._thread = PartitionedThreads(1, "storage-heartbeat")
 
     async def exchange(self, mine: bytes, others: Iterable[str]) -> Mapping[str, bytes]:
         """Write and read the records. Returns no records if the storage fails or hangs.
@@ -153,21 +153,18 @@ class BlockingHeartbeatStore(ABC):
         While an earlier call still hangs, nothing is written. Missing and damaged records are left
         out.
         """
-        if not self._is_busy:
+        if not self._thread.is_busy(self._directory):
             with anyio.move_on_after(EXCHANGE_TIMEOUT_S):
-                return await anyio.to_thread.run_sync(
-                    self._exchange_or_fail, mine, tuple(others), abandon_on_cancel=True
+                return await self._thread.run(
+                    self._directory, self._exchange_or_fail, mine, tuple(others)
                 )
         return {}
 
     def _exchange_or_fail(self, mine: bytes, others: tuple[str, ...]) -> dict[str, bytes]:
-        self._is_busy = True
         try:
             return self._exchange(mine, others)
         except OSError:
             return {}
-        finally:
-            self._is_busy = False
 
     @abstractmethod
     def _exchange(self, mine: bytes, others: tuple[str, ...]) -> dict[str, bytes]: ...

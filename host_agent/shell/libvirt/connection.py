@@ -44,7 +44,14 @@ from host_agent.core.domains.xml import (
 from host_agent.shell.libvirt.addresses import define_with_addresses
 from host_agent.shell.libvirt.apparmor import discard_job_rules
 from host_agent.shell.libvirt.disk_errors import disk_error
-from host_agent.shell.libvirt.jobs import MIGRATION_OUT, OPERATION, SAVING, current_job, is_incoming
+from host_agent.shell.libvirt.jobs import (
+    MIGRATION_OUT,
+    OPERATION,
+    SAVING,
+    current_job,
+    is_incoming,
+    is_monitor_occupied,
+)
 from host_agent.shell.libvirt.migration import migrate
 from host_agent.shell.libvirt.process import (
     KIB,
@@ -584,7 +591,7 @@ class LibvirtConnection:
         if is_active:
             self._adopted.ensure_link(metadata.vm_uuid, domain.name())
         consoles = read_consoles(xml)
-        job = current_job(domain) if is_active else {}
+        job = current_job(domain) if is_active and not is_monitor_occupied(domain) else {}
         is_leaving = job.get(OPERATION) == MIGRATION_OUT
         observation = DomainObservation(
             vm_uuid=metadata.vm_uuid,

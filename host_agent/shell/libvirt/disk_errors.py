@@ -27,6 +27,8 @@ from shared.xenapi.errors import XenApiError
 # If the disk still fails, QEMU pauses the guest again within this time. The guest is not reported
 # as running before that.
 _RESUME_CHECK_DELAY_S: Final = 1.0
+# The recovery of other guests waits at most this long for a guest whose storage has stalled.
+_DESCRIBE_TIMEOUT_S: Final = 10.0
 _PAUSED_BY_IO_ERROR: Final = (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_IOERROR)
 _ERROR_TEXTS: Final = {libvirt.VIR_DOMAIN_DISK_ERROR_NO_SPACE: "no space left"}
 
@@ -53,7 +55,7 @@ class DiskErrorRecovery:
     """Resumes guests that a disk error has paused, or kills them if their NFS locks are lost.
 
     Args:
-        call: runs a function with the `LibvirtConnection` in a thread.
+        call: runs a function for a VM with the `LibvirtConnection` in a thread.
         lock_of: returns the lock that serializes the calls for a VM.
     """
 
@@ -62,7 +64,7 @@ class DiskErrorRecovery:
         uri: str,
         tracker: DomainChangeTracker,
         *,
-        call: Callable[[Callable[[Any], Any]], Awaitable[Any]],
+        call: Callable[[str, Callable[[Any], Any]], Awaitable[Any]],
         lock_of: Callable[[str], asyncio.Lock],
     ) -> None:
         self._probe = LostLockProbe(uri)
@@ -77,7 +79,10 @@ class DiskErrorRecovery:
     async def _describe(self, seen: DomainObservation) -> StalledGuest:
         vm_uuid, incarnation, full = seen.vm_uuid, seen.incarnation, tuple[DiskConfig, ...]()
         with contextlib.suppress(XenApiError, OSError):
-            full = await self._call(lambda x: x.on_domain(vm_uuid, incarnation, _full_disks))
+            async with asyncio.timeout(_DESCRIBE_TIMEOUT_S):
+                full = await self._call(
+                    vm_uuid, lambda x: x.on_domain(vm_uuid, incarnation, _full_disks)
+                )
         return StalledGuest(vm_uuid=vm_uuid, incarnation=incarnation, full_disks=full)
 
     async def retry_io(self, vm_uuid: str, incarnation: int) -> None:
@@ -97,7 +102,9 @@ class DiskErrorRecovery:
                     os.kill(pid, signal.SIGKILL)
                 return
             with contextlib.suppress(XenApiError):
-                await self._call(lambda link: link.on_domain(vm_uuid, seen.incarnation, _resume))
+                await self._call(
+                    vm_uuid, lambda link: link.on_domain(vm_uuid, seen.incarnation, _resume)
+                )
                 await asyncio.sleep(_RESUME_CHECK_DELAY_S)
 
 

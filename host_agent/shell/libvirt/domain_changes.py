@@ -8,6 +8,7 @@ finds changes whose events were lost.
 
 import asyncio
 import contextlib
+from collections.abc import Container
 from typing import Final
 
 import structlog
@@ -60,6 +61,11 @@ class DomainChangeTracker:
         """Return whether a domain was last reported as running, paused or crashed and preserved."""
         reported = self._reported.get(vm_uuid)
         return reported is not None and reported.domid >= 0
+
+    def disk_sources(self, vm_uuid: str) -> list[str]:
+        """Return the sources of the disks with which a domain was last reported."""
+        reported = self._reported.get(vm_uuid)
+        return [disk.source for disk in reported.disks or ()] if reported else []
 
     def stalled(self) -> list[DomainObservation]:
         """Return the domains that were last reported as paused by a disk error."""
@@ -157,19 +163,18 @@ class DomainChangeTracker:
             disk_error="locks lost" if has_lost_locks else "",
         )
 
-    async def wait(self, timeout_s: float) -> list[tuple[str, DomainChange | None]]:
-        """Wait for queued domains, then empty the queue and return its (VM UUID, hint) pairs.
-
-        The result may be empty after the timeout or after `wake`.
-        """
+    async def wait(self, timeout_s: float) -> None:
+        """Wait until a domain is queued or `wake` is called, for at most `timeout_s`."""
         # Avoid `wait_for`, which can swallow a cancellation before Python 3.12.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._wake.wait()
         self._wake.clear()
-        pending = list(self._pending.items())
-        self._pending.clear()
-        return pending
+
+    def take_next(self, *, skipped: Container[str]) -> tuple[str, DomainChange | None] | None:
+        """Remove and return the first queued VM that is not in `skipped`, with its hint."""
+        vm_uuid = next((each for each in self._pending if each not in skipped), None)
+        return None if vm_uuid is None else (vm_uuid, self._pending.pop(vm_uuid))
 
     def compare(
         self, vm_uuid: str, status: DomainStatus | None, hint: DomainChange | None

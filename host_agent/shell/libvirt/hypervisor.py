@@ -5,6 +5,9 @@ connection breaks or libvirt times out, the connection is dropped. The call is r
 unless `reconnect_s_max` has passed since it began, which with the default settings is always so
 after a timeout. Every call must be idempotent. Migrations are never retried.
 
+A call for a guest on stalled storage can block for as long as the outage lasts. The thread pools are
+therefore partitioned by the set of SRs that a guest uses (ADR 97).
+
 Calls and event handling hold the VM's lock, so that an event never reports a change that a call is
 about to return.
 """
@@ -12,7 +15,7 @@ about to return.
 import asyncio
 import contextlib
 import weakref
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Hashable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -20,6 +23,7 @@ from functools import partial
 from operator import methodcaller
 from pathlib import Path
 from signal import SIGCONT, SIGKILL
+from threading import Thread
 from typing import Any, Final, TypeVar
 
 from host_agent.core.domains.hotplug import OnlineResources
@@ -80,6 +84,7 @@ from host_agent.shell.qemu.firmware import read_nvram
 from host_agent.shell.qemu.pid_files import embedded_root
 from host_agent.shell.qemu.processes import freeze_guests, kill_guests, signal_frozen_guests
 from shared.process.backoff import Backoff
+from shared.process.threads import PartitionedThreads, directories_of, in_sr_thread, on_sr_file
 from shared.protocol.filesystems import Filesystem
 from shared.protocol.found_domains import DomainsFound, FindDomains
 from shared.protocol.messages import (
@@ -113,6 +118,8 @@ _RECONNECT_DELAY_S_MIN: Final = 0.1
 _RECONNECT_DELAY_S_MAX: Final = 2.0
 _POLL_INTERVAL_S: Final = 2.0
 _PROGRESS_INTERVAL_S: Final = 0.5
+_CLOSE_TIMEOUT_S: Final = 5.0
+_SLOW_CHECK_S: Final = 1.0
 _LATE_EVENT_DELAY_S: Final = 0.3
 # Guests that libvirt has not stopped in this time are killed by signal.
 _KILL_GRACE_PERIOD_S: Final = 1.0
@@ -124,13 +131,13 @@ class LibvirtHypervisor:
     def __init__(self, settings: LibvirtSettings) -> None:
         self._settings = settings
         self.cleanups = Cleanups()
-        self.quiescer = Quiescer(self._call, self.cleanups)
-        self._call_threads = ThreadPoolExecutor(settings.calls_max, "libvirt-call")
-        self._migration_threads = ThreadPoolExecutor(settings.migrations_max, "libvirt-migration")
+        self.quiescer = Quiescer(self._call, self.cleanups, self.srs_of)
+        self._call_threads = PartitionedThreads(settings.calls_max, "libvirt-call")
+        self._migration_threads = PartitionedThreads(settings.migrations_max, "libvirt-migration")
         self._locks: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
         self._tracker = DomainChangeTracker()
         self._disk_errors = DiskErrorRecovery(
-            settings.uri, self._tracker, call=self._call, lock_of=self._lock
+            settings.uri, self._tracker, call=self._call_vm, lock_of=self._lock
         )
         # For each outgoing migration, whether the hand-over has been reported. The domain is then
         # hidden, because the pool would treat it as stale.
@@ -176,7 +183,8 @@ class LibvirtHypervisor:
         """Disconnect; guests keep running."""
         connection, self._connection = self._connection, None
         if connection is not None:
-            await asyncio.get_running_loop().run_in_executor(self._call_threads, connection.close)
+            with contextlib.suppress(HypervisorUnavailable):
+                await self._in_thread(connection.close, timeout_s=_CLOSE_TIMEOUT_S)
 
     async def describe(self) -> HostDescription:
         """Return the host's hardware, software versions, capabilities and networks.
@@ -253,16 +261,23 @@ class LibvirtHypervisor:
         status = await self._visible_status(vm_uuid)
         return None if status is None else status.observation
 
-    async def on_libvirt(self, action: Callable[[Any], T]) -> T:
+    async def on_libvirt(self, action: Callable[[Any], T], partition: Hashable = None) -> T:
         """Call `action` with the raw libvirt connection in a thread, and return its result.
 
         This is for work that concerns no single domain, such as storage pools. `action` must be
-        idempotent, and must translate libvirt's errors.
+        idempotent, and must translate libvirt's errors. An action that can wait for storage needs
+        a `partition` of the threads.
         """
         timeout_s = self._settings.start_s_max
-        return await self._call(lambda link: link.on_libvirt(action), timeout_s=timeout_s)
+        return await self._call(
+            lambda link: link.on_libvirt(action), timeout_s=timeout_s, partition=partition
+        )
 
     # One VM.
+
+    def srs_of(self, vm_uuid: str) -> frozenset[str]:
+        """Return the locations of the SRs that the VM's guest uses, without asking libvirt."""
+        return directories_of(self._tracker.disk_sources(vm_uuid))
 
     async def start(self, config: DomainConfig, *, paused: bool) -> DomainObservation:
         """Start the incarnation that `config` describes, or adopt its domain if `config.adopts`.
@@ -275,10 +290,11 @@ class LibvirtHypervisor:
             The domain's state, which counts as reported.
         """
         vm_uuid, incarnation, first_disk = config.vm_uuid, config.incarnation, 0
+        srs = directories_of(disk.source for disk in config.disks)
         if self._emulation.driver == "qemu":
-            await asyncio.to_thread(assert_bootable, config, self._settings.kernel_directory)
+            await in_sr_thread(srs, assert_bootable, config, self._settings.kernel_directory)
             if config.uefi is None:
-                first_disk = await asyncio.to_thread(bootable_disk_index, config.disks)
+                first_disk = await in_sr_thread(srs, bootable_disk_index, config.disks)
         emulation = await self._emulation_with_log(vm_uuid, config.vm_ref)
         xml = domain_xml(config, emulation, first_disk=first_disk)
         xml = await asyncio.to_thread(limit_to_bridges, with_usb(xml, config.usb_devices))
@@ -288,8 +304,10 @@ class LibvirtHypervisor:
             await self._finish_kill(vm_uuid)
             if config.has_vtpm:
                 await self._restore_vtpm(vm_uuid, incarnation, config.vtpm_sr)
-            status = await self._call(
+            status = await self._call_vm(
+                vm_uuid,
                 lambda libvirt: libvirt.start(vm_uuid, incarnation, xml, paused=paused),
+                other_srs=srs,
                 timeout_s=self._settings.start_s_max,
             )
             return self._mark_reported(status)
@@ -305,7 +323,7 @@ class LibvirtHypervisor:
         Raises:
             OperationNotAllowed: the state cannot be copied.
         """
-        status = await self._call(lambda libvirt: libvirt.domain_status(vm_uuid))
+        status = await self._call_vm(vm_uuid, lambda libvirt: libvirt.domain_status(vm_uuid))
         if status is not None and status.is_active:
             return  # The start is a repetition.
         try:
@@ -316,7 +334,7 @@ class LibvirtHypervisor:
     async def _finish_kill(self, vm_uuid: str) -> None:
         """If the agent has killed the guest's process, make libvirt register that it is gone."""
         if self._tracker.clear_killed(vm_uuid):
-            await self._call(lambda libvirt: libvirt.kill(vm_uuid))
+            await self._call_vm(vm_uuid, lambda libvirt: libvirt.kill(vm_uuid))
 
     async def pause(self, vm_uuid: str, incarnation: int) -> DomainObservation:
         """Pause the VCPUs."""
@@ -342,7 +360,7 @@ class LibvirtHypervisor:
 
     async def request_shutdown(self, vm_uuid: str, incarnation: int) -> None:
         """Send the guest an ACPI power button event."""
-        await self._call(lambda libvirt: libvirt.shutdown(vm_uuid, incarnation))
+        await self._call_vm(vm_uuid, lambda libvirt: libvirt.shutdown(vm_uuid, incarnation))
 
     async def change(self, vm_uuid: str, incarnation: int, change: LiveChange) -> DomainObservation:
         """Tune the domain or change one of its devices, and return the domain's new state.
@@ -395,7 +413,9 @@ class LibvirtHypervisor:
         """
 
         async def call(step: Callable[[Any], T]) -> T:
-            return await self._call(lambda libvirt: libvirt.on_process(vm_uuid, incarnation, step))
+            return await self._call_vm(
+                vm_uuid, lambda libvirt: libvirt.on_process(vm_uuid, incarnation, step)
+            )
 
         lock = self._lock(vm_uuid)
         await run_job(job, control, vm_uuid=vm_uuid, call=call, lock=lock, cleanups=self.cleanups)
@@ -404,7 +424,9 @@ class LibvirtHypervisor:
         """Send a key or a trigger; its effect on the guest is reported as an event."""
         action = partial(send_signal, signal=signal, driver=self._emulation.driver)
         async with self._lock(vm_uuid):
-            await self._call(lambda libvirt: libvirt.on_running(vm_uuid, incarnation, action))
+            await self._call_vm(
+                vm_uuid, lambda libvirt: libvirt.on_running(vm_uuid, incarnation, action)
+            )
 
     async def suspend(self, vm_uuid: str, incarnation: int, image: Image) -> None:
         """Save the guest's memory to `image`, and undefine its domain.
@@ -420,9 +442,9 @@ class LibvirtHypervisor:
         if isinstance(image, str) and not self._settings.suspend_directory:
             raise VmNoSuspendSr(vm_uuid)
         path = image_path(image, self._settings)
-        path.parent.mkdir(parents=True, exist_ok=True)
+        await in_sr_thread(path.parent, partial(path.parent.mkdir, parents=True, exist_ok=True))
         async with self._lock(vm_uuid):
-            while await self._call(lambda libvirt: libvirt.is_saving(vm_uuid)):  # noqa: ASYNC110 - libvirt has no event for it
+            while await self._call_vm(vm_uuid, lambda libvirt: libvirt.is_saving(vm_uuid)):  # noqa: ASYNC110 - libvirt has no event for it
                 # A previous agent started this save. Wait for its result.
                 await asyncio.sleep(_PROGRESS_INTERVAL_S)
             async with AsyncExitStack() as stack:
@@ -434,8 +456,10 @@ class LibvirtHypervisor:
                     control = await stack.enter_async_context(guard_space(request))
                     abort = partial(self.cancel_save, vm_uuid)
                     await stack.enter_async_context(abort_when_cancelled(control, abort))
-                await self._call(
+                await self._call_vm(
+                    vm_uuid,
                     lambda libvirt: libvirt.save(vm_uuid, incarnation, path),
+                    other_srs=directories_of([path]),
                     timeout_s=self._settings.save_s_max,
                 )
             await self.vtpms.on_guest_stopped(vm_uuid)
@@ -444,8 +468,8 @@ class LibvirtHypervisor:
     async def _memory_bytes(self, vm_uuid: str, incarnation: int) -> int:
         """Return the domain's maximum memory in bytes, or 0 if it is not running or paused."""
         try:
-            kib = await self._call(
-                lambda x: x.on_domain(vm_uuid, incarnation, methodcaller("maxMemory"))
+            kib = await self._call_vm(
+                vm_uuid, lambda x: x.on_domain(vm_uuid, incarnation, methodcaller("maxMemory"))
             )
         except XenApiError:
             return 0
@@ -465,8 +489,10 @@ class LibvirtHypervisor:
         xml = partial(xml_for_restore, incarnation=incarnation, wanted=wanted, emulation=emulation)
         async with self._lock(vm_uuid):
             await self._finish_kill(vm_uuid)
-            status = await self._call(
+            status = await self._call_vm(
+                vm_uuid,
                 lambda libvirt: libvirt.restore(vm_uuid, incarnation, path, xml),
+                other_srs=directories_of([path, *(disk.source for disk in wanted.disks)]),
                 timeout_s=self._settings.save_s_max,
             )
             await self.vtpms.run_in_thread(
@@ -476,7 +502,7 @@ class LibvirtHypervisor:
 
     async def discard_image(self, image: Image) -> None:
         """Delete a memory image, if it exists."""
-        await asyncio.to_thread(image_path(image, self._settings).unlink, missing_ok=True)
+        await on_sr_file(partial(Path.unlink, missing_ok=True), image_path(image, self._settings))
 
     async def copy_vtpm(self, copy: CopyVtpm) -> None:
         """Copy the current TPM state of one VM to another in the VTPM store.
@@ -484,7 +510,7 @@ class LibvirtHypervisor:
         Local changes to the state of `source` are written to the store first.
         """
         await self.vtpms.run_in_thread(self.vtpms.copy, copy.source)
-        await self.vtpms.run_in_thread(self.vtpms.store.copy, copy)
+        await self.vtpms.run_in_thread(lambda _: self.vtpms.store.copy(copy), copy.source)
 
     async def discard_vtpm(self, vm_uuid: str, sr_uuid: str = "") -> None:
         """Delete the VM's TPM state, both on this host and in the VTPM store."""
@@ -530,7 +556,9 @@ class LibvirtHypervisor:
         Raises:
             VmBadPowerState: the incarnation is neither running nor paused.
         """
-        return await self._call(lambda libvirt: libvirt.on_domain(vm_uuid, incarnation, query))
+        return await self._call_vm(
+            vm_uuid, lambda libvirt: libvirt.on_domain(vm_uuid, incarnation, query)
+        )
 
     async def vcpu_times(self, vm_uuid: str, incarnation: int) -> tuple[float, ...]:
         """Return the CPU time of each VCPU in seconds, or () if the query fails."""
@@ -541,10 +569,12 @@ class LibvirtHypervisor:
     async def dump(self, vm_uuid: str, incarnation: int, path: Path) -> None:
         """Write the domain's memory to an ELF core file."""
         async with self._lock(vm_uuid):
-            await self._call(
+            await self._call_vm(
+                vm_uuid,
                 lambda libvirt: libvirt.on_process(
                     vm_uuid, incarnation, lambda domain: dump(domain, path)
                 ),
+                other_srs=directories_of([path]),
                 timeout_s=self._settings.save_s_max,
             )
 
@@ -555,7 +585,7 @@ class LibvirtHypervisor:
             DomainExists: the VM's domain is unmanaged, or belongs to another incarnation.
         """
         async with self._lock(vm_uuid):
-            await self._call(lambda libvirt: libvirt.destroy(vm_uuid, incarnation))
+            await self._call_vm(vm_uuid, lambda libvirt: libvirt.destroy(vm_uuid, incarnation))
             await self.vtpms.on_guest_stopped(vm_uuid)
             self._tracker.mark_reported(vm_uuid, None)
             self._tracker.clear_killed(vm_uuid)
@@ -600,7 +630,7 @@ class LibvirtHypervisor:
         self, vm_uuid: str, run: Callable[[], None], progress: Progress
     ) -> None:
         """Call `run` in a migration thread, and report the progress until it returns."""
-        migration = asyncio.get_running_loop().run_in_executor(self._migration_threads, run)
+        migration = asyncio.create_task(self._migration_threads.run(self.srs_of(vm_uuid), run))
         self._is_handed_over[vm_uuid] = False
         try:
             while not (await asyncio.wait({migration}, timeout=_PROGRESS_INTERVAL_S))[0]:
@@ -631,21 +661,23 @@ class LibvirtHypervisor:
 
     async def _report_progress(self, vm_uuid: str, progress: Progress) -> None:
         with contextlib.suppress(XenApiError, HypervisorUnavailable):
-            done = await self._call(lambda libvirt: libvirt.migration_progress(vm_uuid))
+            done = await self._call_vm(vm_uuid, lambda libvirt: libvirt.migration_progress(vm_uuid))
             if done is not None:
                 progress(done)
 
     async def cancel_save(self, vm_uuid: str) -> None:
         """Abort the domain's save, snapshot or core dump job, if one is running."""
-        await self._call(lambda libvirt: libvirt.abort_job(vm_uuid, SAVES_MEMORY))
+        await self._call_vm(vm_uuid, lambda libvirt: libvirt.abort_job(vm_uuid, SAVES_MEMORY))
 
     async def cancel_migration(self, vm_uuid: str) -> None:
         """Abort the VM's outgoing migration, if libvirt has begun one."""
-        await self._call(lambda libvirt: libvirt.abort_job(vm_uuid, (MIGRATION_OUT,)))
+        await self._call_vm(vm_uuid, lambda libvirt: libvirt.abort_job(vm_uuid, (MIGRATION_OUT,)))
 
     async def migration_status(self, vm_uuid: str, incarnation: int) -> MigrationStatus:
         """Return whether the incarnation is here, leaving, gone, or paused by a hand-over."""
-        return await self._call(lambda libvirt: libvirt.migration_status(vm_uuid, incarnation))
+        return await self._call_vm(
+            vm_uuid, lambda libvirt: libvirt.migration_status(vm_uuid, incarnation)
+        )
 
     async def settle_incoming(
         self, vm_uuid: str, incarnation: int, vtpm_sr: str = ""
@@ -659,7 +691,9 @@ class LibvirtHypervisor:
             The domain, or None if the incarnation is not active on this host afterwards.
         """
         async with self._lock(vm_uuid):
-            status = await self._call(lambda libvirt: libvirt.settle_incoming(vm_uuid, incarnation))
+            status = await self._call_vm(
+                vm_uuid, lambda libvirt: libvirt.settle_incoming(vm_uuid, incarnation)
+            )
             if status is None:
                 await self.vtpms.on_guest_stopped(vm_uuid)
                 return None
@@ -749,8 +783,7 @@ class LibvirtHypervisor:
         connection = self._connection
         if connection is None:
             return
-        loop = asyncio.get_running_loop()
-        managed, _ = await loop.run_in_executor(self._call_threads, connection.domains)
+        managed, _ = await self._call_threads.run(None, connection.domains)
         for seen in (self._tracker.with_fencing(status.observation) for status in managed):
             if seen.domid >= 0 and seen.vm_uuid not in unbound:
                 killed[seen.vm_uuid] = None
@@ -758,22 +791,47 @@ class LibvirtHypervisor:
                 self._tracker.mark_reported(seen.vm_uuid, seen)
                 self._tracker.mark_killed(seen.vm_uuid)
         kills = (
-            loop.run_in_executor(self._call_threads, connection.kill, vm_uuid) for vm_uuid in killed
+            self._call_threads.run(self.srs_of(vm_uuid), connection.kill, vm_uuid)
+            for vm_uuid in killed
         )
         await asyncio.gather(*kills, return_exceptions=True)
 
     # Events.
 
     async def events(self) -> AsyncIterator[DomainChanged]:
-        """Yield domain changes as they happen, including those missed while disconnected."""
-        while True:
-            await self._call(LibvirtConnection.is_alive)
-            if self._tracker.needs_full_scan:
-                seen = await self.inventory()
-                self._tracker.enqueue_all(tuple(each.vm_uuid for each in seen))
-            for vm_uuid, hint in await self._tracker.wait(_POLL_INTERVAL_S):
-                if changed := await self._detect_change(vm_uuid, hint):
-                    yield changed
+        """Yield domain changes as they happen, including those missed while disconnected.
+
+        Domains are checked in sequence. A check that is slow, for example because a call holds the
+        VM's lock during a storage outage, continues in the background.
+        """
+        checks: dict[str, asyncio.Task[DomainChanged | None]] = {}
+
+        try:
+            while True:
+                for vm_uuid, check in list(checks.items()):
+                    if check.done() and (changed := checks.pop(vm_uuid).result()):
+                        yield changed
+                if queued := self._tracker.take_next(skipped=checks):
+                    check = checks[queued[0]] = asyncio.create_task(self._detect_change(*queued))
+                    check.add_done_callback(lambda _: self._tracker.wake())
+                    await asyncio.wait(
+                        checks.values(), timeout=_SLOW_CHECK_S, return_when=asyncio.FIRST_COMPLETED
+                    )
+                else:
+                    await self._wait_for_events()
+        finally:
+            for vm_uuid, check in checks.items():
+                check.cancel()
+                check.add_done_callback(lambda done: done.cancelled() or done.exception())
+                self._tracker.enqueue(vm_uuid, None)
+
+    async def _wait_for_events(self) -> None:
+        """Wait until domains may need a check. After a reconnect, queue all of them."""
+        await self._call(LibvirtConnection.is_alive)
+        if self._tracker.needs_full_scan:
+            seen = await self.inventory()
+            self._tracker.enqueue_all(tuple(each.vm_uuid for each in seen))
+        await self._tracker.wait(_POLL_INTERVAL_S)
 
     async def _detect_change(self, vm_uuid: str, hint: DomainChange | None) -> DomainChanged | None:
         """Query a domain, and return its change since the last report, or None.
@@ -808,7 +866,7 @@ class LibvirtHypervisor:
         An unmanaged domain counts as missing. A fenced guest is observed as SHUTOFF and FENCED.
         """
         was_handed_over = self._is_handed_over.get(vm_uuid)
-        status = await self._call(lambda libvirt: libvirt.domain_status(vm_uuid))
+        status = await self._call_vm(vm_uuid, lambda libvirt: libvirt.domain_status(vm_uuid))
         if (
             status is None
             or status.is_incoming
@@ -827,7 +885,7 @@ class LibvirtHypervisor:
     ) -> DomainObservation:
         """Run `call` under the VM's lock, and return the domain, marked as reported."""
         async with self._lock(vm_uuid):
-            return self._mark_reported(await self._call(call, timeout_s=timeout_s))
+            return self._mark_reported(await self._call_vm(vm_uuid, call, timeout_s=timeout_s))
 
     def _mark_reported(self, status: DomainStatus) -> DomainObservation:
         self._tracker.mark_reported(status.observation.vm_uuid, status.observation)
@@ -838,18 +896,31 @@ class LibvirtHypervisor:
 
     # The connection.
 
+    async def _call_vm(
+        self,
+        vm_uuid: str,
+        call: Callable[[LibvirtConnection], T],
+        *,
+        timeout_s: float | None = None,
+        other_srs: frozenset[str] = frozenset(),
+    ) -> T:
+        """Run `_call` in the partition of the guest's SRs and of the `other_srs` that it uses."""
+        return await self._call(
+            call, timeout_s=timeout_s, partition=self.srs_of(vm_uuid) | other_srs
+        )
+
     async def _call(
         self,
         call: Callable[[LibvirtConnection], T],
         *,
         timeout_s: float | None = None,
-        threads: ThreadPoolExecutor | None = None,
+        partition: Hashable = None,
     ) -> T:
         """Run an idempotent call in a thread, reconnecting with exponential backoff.
 
         `timeout_s` limits each attempt, and defaults to the setting `call_s_max`. No retry begins
-        later than `reconnect_s_max` after the first attempt has begun. `threads` replaces the
-        thread pool that ordinary calls share.
+        later than `reconnect_s_max` after the first attempt has begun. Calls with the same
+        `partition` share `calls_max` threads.
 
         Raises:
             HypervisorUnavailable: the last attempt has timed out or lost its connection.
@@ -862,7 +933,7 @@ class LibvirtHypervisor:
                 connection = await self._ensure_connection()
                 try:
                     return await self._in_thread(
-                        partial(call, connection), timeout_s=timeout_s, threads=threads
+                        partial(call, connection), timeout_s=timeout_s, partition=partition
                     )
                 except HypervisorUnavailable:
                     self._drop_connection(connection)
@@ -877,13 +948,11 @@ class LibvirtHypervisor:
         call: Callable[[], T],
         *,
         timeout_s: float | None = None,
-        threads: ThreadPoolExecutor | None = None,
+        partition: Hashable = None,
     ) -> T:
         try:
             async with asyncio.timeout(timeout_s or self._settings.call_s_max):
-                return await asyncio.get_running_loop().run_in_executor(
-                    threads or self._call_threads, call
-                )
+                return await self._call_threads.run(partition, call)
         except TimeoutError as error:
             raise HypervisorUnavailable(f"{self._settings.uri} did not respond in time") from error
 
@@ -919,4 +988,4 @@ class LibvirtHypervisor:
     def _drop_connection(self, connection: LibvirtConnection) -> None:
         if self._connection is connection:
             self._connection = None
-            self._call_threads.submit(connection.close)
+            Thread(target=connection.close, name="libvirt-close", daemon=True).start()

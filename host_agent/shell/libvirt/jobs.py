@@ -29,6 +29,17 @@ def is_incoming(domain: Any, incarnation: int, job: dict[str, Any]) -> bool:
     return defined is None or defined.incarnation != incarnation
 
 
+def is_monitor_occupied(domain: Any) -> bool:
+    """Return whether a call waits for the domain's QEMU, and no job such as a migration runs.
+
+    `current_job` would then wait for that call, for 30 s if the guest's storage has stalled.
+    """
+    try:
+        return bool(domain.controlInfo()[0] == libvirt.VIR_DOMAIN_CONTROL_OCCUPIED)
+    except libvirt.libvirtError:
+        return False
+
+
 def current_job(domain: Any) -> dict[str, Any]:
     """Return the statistics of the domain's running job, or {} if there is none.
 

@@ -17,8 +17,7 @@ import asyncio
 import errno
 import re
 import shutil
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -31,6 +30,7 @@ from host_agent.shell.libvirt.settings import LibvirtSettings
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.qemu.pid_files import embedded_root
 from host_agent.shell.qemu.vtpm_store import VtpmStore, swtpm_directory, write_private_file
+from shared.process.threads import PartitionedThreads
 from shared.protocol.cleanups import Cleanup, CleanupKind
 
 SYNC_INTERVAL_S: Final = 1.0
@@ -96,8 +96,8 @@ class LocalVtpms:
         # The VMs whose last attempt has failed or has not finished.
         self._unsaved: set[str] = set()
         self._stopped: set[str] = set()
-        # A dedicated thread, because a copy hangs while storage does not respond.
-        self._thread = ThreadPoolExecutor(1, "vtpms")
+        # One thread per VM, because a copy hangs while storage does not respond.
+        self._threads = PartitionedThreads(1, "vtpms")
 
     async def run(self) -> None:
         """Copy changed TPM state to the store every SYNC_INTERVAL_S, until cancelled.
@@ -107,10 +107,17 @@ class LocalVtpms:
         """
         while True:
             if not self.store.is_ready:
-                await self._prepare_store()
-            for vm_uuid in self._unsaved.union(await self.run_in_thread(self._tracked_vms)):
-                await self._save(vm_uuid)
+                await self._run_unless_busy("", self._prepare_store)
+            for vm_uuid in self._unsaved.union(await asyncio.to_thread(self._tracked_vms)):
+                await self._run_unless_busy(vm_uuid, partial(self._save, vm_uuid))
             await asyncio.sleep(SYNC_INTERVAL_S)
+
+    async def _run_unless_busy(self, vm_uuid: str, step: Callable[[], Awaitable[None]]) -> None:
+        """Run a periodic step unless the VM's thread is busy. A slow step continues unobserved."""
+        if not self._threads.is_busy(vm_uuid):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SYNC_INTERVAL_S):
+                    await step()
 
     def is_tracked(self, vm_uuid: str) -> bool:
         """Return whether this host still tracks local TPM state for the VM."""
@@ -140,16 +147,15 @@ class LocalVtpms:
 
     async def _prepare_store(self) -> None:
         try:
-            await self.run_in_thread(self.store.prepare)
+            await self._threads.run("", self.store.prepare)
         except OSError as error:
             if str(error) != self._store_problem:
                 log.warning("vtpm.store_not_ready", why=str(error))
             self._store_problem = str(error)
 
-    async def run_in_thread(self, step: Callable[..., T], *arguments: Any) -> T:
-        """Run a blocking step in the VTPM thread, after all steps that were submitted earlier."""
-        loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._thread, partial(step, *arguments))
+    async def run_in_thread(self, step: Callable[..., T], vm_uuid: str, *arguments: Any) -> T:
+        """Run `step(vm_uuid, *arguments)` in a thread, after the VM's earlier steps."""
+        return await self._threads.run(vm_uuid, step, vm_uuid, *arguments)
 
     def prepare_start(self, vm_uuid: str, incarnation: int, sr_uuid: str = "") -> None:
         """Copy the VM's latest TPM state from the store to swtpm's directory, before a start.

@@ -1,7 +1,13 @@
-"""Reads the statistics of all domains in one libvirt call, and those of the host."""
+"""Reads the statistics of the host and of its domains.
+
+A domain's statistics wait for its storage. There is therefore one libvirt call for each set of SRs.
+"""
 
 import asyncio
 import time
+from collections import ChainMap, defaultdict
+from contextlib import suppress
+from itertools import starmap
 from typing import Any, Final
 
 import libvirt
@@ -16,6 +22,8 @@ from shared.process.event_loop import loop_time
 from shared.protocol.metrics import HOST
 
 _KIB: Final = 1024
+_STATS_TIMEOUT_S: Final = 10.0
+_ACTIVE: Final = libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE
 _STATS_GROUPS: Final = (
     libvirt.VIR_DOMAIN_STATS_BALLOON
     | libvirt.VIR_DOMAIN_STATS_VCPU
@@ -35,9 +43,13 @@ class LibvirtMeter:
 
     def __init__(self, hypervisor: LibvirtHypervisor) -> None:
         self._hypervisor = hypervisor
+        # The sets of SRs for which a call is running. Only the threads of these calls change it.
+        self._busy: set[frozenset[str]] = set()
 
     async def read(self) -> Reading:
         """Return the current counters and gauges of the host and of all active domains.
+
+        Domains whose statistics are not available in time are omitted.
 
         Raises:
             HypervisorUnavailable: libvirt has failed, or guests are frozen.
@@ -47,7 +59,11 @@ class LibvirtMeter:
         found = await self._hypervisor.on_libvirt(_read)
         if isinstance(found, libvirt.libvirtError):
             raise HypervisorUnavailable(str(found)) from found
-        guests, memory = found
+        vm_uuids, memory = found
+        groups = defaultdict[frozenset[str], list[str]](list)
+        for vm_uuid in vm_uuids:
+            groups[self._hypervisor.srs_of(vm_uuid)].append(vm_uuid)
+        guests = ChainMap(*await asyncio.gather(*starmap(self._read_group, groups.items())))
         at_s, now_s = loop_time(), time.time()
         counts = await asyncio.to_thread(machine_counters)
         return Reading(
@@ -59,20 +75,44 @@ class LibvirtMeter:
             },
         )
 
+    async def _read_group(
+        self, srs: frozenset[str], vm_uuids: list[str]
+    ) -> dict[str, dict[str, Any]]:
+        """Return the statistics of domains by UUID, or {} while their storage is stalled."""
+
+        def read(connection: Any) -> dict[str, dict[str, Any]]:
+            self._busy.add(srs)
+            try:
+                return _read_domains(connection, vm_uuids)
+            finally:
+                self._busy.discard(srs)
+
+        if srs not in self._busy:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_STATS_TIMEOUT_S):
+                    return await self._hypervisor.on_libvirt(read, ("metrics", srs))
+        return {}
+
+
+def _read_domains(connection: Any, vm_uuids: list[str]) -> dict[str, dict[str, Any]]:
+    try:
+        domains = [x for x in connection.listAllDomains(_ACTIVE) if x.UUIDString() in vm_uuids]
+        found = domains and connection.domainListGetStats(domains, _STATS_GROUPS, _STATS_FLAGS)
+    except libvirt.libvirtError:
+        return {}
+    return {domain.UUIDString(): stats for domain, stats in found}
+
 
 def _read(
     connection: Any,
-) -> tuple[dict[str, dict[str, Any]], dict[str, float]] | libvirt.libvirtError:
-    """Return the statistics of all active domains by UUID, and the host's memory in KiB.
+) -> tuple[list[str], dict[str, float]] | libvirt.libvirtError:
+    """Return the UUIDs of all active domains, and the host's memory in KiB.
 
     Unmanaged domains are included. A libvirt error is returned instead of raised, to avoid closing
     a connection that may still work for other calls.
     """
     try:
-        guests = {
-            domain.UUIDString(): stats
-            for domain, stats in connection.getAllDomainStats(_STATS_GROUPS, _STATS_FLAGS)
-        }
+        guests = [domain.UUIDString() for domain in connection.listAllDomains(_ACTIVE)]
         _, total_mib, *_ = connection.getInfo()
         free_kib = free_memory(connection) // _KIB
     except libvirt.libvirtError as error:

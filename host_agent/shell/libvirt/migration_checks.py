@@ -1,6 +1,5 @@
 """Migration pre-checks: whether a guest could leave this host or be accepted by it."""
 
-import asyncio
 from collections.abc import Callable
 from typing import Any
 
@@ -11,6 +10,7 @@ from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.migration import destination_xml
 from host_agent.shell.libvirt.settings import assert_safe_files, migration_target
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
+from shared.process.threads import directories_of, in_sr_thread
 from shared.protocol.migration_checks import (
     CheckArrival,
     DescribeGuest,
@@ -43,7 +43,11 @@ class MigrationChecker:
         try:
             if isinstance(request, DescribeGuest):
                 return MigrationCheckResponse(definition=await self._describe_outgoing(request))
-            await asyncio.to_thread(self._check_incoming, request)
+            await in_sr_thread(
+                directories_of(request.arrival.files),
+                self._check_incoming,
+                request,
+            )
         except NotAllowed as error:
             return MigrationCheckResponse(problem=f"{REFUSAL}: {error}")
         except (HypervisorUnavailable, OSError, XenApiError) as error:

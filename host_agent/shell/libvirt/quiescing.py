@@ -15,11 +15,10 @@ thaws have separate threads and hold no lock of the hypervisor, so slow guests d
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Literal
 from weakref import WeakValueDictionary
 
 import libvirt
@@ -46,19 +45,17 @@ from shared.protocol.storage import DiskConfig
 from shared.xenapi.enums import Quiescence
 from shared.xenapi.errors import XenApiError
 
-# The time for a freeze or a thaw, including the guest's hook. An agent that exits waits for the
-# request, so this must stay well below PLANNED_RESTART_S.
+# The time for a freeze or a thaw, including the guest's hook.
 FREEZE_TIMEOUT_S: Final = 60
 STATUS_TIMEOUT_S: Final = 10
 # A guest is thawed after this time even if its snapshot has not finished.
 FROZEN_S_MAX: Final = 60.0
 # Covers the requests of one freeze or thaw, each of which may first wait 30 s for libvirt's lock.
 _CALL_TIMEOUT_S: Final = 240.0
+_SlotKind = Literal["freeze", "thaw", "retry"]
 # Each call occupies one of libvirtd's workers, of which there are 20 by default.
-_FREEZES_MAX: Final = 4
-_THAWS_MAX: Final = 4
 # Retries for unresponsive guests must leave threads for the guests whose snapshot has just ended.
-_THAW_RETRIES_MAX: Final = 2
+_SLOTS_MAX: Final = {"freeze": 4, "thaw": 4, "retry": 2}
 # libvirt drops the class of the guest agent's error, and passes on only its text.
 _NOT_EXECUTED: Final = "has been disabled"
 
@@ -73,16 +70,19 @@ class Quiescer:
     """The file system freezes of one libvirt host's guests. All methods run on the event loop.
 
     Args:
-        call: calls a function with the `LibvirtConnection`, in one of the given `threads`.
+        call: calls a function with the `LibvirtConnection`, in a `partition` of the threads.
+        srs_of: returns the SRs of a VM. A freeze waits for them, so each set has its own slots.
     """
 
-    def __init__(self, call: Callable[..., Awaitable[Any]], cleanups: Cleanups) -> None:
-        threads = ThreadPoolExecutor(_FREEZES_MAX + _THAWS_MAX, "libvirt-quiesce")
-        self._call = partial(call, threads=threads, timeout_s=_CALL_TIMEOUT_S)
-        self._cleanups = cleanups
-        self._freeze_slots = asyncio.Semaphore(_FREEZES_MAX)
-        self._thaw_slots = asyncio.Semaphore(_THAWS_MAX)
-        self._retry_slots = asyncio.Semaphore(_THAW_RETRIES_MAX)
+    def __init__(
+        self,
+        call: Callable[..., Awaitable[Any]],
+        cleanups: Cleanups,
+        srs_of: Callable[[str], Hashable],
+    ) -> None:
+        self._call = partial(call, timeout_s=_CALL_TIMEOUT_S)
+        self._cleanups, self._srs_of = cleanups, srs_of
+        self._slots = WeakValueDictionary[Hashable, asyncio.Semaphore]()
         # A VM's lock is held from a freeze to its first thaw, and during each retry of the thaw.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._unchecked: dict[str | None, None] = {}
@@ -127,8 +127,9 @@ class Quiescer:
                 await self._check_requested.wait()
             wanted, _ = self._unchecked.popitem()
             try:
-                async with self._thaw_slots:
-                    marked = await self._call(partial(_on_marked, vm_uuid=wanted, action=_uuid_of))
+                marked = await self._call_in_slot(
+                    "thaw", wanted or "", partial(_on_marked, vm_uuid=wanted, action=_uuid_of)
+                )
             except OSError as error:
                 log.warning("thaw.check_postponed", why=str(error))
                 self.request_check(wanted)
@@ -142,10 +143,11 @@ class Quiescer:
     ) -> Quiescence:
         freeze = partial(_freeze, overlays=overlays)
         try:
-            async with self._freeze_slots:
-                return Quiescence(
-                    await self._call(lambda x: x.on_process(vm_uuid, incarnation, freeze))
+            return Quiescence(
+                await self._call_in_slot(
+                    "freeze", vm_uuid, lambda x: x.on_process(vm_uuid, incarnation, freeze)
                 )
+            )
         except (OSError, XenApiError) as error:
             log.warning("snapshot.not_quiesced", vm=vm_uuid, why=str(error))
             return Quiescence.FAILED
@@ -162,14 +164,22 @@ class Quiescer:
 
     def _retry_thaw(self, vm_uuid: str) -> None:
         async def thaw() -> None:
-            async with self._lock(vm_uuid), self._retry_slots:
+            async with self._lock(vm_uuid), self._slots_of("retry", vm_uuid):
                 await self._thaw(vm_uuid)
 
         self._cleanups.retry(Cleanup(kind=CleanupKind.THAW, vm_uuid=vm_uuid), thaw)
 
     async def _thaw(self, vm_uuid: str) -> bool:
-        async with self._thaw_slots:
-            return any(await self._call(partial(_on_marked, vm_uuid=vm_uuid, action=_thaw)))
+        thaw = partial(_on_marked, vm_uuid=vm_uuid, action=_thaw)
+        return any(await self._call_in_slot("thaw", vm_uuid, thaw))
+
+    async def _call_in_slot(self, kind: _SlotKind, vm_uuid: str, call: Callable[[Any], Any]) -> Any:
+        async with self._slots_of(kind, vm_uuid):
+            return await self._call(call, partition=(kind, self._srs_of(vm_uuid)))
+
+    def _slots_of(self, kind: _SlotKind, vm_uuid: str) -> asyncio.Semaphore:
+        key = kind, self._srs_of(vm_uuid)
+        return self._slots.setdefault(key, asyncio.Semaphore(_SLOTS_MAX[kind]))
 
     def _lock(self, vm_uuid: str) -> asyncio.Lock:
         return self._locks.setdefault(vm_uuid, asyncio.Lock())

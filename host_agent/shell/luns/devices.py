@@ -18,6 +18,7 @@ from host_agent.shell.luns.programs import (
     run_checked,
     write_attributes,
 )
+from shared.process.threads import in_sr_thread
 from shared.xenapi.errors import SrBackendFailure
 
 _BLOCK: Final = Path("/sys/block")
@@ -195,7 +196,7 @@ async def is_in_use(disks: Iterable[Disk]) -> bool:
     """
     nodes = [_BLOCK / disk.name for disk in disks]
     with anyio.move_on_after(SAN_TIMEOUT_S):
-        return await anyio.to_thread.run_sync(any, map(_is_claimed, nodes), abandon_on_cancel=True)
+        return await in_sr_thread(frozenset(map(str, nodes)), any, map(_is_claimed, nodes))
     return True
 
 

@@ -91,6 +91,8 @@ class Cancelled(TaskCancelled):
 class Space(Protocol):
     """The space claim of a bulk write. The methods block, so only threads call them."""
 
+    directory: Path
+
     def expect(self, needed: int) -> None:
         """Set the job's size estimate to `needed` bytes, or raise SrFull if that does not fit."""
         ...

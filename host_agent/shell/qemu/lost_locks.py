@@ -22,10 +22,10 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import structlog
 
 from host_agent.shell.qemu.processes import find_guests, is_iso
+from shared.process.threads import PartitionedThreads
 from shared.protocol.names import is_device
 
 PROBE_TIMEOUT_S: Final = 2.0
@@ -45,7 +45,7 @@ class LostLockProbe:
 
     def __init__(self, uri: str) -> None:
         self._uri = uri
-        self._in_progress: set[str] = set()
+        self._threads = PartitionedThreads(1, "lock-probe")
 
     async def process_with_lost_locks(self, vm_uuid: str) -> int | None:
         """Return the PID of the guest's QEMU if it has certainly lost its locks, otherwise None.
@@ -53,21 +53,18 @@ class LostLockProbe:
         The result is also None if the probe fails or exceeds PROBE_TIMEOUT_S, or if an earlier
         probe of the guest is still running.
         """
-        if vm_uuid not in self._in_progress:
+        if not self._threads.is_busy(vm_uuid):
             with anyio.move_on_after(PROBE_TIMEOUT_S):
-                return await anyio.to_thread.run_sync(self._probe, vm_uuid, abandon_on_cancel=True)
+                return await self._threads.run(vm_uuid, self._probe, vm_uuid)
         return None
 
     def _probe(self, vm_uuid: str) -> int | None:
-        self._in_progress.add(vm_uuid)
         try:
             pid = find_guests(self._uri).get(vm_uuid)
             return pid if pid is not None and has_lost_locks(pid) else None
         except OSError as error:
             log.warning("locks.probe_failed", vm=vm_uuid, why=str(error))
             return None
-        finally:
-            self._in_progress.discard(vm_uuid)
 
 
 def has_lost_locks(pid: int) -> bool:

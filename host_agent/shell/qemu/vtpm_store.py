@@ -14,9 +14,9 @@ The state of a VM on a shared LUN is in a volume of that SR instead, with the sa
 methods select it by their argument `sr_uuid`.
 """
 
-import asyncio
 import errno
 import re
+import threading
 import time
 from pathlib import Path
 from typing import Final, Protocol
@@ -27,6 +27,7 @@ import structlog
 from host_agent.shell.images.chains import SR_MARKER, open_image
 from host_agent.shell.qemu.pid_files import embedded_root
 from shared.process.files import write_atomically
+from shared.process.threads import in_sr_thread
 from shared.protocol.vtpm import CopyVtpm, ReadVtpm, VtpmRequest, VtpmResponse
 from shared.xenapi.errors import XenApiError
 
@@ -83,6 +84,7 @@ class VtpmStore:
         self.is_ready = self._directory is None
         self._previous: Path | None = None
         self._previous_until = 0.0
+        self._prepare_lock = threading.Lock()
 
     def latest(self, vm_uuid: str, sr_uuid: str = "") -> tuple[int, bytes]:
         """Return the VM's highest generation and its TPM state, or (0, b"") if there is none.
@@ -148,7 +150,9 @@ class VtpmStore:
         A write creates a new generation. The contents are b"" if the VM has no state. An I/O error,
         or the lack of a store on this host, is returned as `problem`.
         """
-        return await asyncio.to_thread(self._handle_request, request)
+        return await in_sr_thread(
+            request.sr_uuid or str(self._directory), self._handle_request, request
+        )
 
     def _handle_request(self, request: VtpmRequest) -> VtpmResponse:
         vm_uuid, sr_uuid = request.vm_uuid, request.sr_uuid
@@ -173,9 +177,11 @@ class VtpmStore:
             OSError: the directory is missing and its parent is not a mounted SR, or a file cannot
                 be copied.
         """
-        directory = self._directory
-        if directory is None or self.is_ready:
-            return
+        with self._prepare_lock:
+            if self._directory is not None and not self.is_ready:
+                self._prepare(self._directory)
+
+    def _prepare(self, directory: Path) -> None:
         if not directory.exists():
             if not (directory.parent / SR_MARKER).exists():
                 raise FileNotFoundError(

@@ -5,11 +5,11 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
 from host_agent.config import AgentConfig
 from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.isos import list_isos
+from shared.process.threads import PartitionedThreads
 from shared.protocol.sr_locations import FILE, ISO, NFS
 from shared.protocol.storage import ConfiguredStorage, DiskObservation
 
@@ -22,7 +22,7 @@ class StorageLister:
     def __init__(self, config: AgentConfig, libraries: IsoLibraries) -> None:
         self._config, self._libraries = config, libraries
         # An unresponsive server must block only one thread, not another one for every inventory.
-        self._scan_limiter = anyio.CapacityLimiter(1)
+        self._scan_thread = PartitionedThreads(1, "iso-scan")
 
     async def configured_srs(self) -> tuple[ConfiguredStorage, ...]:
         """Return the SRs for `storage_folder` and `iso_folder`, where these are configured.
@@ -63,7 +63,5 @@ class StorageLister:
     async def _list_isos(self, directory: Path) -> tuple[DiskObservation, ...]:
         """Return the ISO images in a directory, or () after an error or a timeout."""
         with anyio.move_on_after(SCAN_TIMEOUT_S), suppress(OSError):
-            return await anyio.to_thread.run_sync(
-                list_isos, directory, abandon_on_cancel=True, limiter=self._scan_limiter
-            )
+            return await self._scan_thread.run(directory, list_isos, directory)
         return ()

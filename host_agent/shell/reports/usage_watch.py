@@ -3,16 +3,19 @@
 The values must be polled, because guests write without a command from the pool.
 """
 
+import asyncio
 import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from itertools import starmap
 from pathlib import Path
 from typing import Final
 
 import anyio
 import anyio.to_thread
 
+from shared.process.threads import PartitionedThreads
 from shared.protocol.storage import DirectoryUsage
 
 INITIAL_DELAY_S: Final = 60.0
@@ -26,20 +29,25 @@ async def watch_usage(
 ) -> None:
     """Report the usage of each directory with `images` periodically, until cancelled.
 
-    The first scan runs after INITIAL_DELAY_S, and later ones every REPORT_INTERVAL_S. A scan that
-    exceeds SCAN_TIMEOUT_S reports nothing.
+    The first scan runs after INITIAL_DELAY_S, and later ones every REPORT_INTERVAL_S. A directory
+    whose scan exceeds SCAN_TIMEOUT_S is not reported.
     """
-    await anyio.sleep(INITIAL_DELAY_S)
-    limiter: anyio.CapacityLimiter = anyio.CapacityLimiter(1)
-    while True:
+    threads = PartitionedThreads(1, "usage-scan")
+
+    async def scan(directory: Path, files: list[Path]) -> None:
         found: list[DirectoryUsage] = []
         # storage_watch.py reports unresponsive servers.
         with anyio.move_on_after(SCAN_TIMEOUT_S):
-            found = await anyio.to_thread.run_sync(
-                lambda: measure_usage(images()), abandon_on_cancel=True, limiter=limiter
-            )
+            found = await threads.run(directory, measure_usage, files)
         for usage in found:
             await report(usage)
+
+    await anyio.sleep(INITIAL_DELAY_S)
+    while True:
+        by_directory = defaultdict[Path, list[Path]](list)
+        for image in await anyio.to_thread.run_sync(images):
+            by_directory[image.parent].append(image)
+        await asyncio.gather(*starmap(scan, by_directory.items()))
         await anyio.sleep(REPORT_INTERVAL_S)
 
 

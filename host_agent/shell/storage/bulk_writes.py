@@ -4,7 +4,6 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-import anyio
 import structlog
 
 from host_agent.shell.images.chains import read_header
@@ -17,6 +16,7 @@ from host_agent.shell.ports.storage import (
     Storage,
     validate_image_name,
 )
+from shared.process.threads import on_sr_file
 from shared.protocol.storage import DiskSpec
 from shared.xenapi.errors import SrBackendFailure
 
@@ -80,6 +80,6 @@ async def estimate_merge(directory: Path, merge: MergeWrite, control: CommandCon
     above, source, target = (
         directory / validate_image_name(name) for name in (merge.above, merge.source, merge.target)
     )
-    if (await anyio.to_thread.run_sync(read_header, above)).below != source.name:
+    if (await on_sr_file(read_header, above)).below != source.name:
         return 0  # The merge has already finished, and the command is a retry.
     return await estimate_merge_bytes(source, target, control)

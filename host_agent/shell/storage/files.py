@@ -22,7 +22,6 @@ from pathlib import Path
 from shutil import rmtree
 from typing import Final
 
-import anyio
 import structlog
 from msgspec import structs
 
@@ -57,6 +56,7 @@ from host_agent.shell.ports.storage import (
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies, estimate_merge
 from host_agent.shell.storage.isos import observe_directory
 from shared.process.files import fsync_path
+from shared.process.threads import directories_of, in_sr_thread, on_sr_file
 from shared.protocol.disk_images import RAW, Qcow2Header
 from shared.protocol.disk_names import boot_image
 from shared.protocol.names import (
@@ -113,7 +113,7 @@ class FileStorage(AlwaysActive):
                 _write_atomically(marker, storage.sr_uuid)
             _verified_directory(storage)
 
-        await anyio.to_thread.run_sync(initialize_and_verify)
+        await in_sr_thread(directory, initialize_and_verify)
         return await _observe_sr(storage)
 
     async def detach(self, storage: StorageConfig, *, is_final: bool) -> None:
@@ -141,7 +141,7 @@ class FileStorage(AlwaysActive):
             marker.unlink()
             fsync_path(directory)
 
-        await anyio.to_thread.run_sync(clear)
+        await in_sr_thread(directory, clear)
 
     async def scan(self, storage: StorageConfig) -> StorageObservation:
         """Return the SR's sizes and images.
@@ -167,7 +167,7 @@ class FileStorage(AlwaysActive):
                         skipped.append(name)
             return disks, [*skipped, *names[DISKS_MAX:]]
 
-        disks, skipped = await anyio.to_thread.run_sync(list_images)
+        disks, skipped = await in_sr_thread(storage.location, list_images)
         observation = await _observe_sr(storage, *disks)
         return structs.replace(observation, skipped=tuple(skipped[:SKIPPED_MAX]))
 
@@ -199,13 +199,13 @@ class FileStorage(AlwaysActive):
         that is set, and otherwise empty. If `spec.turns_source_into_base`, the source is first
         replaced with an overlay on the new base image.
         """
-        directory = await anyio.to_thread.run_sync(_verified_directory, spec.storage)
+        directory = await _verify_sr(spec.storage)
         path = directory / validate_image_name(spec.name)
         bases = []
         if spec.turns_source_into_base:
             await self._turn_source_into_base(spec, control)
             bases = [await _observe_in_thread(_image_path(spec.storage, spec.base))]
-        if not path.exists():
+        if not await on_sr_file(Path.exists, path):
             if spec.base:
                 await _create_overlay(_image_path(spec.storage, spec.base), path, spec, control)
             elif spec.source:
@@ -253,7 +253,7 @@ class FileStorage(AlwaysActive):
                 resolve_chain(path, image_format, layers), disable_locking=bool(layers)
             )
 
-        return await anyio.to_thread.run_sync(find)
+        return await in_sr_thread(storage.location, find)
 
     async def empty(self, disk: DiskSpec, control: CommandControl) -> ImageOptions:
         """Discard the image's content, and return the options with which to write it.
@@ -269,7 +269,7 @@ class FileStorage(AlwaysActive):
             try:
                 await _create_image(path, disk, control)
             except SrFull:  # Other writers have used the space. The old image is good enough.
-                await anyio.to_thread.run_sync(_draft_path(path).unlink, True)
+                await in_sr_thread(path.parent, _draft_path(path).unlink, True)
         return options
 
     async def _turn_source_into_base(self, spec: DiskSpec, control: CommandControl) -> None:
@@ -290,8 +290,8 @@ class FileStorage(AlwaysActive):
                 os.link(source, base)
                 fsync_path(directory)
 
-        await anyio.to_thread.run_sync(link)
-        if await anyio.to_thread.run_sync(os.path.samefile, source, base):
+        await in_sr_thread(directory, link)
+        if await on_sr_file(os.path.samefile, source, base):
             await _create_overlay(base, source, spec, control)
 
     @asynccontextmanager
@@ -305,7 +305,7 @@ class FileStorage(AlwaysActive):
         Raises:
             SrFull: The write does not fit above the SR's reserve, or was stopped to protect it.
         """
-        directory = await anyio.to_thread.run_sync(_verified_directory, storage)
+        directory = await _verify_sr(storage)
         request = await self._space_request(directory, write, control)
         async with guard_space(replace(request, reserve=storage.space_reserve), control) as guarded:
             yield guarded
@@ -322,7 +322,7 @@ class FileStorage(AlwaysActive):
         """
         if isinstance(write, MergeWrite):
             needed = await estimate_merge(directory, write, control)
-            released = await anyio.to_thread.run_sync(allocated_bytes, directory / write.source)
+            released = await in_sr_thread(directory, allocated_bytes, directory / write.source)
             return SpaceRequest(
                 directory=directory,
                 needed=needed,
@@ -332,13 +332,13 @@ class FileStorage(AlwaysActive):
         names = [x.name for x in write.specs] if isinstance(write, CopyWrite) else [write.location]
         images = [directory / validate_image_name(name) for name in names]
         paths = (*images, *map(_draft_path, images))
-        allocated = await anyio.to_thread.run_sync(allocated_bytes, *paths)
+        allocated = await in_sr_thread(directory, allocated_bytes, *paths)
         if isinstance(write, CopyWrite):
             needed = await estimate_copies(write.specs, self._image_of, control) - allocated
         elif isinstance(write, ImageWrite):
             needed = write.size - allocated if write.is_total else write.size
         else:
-            has_started = await anyio.to_thread.run_sync(any, map(Path.exists, paths))
+            has_started = await in_sr_thread(directory, any, map(Path.exists, paths))
             needed = 0 if has_started else write.size
         needed_max = write.size_max if isinstance(write, ImageWrite) else 0
         return SpaceRequest(
@@ -350,9 +350,9 @@ class FileStorage(AlwaysActive):
 
         An existing draft of the disk is replaced.
         """
-        directory = await anyio.to_thread.run_sync(_verified_directory, spec.storage)
+        directory = await _verify_sr(spec.storage)
         draft = _draft_path(directory / validate_image_name(spec.name))
-        await anyio.to_thread.run_sync(lambda: draft.unlink(missing_ok=True))
+        await in_sr_thread(draft.parent, lambda: draft.unlink(missing_ok=True))
         create = ("create", "-q", "-f", _validate_format(spec.format))
         arguments = (*create, draft, str(spec.size))
         await run(arguments, size=spec.size, directory=directory)
@@ -361,7 +361,7 @@ class FileStorage(AlwaysActive):
     async def commit_staged(self, spec: DiskSpec) -> None:
         """Flush the draft from `stage`, and rename it to the disk's name."""
         path = _image_path(spec.storage, spec.name)
-        await anyio.to_thread.run_sync(_commit_draft, _draft_path(path), path)
+        await on_sr_file(_commit_draft, _draft_path(path), path)
 
     async def roll_back_disks(self, specs: tuple[DiskSpec, ...]) -> None:
         """Remove the specified images and their drafts, and restore unused sources of clones.
@@ -374,12 +374,14 @@ class FileStorage(AlwaysActive):
             roll_back = partial(
                 _roll_back_disk, spec, restores_source=not await _is_source_used(spec)
             )
-            await anyio.to_thread.run_sync(roll_back)
+            await in_sr_thread(spec.storage.location, roll_back)
 
     async def has_all(self, specs: tuple[DiskSpec, ...]) -> bool:
         """Return whether the image files of all specified disks exist."""
         paths = [_image_path(spec.storage, spec.name) for spec in specs]
-        return await anyio.to_thread.run_sync(lambda: all(path.exists() for path in paths))
+        return await in_sr_thread(
+            directories_of(paths), lambda: all(path.exists() for path in paths)
+        )
 
     async def observe_disks(self, specs: tuple[DiskSpec, ...]) -> StorageObservation:
         """Return the state of the specified images, with the sizes of the first disk's SR."""
@@ -391,7 +393,7 @@ class FileStorage(AlwaysActive):
 
         Missing files are ignored. Backing files are not deleted.
         """
-        directory = await anyio.to_thread.run_sync(_verified_directory, storage)
+        directory = await _verify_sr(storage)
 
         def remove() -> None:
             path = directory / validate_image_name(location)
@@ -399,7 +401,7 @@ class FileStorage(AlwaysActive):
                 file.unlink(missing_ok=True)
             fsync_path(directory)
 
-        await anyio.to_thread.run_sync(remove)
+        await in_sr_thread(directory, remove)
         return await _observe_sr(storage)
 
     async def resize(
@@ -412,15 +414,15 @@ class FileStorage(AlwaysActive):
         Raises:
             VdiMissing: The image does not exist.
         """
-        directory = await anyio.to_thread.run_sync(_verified_directory, storage)
+        directory = await _verify_sr(storage)
         path = directory / validate_image_name(location)
-        if not await anyio.to_thread.run_sync(path.exists):
+        if not await in_sr_thread(directory, path.exists):
             raise vdi_missing_error(storage, location)
         if (await _observe_in_thread(path)).virtual_size < size:
             options = await self.image_options(storage, location, image_format)
             arguments = ("resize", "-q", "--image-opts", options, str(size))
             await run(arguments, size=size, directory=directory)
-            await anyio.to_thread.run_sync(fsync_path, path)
+            await on_sr_file(fsync_path, path)
         return await _observe_sr(storage, await _observe_in_thread(path))
 
     async def merge(
@@ -435,7 +437,7 @@ class FileStorage(AlwaysActive):
         The result has the SR's sizes, `merge.above` and `merge.target`. The merged image is not
         deleted.
         """
-        directory = await anyio.to_thread.run_sync(_verified_directory, storage)
+        directory = await _verify_sr(storage)
         async with kill_tools_on_lease_expiry(merge, lease_left_s):
             await merge_offline(directory, merge, control)
         return await _observe_merge_result(storage, merge)
@@ -445,7 +447,7 @@ class FileStorage(AlwaysActive):
 
         The result has the SR's sizes, `merge.above` and `merge.target`.
         """
-        await finish_live_merge(await anyio.to_thread.run_sync(_verified_directory, storage), merge)
+        await finish_live_merge(await _verify_sr(storage), merge)
         return await _observe_merge_result(storage, merge)
 
     async def reserve(self, storage: StorageConfig, location: str) -> Path:
@@ -458,7 +460,7 @@ class FileStorage(AlwaysActive):
             path = _verified_directory(storage) / validate_image_name(location)
             return path if path.exists() else _draft_path(path)
 
-        return await anyio.to_thread.run_sync(choose_path)
+        return await in_sr_thread(storage.location, choose_path)
 
     async def commit_reserved(self, storage: StorageConfig, location: str) -> StorageObservation:
         """Flush the draft from `reserve` and rename it to `location`, unless that exists.
@@ -472,7 +474,7 @@ class FileStorage(AlwaysActive):
                 _commit_draft(_draft_path(path), path)
             return path
 
-        path = await anyio.to_thread.run_sync(commit)
+        path = await in_sr_thread(storage.location, commit)
         return await _observe_sr(storage, await _observe_in_thread(path))
 
     async def find(self, storage: StorageConfig, location: str) -> Path | None:
@@ -482,11 +484,11 @@ class FileStorage(AlwaysActive):
             path = _verified_directory(storage) / validate_image_name(location)
             return path if path.exists() else None
 
-        return await anyio.to_thread.run_sync(existing_path)
+        return await in_sr_thread(storage.location, existing_path)
 
     async def staging_directory(self, storage: StorageConfig) -> Path | None:
         """Return the SR's directory, after verifying its marker."""
-        return await anyio.to_thread.run_sync(_verified_directory, storage)
+        return await _verify_sr(storage)
 
 
 async def _observe_merge_result(storage: StorageConfig, merge: MergeImages) -> StorageObservation:
@@ -497,7 +499,7 @@ async def _observe_merge_result(storage: StorageConfig, merge: MergeImages) -> S
 
 
 async def _observe_sr(storage: StorageConfig, *disks: DiskObservation) -> StorageObservation:
-    return await anyio.to_thread.run_sync(observe_directory, _sr_directory(storage), *disks)
+    return await in_sr_thread(storage.location, observe_directory, _sr_directory(storage), *disks)
 
 
 def _sr_directory(storage: StorageConfig) -> Path:
@@ -505,6 +507,10 @@ def _sr_directory(storage: StorageConfig) -> Path:
         raise SrUnknownDriver(storage.type)
     location = sr_location(storage.type, storage.device_config)
     return Path(validate(location, is_directory_path, "device_config:location"))
+
+
+async def _verify_sr(storage: StorageConfig) -> Path:
+    return await in_sr_thread(storage.location, _verified_directory, storage)
 
 
 def _verified_directory(storage: StorageConfig) -> Path:
@@ -557,12 +563,12 @@ async def _is_source_used(spec: DiskSpec) -> bool:
         return False
     directory = _sr_directory(spec.storage)
     source, base = (_image_path(spec.storage, name) for name in (spec.source, spec.base))
-    if not await anyio.to_thread.run_sync(
-        lambda: source.exists() and base.exists() and not source.samefile(base)
+    if not await in_sr_thread(
+        directory, lambda: source.exists() and base.exists() and not source.samefile(base)
     ):
         return False
     try:
-        images = await anyio.to_thread.run_sync(resolve_chain, source, spec.format)
+        images = await on_sr_file(resolve_chain, source, spec.format)
         check = ("check", "--output=json", "--image-opts", chain_options(images))
         output = await run(check, directory=directory)
     except SrBackendFailure:
@@ -628,10 +634,10 @@ async def _write_image(
     The argument "{}" in `command` stands for the draft's path.
     """
     draft = _draft_path(path)
-    await anyio.to_thread.run_sync(lambda: draft.unlink(missing_ok=True))
+    await in_sr_thread(draft.parent, lambda: draft.unlink(missing_ok=True))
     arguments = [draft if argument == "{}" else argument for argument in command]
     await run(tuple(arguments), size=spec.size, directory=path.parent, control=control, key=key)
-    await anyio.to_thread.run_sync(_commit_draft, draft, path)
+    await on_sr_file(_commit_draft, draft, path)
 
 
 def _commit_draft(draft: Path, path: Path) -> None:
@@ -641,7 +647,7 @@ def _commit_draft(draft: Path, path: Path) -> None:
 
 
 async def _observe_in_thread(path: Path) -> DiskObservation:
-    return await anyio.to_thread.run_sync(_observe_image, path)
+    return await on_sr_file(_observe_image, path)
 
 
 def _observe_image(path: Path) -> DiskObservation:

@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
 from host_agent.shell.storage import iso_uploads
 from host_agent.shell.storage.isos import open_library
 from host_agent.shell.storage.shares import unmount
+from shared.process.threads import PartitionedThreads, in_sr_thread
 from shared.protocol.names import is_share
 from shared.protocol.sr_locations import ISO, LOCATION, sr_location
 from shared.protocol.storage import (
@@ -33,9 +33,7 @@ class IsoLibraries:
 
     def __init__(self) -> None:
         self._plugged: dict[str, StorageConfig] = {}
-        # The SRs that are being listed. An unresponsive server must block only one thread, not
-        # another one for every inventory.
-        self._busy: set[str] = set()
+        self._scan_threads = PartitionedThreads(1, "iso-scan")
 
     async def attach(self, storage: StorageConfig, *, is_new: bool) -> StorageObservation:
         """Plug a library and return its files. With `is_new`, create its directory.
@@ -49,7 +47,9 @@ class IsoLibraries:
         if not is_new:
             # Register it even if its server does not respond yet, so that inventories retry.
             self._plugged[storage.sr_uuid] = storage
-        observation = await anyio.to_thread.run_sync(partial(open_library, storage, is_new=is_new))
+        observation = await in_sr_thread(
+            storage.location, partial(open_library, storage, is_new=is_new)
+        )
         self._plugged[storage.sr_uuid] = storage
         return observation
 
@@ -61,7 +61,7 @@ class IsoLibraries:
         self._plugged.pop(storage.sr_uuid, None)
         if is_share(storage.device_config.get(LOCATION, "")):
             directory = Path(sr_location(ISO, storage.device_config))
-            return await anyio.to_thread.run_sync(unmount, directory)
+            return await in_sr_thread(directory, unmount, directory)
         return ""
 
     async def create(self, spec: DiskSpec) -> StorageObservation:
@@ -85,21 +85,16 @@ class IsoLibraries:
         found: dict[str, ConfiguredStorage] = {}
 
         def list_files(storage: StorageConfig) -> None:
-            self._busy.add(storage.sr_uuid)
-            try:
-                with suppress(XenApiError, OSError):
-                    location = storage.device_config.get(LOCATION, "")
-                    disks = open_library(storage).disks
-                    found[storage.sr_uuid] = ConfiguredStorage(
-                        type=ISO, location=location, disks=disks
-                    )
-            finally:
-                self._busy.discard(storage.sr_uuid)
+            with suppress(XenApiError, OSError):
+                location = storage.device_config.get(LOCATION, "")
+                disks = open_library(storage).disks
+                found[storage.sr_uuid] = ConfiguredStorage(type=ISO, location=location, disks=disks)
 
-        idle = [each for uuid, each in self._plugged.items() if uuid not in self._busy]
-        in_thread = partial(anyio.to_thread.run_sync, abandon_on_cancel=True)
+        idle = [
+            each for uuid, each in self._plugged.items() if not self._scan_threads.is_busy(uuid)
+        ]
         with anyio.move_on_after(LIST_TIMEOUT_S):
             async with anyio.create_task_group() as group:
                 for storage in idle:
-                    group.start_soon(in_thread, list_files, storage)
+                    group.start_soon(self._scan_threads.run, storage.sr_uuid, list_files, storage)
         return tuple(found[each.sr_uuid] for each in idle if each.sr_uuid in found)

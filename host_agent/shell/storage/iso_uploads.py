@@ -11,15 +11,13 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-import anyio
-import anyio.to_thread
-
 from host_agent.shell.images.qemu_img import file_options
 from host_agent.shell.images.space_claims import SpaceRequest, claim_space
 from host_agent.shell.images.space_guard import guard_space
 from host_agent.shell.ports.storage import CommandControl, ImageOptions
 from host_agent.shell.storage.isos import ensure_library_directory, observe_directory, observe_iso
 from shared.process.files import fsync_path
+from shared.process.threads import in_sr_thread
 from shared.protocol.disk_images import RAW
 from shared.protocol.names import is_iso_name, validate
 from shared.protocol.sr_locations import LOCATION
@@ -91,7 +89,7 @@ async def _run_write(storage: StorageConfig, change: Callable[[], T]) -> T:
         with _translate_os_errors(storage):
             return change()
 
-    return await anyio.to_thread.run_sync(write)
+    return await in_sr_thread(storage.location, write)
 
 
 @contextmanager

@@ -10,10 +10,9 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-import anyio.to_thread
-
 from host_agent.shell.images.chains import SR_MARKER, open_image
 from host_agent.shell.storage.shares import mount, run_nfs_command, unmount
+from shared.process.threads import in_sr_thread
 from shared.protocol.names import Server, is_server, is_share, validate
 from shared.protocol.probes import ProbeStorage, StorageFound
 from shared.xenapi.errors import SrBackendFailure, XenApiError
@@ -33,8 +32,8 @@ async def probe_storage(request: ProbeStorage) -> StorageFound:
     try:
         if request.server:
             server = validate(request.server, is_server, "server")
-            return await anyio.to_thread.run_sync(_list_exports, server)
-        return await anyio.to_thread.run_sync(_probe_location, request)
+            return await in_sr_thread(server, _list_exports, server)
+        return await in_sr_thread(request.place, _probe_location, request)
     except XenApiError as error:
         return StorageFound(problem=error.parameters[-1])
     except OSError as error:

@@ -6,6 +6,7 @@ so that they are mounted after a boot before any guest starts. A failed mount is
 succeeds.
 """
 
+import asyncio
 import os
 import subprocess
 from collections.abc import Callable
@@ -19,6 +20,7 @@ import structlog
 
 from shared.process.files import write_atomically
 from shared.process.programs import run_program
+from shared.process.threads import in_sr_thread
 from shared.protocol.names import Share, is_share
 from shared.protocol.sr_locations import mount_point_of, nfs_share_of, sr_location
 from shared.protocol.storage import StorageConfig
@@ -61,9 +63,7 @@ class NfsMounts:
             SrBackendFailure: The share cannot be mounted.
         """
         if share := _disk_share(storage):
-            await anyio.to_thread.run_sync(
-                mount, share, Path(mount_point_of(share)), DISK_MOUNT_OPTIONS
-            )
+            await in_sr_thread(share, mount, share, Path(mount_point_of(share)), DISK_MOUNT_OPTIONS)
             await self._record(storage.sr_uuid, share)
 
     async def unplug(self, storage: StorageConfig) -> str:
@@ -74,7 +74,7 @@ class NfsMounts:
         await self._record(storage.sr_uuid, None)
         share = _disk_share(storage)
         if share and share not in self._known_shares:
-            return await anyio.to_thread.run_sync(unmount, Path(mount_point_of(share)))
+            return await in_sr_thread(share, unmount, Path(mount_point_of(share)))
         return ""
 
     async def mount_after_boot(self) -> None:
@@ -98,24 +98,12 @@ class NfsMounts:
         return [share for share in dict.fromkeys(found) if is_share(share)]
 
     async def _mount_all(self) -> bool:
-        """Try to mount every missing share, and return whether at least one was mounted.
+        """Try to mount the missing shares concurrently, and return whether any was mounted.
 
         A failed mount is logged, not raised.
         """
-        has_mounted = False
-        for share in self._known_shares:
-            directory = Path(mount_point_of(share))
-            if is_mounted(directory):
-                continue
-            try:
-                await anyio.to_thread.run_sync(
-                    mount, share, directory, DISK_MOUNT_OPTIONS, abandon_on_cancel=True
-                )
-                log.info("share.mounted", share=share)
-                has_mounted = True
-            except SrBackendFailure as error:
-                log.warning("share.not_mounted", share=share, why=str(error))
-        return has_mounted
+        missing = [x for x in self._known_shares if not is_mounted(Path(mount_point_of(x)))]
+        return any(await asyncio.gather(*map(_try_mount, missing))) if missing else False
 
     async def _record(self, sr_uuid: str, share: str | None) -> None:
         """Store the share of an SR, or remove it if `share` is None."""
@@ -127,6 +115,16 @@ class NfsMounts:
                 content = msgspec.json.encode(plugged)
                 await anyio.to_thread.run_sync(write_atomically, self._file, content)
             self._plugged = plugged
+
+
+async def _try_mount(share: Share) -> bool:
+    try:
+        await in_sr_thread(share, mount, share, Path(mount_point_of(share)), DISK_MOUNT_OPTIONS)
+    except SrBackendFailure as error:
+        log.warning("share.not_mounted", share=share, why=str(error))
+        return False
+    log.info("share.mounted", share=share)
+    return True
 
 
 def _read_shares(file: Path) -> dict[str, str]:

@@ -6,7 +6,7 @@ volume, its draft marker. Volumes are not files, so these SRs cannot store the m
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
@@ -68,8 +68,8 @@ _SPACE_POLL_INTERVAL_S: Final = 10.0
 class LibvirtCalls(Protocol):
     """The interface for running libvirt calls that are safe to retry."""
 
-    async def on_libvirt(self, action: Callable[[Any], T]) -> T:
-        """Run `action` on an open connection in a thread, and return its result."""
+    async def on_libvirt(self, action: Callable[[Any], T], partition: Hashable = None) -> T:
+        """Run `action` on an open connection in a thread of `partition`; return its result."""
         ...
 
 
@@ -93,7 +93,9 @@ class PoolStorage(AlwaysActive, WithoutFiles):
         deadline = loop.time() + BUSY_TIMEOUT_S
         while True:
             try:
-                return await self._libvirt.on_libvirt(lambda raw: action(Pool(raw, storage)))
+                return await self._libvirt.on_libvirt(
+                    lambda raw: action(Pool(raw, storage)), storage.sr_uuid
+                )
             except (VolumeInUse, PoolBusy):
                 if loop.time() + _BUSY_RETRY_DELAY_S > deadline:
                     raise

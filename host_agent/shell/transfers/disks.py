@@ -58,6 +58,7 @@ from host_agent.shell.transfers.exported_images import (
 from host_agent.shell.transfers.staging_files import StagingFiles
 from host_agent.shell.transfers.transfer import StreamProgress, Transfer
 from host_agent.shell.transfers.upload_registry import Report, UploadRegistry, discard_report
+from shared.process.threads import in_sr_thread
 from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.disk_images import RAW
 from shared.protocol.storage import DiskSpec, ExportDisk, ImportDisk, StorageObservation
@@ -365,7 +366,7 @@ class DiskTransfers:
                 transfer = Transfer(file, 0, control.part(0, 2), check, stream)
                 await self._supervise(name, transfer)
                 if file.space is not None:
-                    await anyio.to_thread.run_sync(file.space.release)
+                    await in_sr_thread(file.space.directory, file.space.release)
                 image = await file.image(action, transfer.length)
                 target = await self._storage.image_options(disk.storage, disk.name, disk.format)
                 needed = await image.estimate(target, control)

@@ -11,12 +11,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import anyio
-
 from host_agent.core.images.vhd import check_vhd
 from host_agent.core.images.vhdx import check_vhdx
 from host_agent.core.images.vmdk import check_vmdk
 from shared.process.sandboxed_parser import ParseError, parse_in_sandbox, run_parser
+from shared.process.threads import in_sr_thread
 from shared.protocol.disk_images import VHD, VHDX, VMDK
 from shared.xenapi.errors import VdiIoError
 
@@ -35,7 +34,7 @@ async def check_image(path: Path, content: str) -> None:
         return
     read = partial(parse_in_sandbox, __name__, content.encode(), file=path)
     try:
-        await anyio.to_thread.run_sync(read)
+        await in_sr_thread(path.parent, read)
     except ParseError as error:
         raise VdiIoError(f"the image {error}") from error
 

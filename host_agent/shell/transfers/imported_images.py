@@ -6,14 +6,12 @@ current content.
 
 import os
 import struct
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
-
-import anyio
 
 from host_agent.core.images.vhd import (
     SECTOR,
@@ -28,6 +26,7 @@ from host_agent.shell.images.qemu_img import copy_into, run
 from host_agent.shell.images.space_estimates import estimate_copy_bytes, estimate_overwrite_bytes
 from host_agent.shell.ports.storage import CommandControl, ImageOptions
 from host_agent.shell.transfers.image_check import check_image
+from shared.process.threads import in_sr_thread, on_sr_file
 from shared.protocol.disk_images import (
     QCOW2,
     VHD,
@@ -65,6 +64,16 @@ _NOT_READ: Final = "error while reading"
 def _open_reader(path: Path) -> Iterator[Read]:
     with path.open("rb") as file:
         yield lambda offset, length: os.pread(file.fileno(), length, offset)
+
+
+@asynccontextmanager
+async def _open_reader_in_thread(path: Path) -> AsyncIterator[Read]:
+    """Open and close the file in a thread. The yielded function must also be called in a thread."""
+    stack = ExitStack()
+    try:
+        yield await in_sr_thread(path.parent, lambda: stack.enter_context(_open_reader(path)))
+    finally:
+        await in_sr_thread(path.parent, stack.close)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,9 +119,9 @@ class DifferenceImage:
 
         The result is the expected growth of the disk: whole clusters, plus qcow2 metadata.
         """
-        with _open_reader(self.path) as read:
+        async with _open_reader_in_thread(self.path) as read:
             ranges = ((start, length) for _, start, length in self.difference.ranges(read))
-            return await estimate_overwrite_bytes(ranges, target, control)
+            return await estimate_overwrite_bytes(ranges, target, control, source=self.path)
 
     async def apply(self, target: ImageOptions, control: CommandControl) -> None:
         """Write the changed ranges to the disk `target`."""
@@ -131,11 +140,13 @@ async def load_uploaded_image(path: Path, action: ImportDisk) -> WholeImage | Di
         VdiContentIdMismatch: The parent of a differencing VHD is not the disk's content.
         VdiIoError: The image is damaged, incomplete, unsafe or larger than the disk.
     """
-    difference = await anyio.to_thread.run_sync(partial(load_difference, path, action, action.size))
+    difference = await on_sr_file(load_difference, path, action, action.size)
     if difference is not None:
         return DifferenceImage(difference, path)
     source = await validate_image(path, action.content, action.size)
-    return WholeImage(source, action.size, vhd_uuid(path) if action.content == VHD else "")
+    return WholeImage(
+        source, action.size, await on_sr_file(vhd_uuid, path) if action.content == VHD else ""
+    )
 
 
 def load_difference(path: Path, action: ImportDisk, size: int) -> VhdDifference | None:
@@ -188,15 +199,16 @@ async def apply_difference(
     difference: VhdDifference, path: Path, target: ImageOptions, control: CommandControl
 ) -> None:
     """Write the changed ranges of the differencing VHD at `path` to `target`, and flush it."""
-    with _open_reader(path) as read:
-        async with open_nbd_image(target, writes=True) as image:
-            for file_offset, start, length in difference.ranges(read):
-                control.check()
-                control.on_progress(start / max(1, difference.size))
-                for done in range(0, length, _CHUNK_BYTES):
-                    piece = partial(read, file_offset + done, min(_CHUNK_BYTES, length - done))
-                    await image.write(start + done, await anyio.to_thread.run_sync(piece))
-            await image.flush()
+    async with _open_reader_in_thread(path) as read, open_nbd_image(target, writes=True) as image:
+        ranges = difference.ranges(read)
+        while changed := await in_sr_thread(path.parent, lambda: next(ranges, None)):
+            file_offset, start, length = changed
+            control.check()
+            control.on_progress(start / max(1, difference.size))
+            for done in range(0, length, _CHUNK_BYTES):
+                piece = partial(read, file_offset + done, min(_CHUNK_BYTES, length - done))
+                await image.write(start + done, await in_sr_thread(path.parent, piece))
+        await image.flush()
 
 
 def vhd_uuid(path: Path) -> str:
@@ -219,7 +231,7 @@ async def validate_image(path: Path, content: str, size: int) -> ImageOptions:
         VdiIoError: The image has another format, is damaged or incomplete, refers to other files,
             or is larger than the disk.
     """
-    header = await anyio.to_thread.run_sync(partial(_read_header, path))
+    header = await on_sr_file(_read_header, path)
     if header.format != content:
         raise VdiIoError(f"the image's format is {header.format}, not {content}")
     excess = header.virtual_size - size

@@ -16,14 +16,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-import anyio
-
 from host_agent.shell.images.space_claims import SpaceRequest
 from host_agent.shell.images.space_guard import guard_space
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.images import ReceivedImage
 from host_agent.shell.ports.storage import Space
 from host_agent.shell.transfers.imported_images import load_uploaded_image
+from shared.process.threads import in_sr_thread, on_sr_file
 from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.storage import ImportDisk
 
@@ -41,7 +40,7 @@ class StagingFile:
 
     async def read(self, offset: int, length: int) -> bytes:
         """Read `length` bytes at `offset`."""
-        return await anyio.to_thread.run_sync(os.pread, self.descriptor, length, offset)
+        return await in_sr_thread(self.path.parent, os.pread, self.descriptor, length, offset)
 
     async def write(self, offset: int, data: bytes) -> None:
         """Write `data` at `offset`.
@@ -49,7 +48,9 @@ class StagingFile:
         Raises:
             OSError: The write has failed, or was incomplete.
         """
-        if await anyio.to_thread.run_sync(os.pwrite, self.descriptor, data, offset) < len(data):
+        if await in_sr_thread(self.path.parent, os.pwrite, self.descriptor, data, offset) < len(
+            data
+        ):
             raise OSError("incomplete write to the staging file")
 
     async def image(self, action: ImportDisk, length: int) -> ReceivedImage:
@@ -58,7 +59,7 @@ class StagingFile:
         A shorter file is extended with zeros. The validation and its errors are those of
         `load_uploaded_image`.
         """
-        os.truncate(self.path, length)
+        await on_sr_file(os.truncate, self.path, length)
         return await load_uploaded_image(self.path, action)
 
 
@@ -85,7 +86,7 @@ class StagingFiles:
             sr: The SR's directory, or None if it has none.
             reserve: The SR's space reserve in bytes, or 0 for the default.
         """
-        descriptor, path = await anyio.to_thread.run_sync(self._create, sr)
+        descriptor, path = await in_sr_thread(sr or self._directory, self._create, sr)
         request = SpaceRequest(
             directory=sr or self._directory, needed=0, paths=(path,), reserve=reserve if sr else 0
         )
@@ -93,10 +94,9 @@ class StagingFiles:
             async with guard_space(request) as control:
                 yield StagingFile(descriptor, path, control.space)
         finally:
-            os.close(descriptor)
             try:
-                with anyio.CancelScope(shield=True), suppress(FileNotFoundError):
-                    await anyio.to_thread.run_sync(shutil.rmtree, path.parent)
+                with suppress(FileNotFoundError):
+                    await on_sr_file(_close_and_remove, path, descriptor)
             except OSError as error:
                 cleanup = Cleanup(kind=CleanupKind.DELETE_STAGING)
                 self._cleanups.give_up(cleanup, f"{path.parent}: {error}")
@@ -113,3 +113,8 @@ class StagingFiles:
         path = directory / "image"
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         return descriptor, path
+
+
+def _close_and_remove(path: Path, descriptor: int) -> None:
+    os.close(descriptor)
+    shutil.rmtree(path.parent)

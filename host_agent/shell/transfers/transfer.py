@@ -5,12 +5,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
 
-import anyio
-
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.streams.stream import ImportStream, Stream
 from shared.process.progress import ProgressBudget
+from shared.process.threads import in_sr_thread
 from shared.xenapi.errors import XenApiError
 
 
@@ -64,8 +63,10 @@ class Transfer:
         if isinstance(self.stream, ImportStream) and self.stream.space is not None:
             if not self.transferred_bytes:
                 head = b"\0" if offset else data  # The master does not relay zeros.
-                await anyio.to_thread.run_sync(self.stream.expect, self.length, head)
-            await anyio.to_thread.run_sync(self.stream.check_space)
+                await in_sr_thread(
+                    self.stream.space.directory, self.stream.expect, self.length, head
+                )
+            await in_sr_thread(self.stream.space.directory, self.stream.check_space)
 
 
 class StreamProgress:

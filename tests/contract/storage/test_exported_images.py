@@ -22,7 +22,6 @@ from urllib.parse import urlsplit
 
 import anyio
 import pytest
-from anyio.to_thread import current_default_thread_limiter
 from msgspec.structs import replace
 
 from host_agent.core.images.stored import StoredData
@@ -464,7 +463,9 @@ async def test_a_write_permit_ends_before_the_host_can_be_declared_dead(
         await importing
 
 
-async def test_uploaded_data_is_written_before_its_file_is_closed(tmp_path: Path) -> None:
+async def test_uploaded_data_is_written_before_its_file_is_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Later its descriptor would mean another file, into which the rest would be written."""
     bench, busy = Bench(tmp_path), threading.Event()
     await bench.begin()
@@ -473,9 +474,14 @@ async def test_uploaded_data_is_written_before_its_file_is_closed(tmp_path: Path
     importing = asyncio.create_task(transfers.run("one", action, calm(), lambda: 1))
     await opened(transfers)
 
-    current_default_thread_limiter().total_tokens = 1
-    waiting = asyncio.create_task(anyio.to_thread.run_sync(busy.wait))
-    await asyncio.sleep(0)
+    write = os.pwrite
+
+    def write_late(descriptor: int, data: bytes, offset: int) -> int:
+        if data == b"late":
+            busy.wait()
+        return write(descriptor, data, offset)
+
+    monkeypatch.setattr(os, "pwrite", write_late)
     piece = WriteTransfer(transfer="one", offset=0, data=b"late")
     writing = asyncio.create_task(transfers.handle(piece))
     await asyncio.sleep(0)
@@ -483,7 +489,7 @@ async def test_uploaded_data_is_written_before_its_file_is_closed(tmp_path: Path
     await asyncio.wait((importing,), timeout=0.2)
     was_closed = importing.done()
     busy.set()
-    await asyncio.wait((importing, writing, waiting))
+    await asyncio.wait((importing, writing))
     assert not was_closed
     assert isinstance(importing.exception(), DiskUntouched)
 

@@ -65,3 +65,11 @@ async def test_a_cancelled_wait_keeps_no_slot() -> None:
     with anyio.fail_after(1.0):
         async with slots.slot("eve"):
             pass
+
+
+@virtual
+async def test_a_start_on_stalled_storage_takes_no_slot_from_other_srs() -> None:
+    slots = StartSlots(1)
+    with anyio.fail_after(1.0):
+        async with slots.slot("eve", ["/stalled/a.raw"]), slots.slot("eve", ["/healthy/b.raw"]):
+            pass

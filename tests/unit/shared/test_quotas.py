@@ -27,12 +27,10 @@ LIMITER = re.compile(r"\b(?:Semaphore|CapacityLimiter|LimitedListener|ServerBusy
 LIMITERS = {
     "host_agent/shell/incoming_migration/proxy.py": "only hosts connect",
     "host_agent/shell/lease/peers.py": "only hosts connect",
+    "host_agent/shell/libvirt/quiescing.py": "every request has a time limit",
     "host_agent/shell/luns/machine_luns.py": "one limiter per probe",
     "host_agent/shell/metrics/endpoint.py": "every connection has a time limit",
-    "host_agent/shell/reports/configured_storage.py": "used by the agent alone",
     "host_agent/shell/reports/guest_watch.py": "one query per guest; slow guests have their own",
-    "host_agent/shell/reports/usage_watch.py": "used by the agent alone",
-    "host_agent/shell/storage/lvm/commands.py": "each slot reads only one image header",
     "host_agent/shell/streams/server.py": "HOST_STREAMS",
     "host_agent/shell/transfers/nbd_server.py": "NBD_CONNECTIONS",
     "pool_master/shell/api/findings.py": "one limiter per call",
@@ -44,6 +42,7 @@ LIMITERS = {
     "pool_master/shell/transfers/vms.py": "reports the per-user limit of bodies.py",
     "shared/messaging/jetstream.py": "used by the masters alone",
     "shared/messaging/service.py": "HOST_CONSOLES and TRANSFERS",
+    "shared/process/threads.py": "a slot is held for one call, in the order of arrival",
     "shared/protocol/quotas.py": "implements the quotas",
 }
 

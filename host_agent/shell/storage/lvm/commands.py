@@ -18,16 +18,18 @@ import re
 import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
+from io import FileIO
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Any, Final
 
-import anyio
 import structlog
 
-from host_agent.shell.images.qemu_img import wait_for_exit
 from host_agent.shell.ports.lvm import ActiveVolume, Group, GroupMetadata, Volume
 from host_agent.shell.ports.storage import CommandControl
+from shared.process.background import start_process, wait_for_exit
+from shared.process.threads import PartitionedThreads, in_sr_thread, on_sr_file
 from shared.protocol.disk_images import ImageError, Qcow2Header, read_qcow2_header
 from shared.xenapi.errors import SrBackendFailure
 
@@ -70,7 +72,7 @@ class LvmCommands:
     def __init__(self, directory: Path = STATE_DIRECTORY) -> None:
         self._directory = directory
         self._abandoned: list[subprocess.Popen[bytes]] = []
-        self._header_threads = asyncio.Semaphore(_HEADER_THREADS_MAX)
+        self._header_threads = PartitionedThreads(_HEADER_THREADS_MAX, "lvm-headers")
 
     async def read_group(self, group: Group) -> GroupMetadata | None:
         """Return the volume group's metadata from one report, or None if LVM does not find it."""
@@ -95,10 +97,8 @@ class LvmCommands:
     async def read_headers(self, group: Group, volumes: Sequence[Volume]) -> dict[str, Qcow2Header]:
         """Read the headers with direct I/O, because another host may have rewritten them."""
         try:
-            async with asyncio.timeout(COMMAND_TIMEOUT_S), self._header_threads:
-                return await anyio.to_thread.run_sync(
-                    _read_headers, group, volumes, abandon_on_cancel=True
-                )
+            async with asyncio.timeout(COMMAND_TIMEOUT_S):
+                return await self._header_threads.run(group.name, _read_headers, group, volumes)
         except TimeoutError:
             raise SrBackendFailure("", "", f"reading from {group.name} timed out") from None
 
@@ -200,13 +200,8 @@ class LvmCommands:
 
     async def zero(self, path: Path, start: int, end: int, control: CommandControl) -> None:
         """Zero a range with the kernel's request for that, which many arrays offload."""
-        with open(path, "rb", buffering=0) as device:  # noqa: ASYNC230 - no I/O
-            try:
-                fcntl.flock(device, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                # Its zeros could arrive after the guest's first writes.
-                why = f"an earlier attempt is still zeroing {path.name}; retry later"
-                raise SrBackendFailure("", "", why) from None
+        device = await on_sr_file(_lock_for_zeroing, path)
+        try:
             for offset in range(start, end, _ZERO_STEP_BYTES):
                 control.check()
                 length = min(_ZERO_STEP_BYTES, end - offset)
@@ -214,6 +209,8 @@ class LvmCommands:
                 await self._run(argv, lock=device)
                 control.on_progress((offset + length - start) / (end - start))
             await self._run(("sync", str(path)), lock=device)
+        finally:
+            await in_sr_thread(path.parent, device.close)  # The last close flushes the device.
 
     async def discard(self, path: Path, size: int) -> None:
         """Discard the volume in steps. A failure is only logged, as many disks lack the command."""
@@ -262,7 +259,10 @@ class LvmCommands:
         name = argv[1] if argv[0] == "lvm" else argv[0]
         self._abandoned = [process for process in self._abandoned if process.poll() is None]
         with TemporaryFile() as stdout, TemporaryFile() as stderr:
-            process = _start(argv, stdin=lock or subprocess.DEVNULL, stdout=stdout, stderr=stderr)
+            start = partial(
+                _start, argv, stdin=lock or subprocess.DEVNULL, stdout=stdout, stderr=stderr
+            )
+            process = await start_process(start, on_abandoned=self._abandoned.append)
             try:
                 async with asyncio.timeout(COMMAND_TIMEOUT_S):
                     code = await wait_for_exit(process)
@@ -278,6 +278,18 @@ class LvmCommands:
                 reason = " ".join(_read_text(stderr).split())[-1000:] or f"exit code {code}"
                 raise SrBackendFailure(str(code), "", f"{name}: {reason}")
             return _read_text(stdout)
+
+
+def _lock_for_zeroing(path: Path) -> FileIO:
+    device = FileIO(path)
+    try:
+        fcntl.flock(device, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        device.close()
+        # Its zeros could arrive after the guest's first writes.
+        why = f"an earlier attempt is still zeroing {path.name}; retry later"
+        raise SrBackendFailure("", "", why) from None
+    return device
 
 
 def _start(argv: Sequence[str], **streams: Any) -> "subprocess.Popen[bytes]":

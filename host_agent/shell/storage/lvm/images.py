@@ -6,8 +6,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import anyio
-
 from host_agent.shell.images.chains import resolve_chain
 from host_agent.shell.images.image_map import discard_content
 from host_agent.shell.images.offline_merges import (
@@ -19,6 +17,7 @@ from host_agent.shell.images.qemu_img import chain_options, copy_into, run
 from host_agent.shell.ports.storage import CommandControl, ImageOptions, MergeWrite
 from host_agent.shell.storage.bulk_writes import estimate_merge
 from shared.process.files import fsync_path
+from shared.process.threads import in_sr_thread, on_sr_file
 from shared.protocol.sr_types import QCOW2
 from shared.protocol.storage import MergeImages
 
@@ -34,7 +33,7 @@ class QemuVolumeImages:
     ) -> ImageOptions:
         """Return the options that open a validated chain, without locking if `layers` is given."""
         resolve = partial(resolve_chain, path, path.suffix[1:], layers, deleted=deleted)
-        chain = await anyio.to_thread.run_sync(resolve)
+        chain = await in_sr_thread(path.parent, resolve)
         return chain_options(chain, disable_locking=bool(layers))
 
     async def create(self, path: Path, size: int, *, base: str = "") -> None:
@@ -44,7 +43,7 @@ class QemuVolumeImages:
         """
         backing = ("-u", "-F", base.rpartition(".")[2], "-b", base) if base else ()
         await run(("create", "-q", "-f", QCOW2, *backing, path, str(size)), size=size)
-        await anyio.to_thread.run_sync(fsync_path, path)
+        await on_sr_file(fsync_path, path)
 
     async def copy(
         self, path: Path, source: ImageOptions, size: int, control: CommandControl
@@ -59,7 +58,7 @@ class QemuVolumeImages:
     async def resize(self, path: Path, size: int) -> None:
         """Grow the virtual size of a qcow2 image."""
         await run(("resize", "-q", "--image-opts", await self.options(path, ()), str(size)))
-        await anyio.to_thread.run_sync(fsync_path, path)
+        await on_sr_file(fsync_path, path)
 
     async def end_offset(self, path: Path) -> int:
         """Check the image, and return the end of its last cluster."""

@@ -17,6 +17,7 @@ from host_agent.core.domains.vtpm_slots import VOLUME_SIZE, empty_volume, latest
 from host_agent.shell.ports.lvm import Volume
 from host_agent.shell.storage.lvm.volume_groups import VolumeGroups, complete_volumes
 from shared.process.files import read_direct, write_direct
+from shared.process.threads import on_sr_file
 from shared.protocol.storage import StorageConfig
 from shared.xenapi.errors import XenApiError
 
@@ -63,7 +64,7 @@ class LvmVtpms:
                 if name not in complete_volumes(await self._groups.read(storage)):
                     return 0, b""
                 await stack.enter_async_context(self._groups.hold(storage, {name: False}))
-            volume = await asyncio.to_thread(read_direct, Path(storage.location, name), VOLUME_SIZE)
+            volume = await on_sr_file(read_direct, Path(storage.location, name), VOLUME_SIZE)
         if (record := latest_record(volume)) is None:
             raise OSError(f"the volume {storage.location}/{name} is damaged")
         return record.generation, record.contents
@@ -75,8 +76,8 @@ class LvmVtpms:
                 await self._hold(storage, path, stack)
                 # A concurrent call may have taken a hold meanwhile.
                 self._holds.setdefault(vm_uuid, AsyncExitStack()).push_async_exit(stack.pop_all())
-        offset, data = next_write(await asyncio.to_thread(read_direct, path, VOLUME_SIZE), *copy)
-        await asyncio.to_thread(write_direct, path, data, offset)
+        offset, data = next_write(await on_sr_file(read_direct, path, VOLUME_SIZE), *copy)
+        await on_sr_file(write_direct, path, data, offset)
 
     async def _hold(self, storage: StorageConfig, path: Path, stack: AsyncExitStack) -> None:
         """Activate a volume for writing until `stack` is closed. A missing volume is created."""
@@ -89,7 +90,7 @@ class LvmVtpms:
             await groups.remove(storage, name, only_draft=True)
         new = [Volume(name=name, size=VOLUME_SIZE)]
         await stack.enter_async_context(groups.hold(storage, {name: True}, new=new))
-        await asyncio.to_thread(write_direct, path, empty_volume())
+        await on_sr_file(write_direct, path, empty_volume())
         await groups.commit(storage, [name])
 
     async def _release(self, vm_uuid: str) -> None:

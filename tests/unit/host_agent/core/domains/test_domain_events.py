@@ -21,8 +21,9 @@ async def test_a_domain_is_queued_once_and_keeps_its_hint() -> None:
     for hint in (None, DomainChange.MIGRATED_OUT, None):
         tracker.enqueue(VM, hint)
 
-    assert await tracker.wait(1.0) == [(VM, DomainChange.MIGRATED_OUT)]
-    assert await tracker.wait(0.01) == []
+    assert tracker.take_next(skipped=[VM]) is None
+    assert tracker.take_next(skipped=()) == (VM, DomainChange.MIGRATED_OUT)
+    assert tracker.take_next(skipped=()) is None
 
 
 async def test_a_change_is_reported_once() -> None:
@@ -129,7 +130,7 @@ async def test_all_known_and_listed_domains_are_checked_after_a_reconnect() -> N
 
     tracker.enqueue_all(("other",))
 
-    assert await tracker.wait(1.0) == [("other", None), (VM, None)]
+    assert [tracker.take_next(skipped=()) for _ in range(3)] == [("other", None), (VM, None), None]
     assert not tracker.needs_full_scan
 
 

@@ -1,6 +1,8 @@
 """A VM's latest TPM state, and no older one, is available wherever the VM starts."""
 
+import asyncio
 import os
+import threading
 from pathlib import Path
 
 import anyio
@@ -207,3 +209,15 @@ async def test_a_final_copy_that_fails_is_reported_and_retried(
         tasks.cancel_scope.cancel()
     second.vtpms.prepare_start(VM_UUID, 2)
     assert second.file.read_bytes() == b"one"
+
+
+async def test_a_stalled_copy_does_not_delay_other_vms(hosts: tuple[Host, Host]) -> None:
+    vtpms, recovered = hosts[0].vtpms, threading.Event()
+    stalled = asyncio.create_task(vtpms.run_in_thread(lambda _: recovered.wait(), "another VM"))
+    try:
+        await asyncio.sleep(0)
+        async with asyncio.timeout(60.0):
+            await vtpms.run_in_thread(vtpms.on_guest_arrived, VM_UUID, 1)
+    finally:
+        recovered.set()
+        await stalled

@@ -27,7 +27,7 @@ class Libvirt:
     def __init__(self, *, held_s: float) -> None:
         self.free_at = asyncio.get_running_loop().time() + held_s
 
-    async def on_libvirt(self, action: Callable[[Any], T]) -> T:
+    async def on_libvirt(self, action: Callable[[Any], T], partition: object = None) -> T:
         del action
         if asyncio.get_running_loop().time() < self.free_at:
             raise VolumeInUse("image", "destroy")
@@ -51,7 +51,7 @@ async def test_a_busy_storage_pool_is_read_after_a_retry() -> None:
     mark.name.return_value = MARKER + SR.sr_uuid
 
     class Calls:
-        async def on_libvirt(self, action: Callable[[Any], T]) -> T:
+        async def on_libvirt(self, action: Callable[[Any], T], partition: object = None) -> T:
             return action(connection)
 
     assert (await PoolStorage(Calls()).scan(SR)).disks == ()

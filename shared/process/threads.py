@@ -1,0 +1,113 @@
+"""Runs blocking calls in threads, so that stalled storage delays only its own users (ADR 97).
+
+Problem: a call on a hard NFS mount or on a LUN without paths blocks for as long as the outage lasts.
+On the event loop, it stops the lease renewals. In a shared thread pool, such calls soon occupy every
+thread.
+
+Mechanism: each call names a partition, which is usually the directory of its SR. A partition has a
+limited number of threads, and further calls wait on the event loop.
+
+Safety: a thread counts against its partition until its call has returned, even if the caller has
+been cancelled. Retries after timeouts therefore cannot accumulate threads.
+"""
+
+import asyncio
+from collections.abc import Callable, Hashable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final, TypeVar, TypeVarTuple
+from weakref import WeakValueDictionary
+
+import anyio
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+THREADS_PER_SR_MAX: Final = 16
+# The limit for all partitions of one pool together. Threads are started on demand.
+_THREADS_MAX: Final = 1_024
+# How long a cancelled caller waits for its call. An agent that stops no longer renews its lease.
+_CANCEL_GRACE_PERIOD_S: Final = 1.0
+
+
+class PartitionedThreads:
+    """A thread pool that runs at most `threads_max` calls of each partition concurrently."""
+
+    def __init__(self, threads_max: int, name: str) -> None:
+        self._threads_max = threads_max
+        self._executor = ThreadPoolExecutor(_THREADS_MAX, name)
+        self._slots = WeakValueDictionary[Hashable, asyncio.Semaphore]()
+
+    async def run(self, partition: Hashable, call: Callable[[*Ts], T], *arguments: *Ts) -> T:
+        """Return the result of a call. After a cancellation, a call that has begun continues."""
+        future = await self.start(partition, call, *arguments)
+        await asyncio.wait((future,))
+        return future.result()
+
+    async def start(
+        self, partition: Hashable, call: Callable[[*Ts], T], *arguments: *Ts
+    ) -> asyncio.Future[T]:
+        """Wait for a thread of the partition, and start the call. Do not cancel the result."""
+        slots = self._slots_of(partition)
+
+        def release(done: asyncio.Future[T]) -> None:
+            slots.release()
+            if not done.cancelled():
+                done.exception()  # Otherwise asyncio logs the error of an abandoned call.
+
+        await slots.acquire()
+        try:
+            future = asyncio.get_running_loop().run_in_executor(self._executor, call, *arguments)
+        except RuntimeError:  # The process cannot start another thread.
+            slots.release()
+            raise
+        future.add_done_callback(release)
+        return future
+
+    def is_busy(self, partition: Hashable) -> bool:
+        """Return whether another call of the partition would have to wait for a thread."""
+        return self._slots_of(partition).locked()
+
+    def _slots_of(self, partition: Hashable) -> asyncio.Semaphore:
+        key = asyncio.get_running_loop(), partition
+        return self._slots.setdefault(key, asyncio.Semaphore(self._threads_max))
+
+
+_sr_threads: Final = PartitionedThreads(THREADS_PER_SR_MAX, "sr")
+
+
+async def in_sr_thread(
+    sr: str | Path | frozenset[str],
+    call: Callable[[*Ts], T],
+    *arguments: *Ts,
+    on_abandoned: Callable[[T], object] = lambda _result: None,
+) -> T:
+    """Run a blocking call in one of an SR's threads, and return its result.
+
+    If a thread is free, the call starts even in a cancelled task, so it can be used for cleanup. A
+    cancelled caller waits briefly for a call that has begun, and then abandons it.
+
+    Args:
+        sr: The SR's location, or the result of `directories_of` if the call accesses several SRs.
+        on_abandoned: Receives the call's result if the caller has been cancelled.
+    """
+    partition = sr if isinstance(sr, frozenset) else frozenset({str(sr)})
+    future = await _sr_threads.start(partition, call, *arguments)
+    try:
+        await asyncio.wait((future,))
+    except asyncio.CancelledError:
+        future.add_done_callback(lambda done: done.exception() or on_abandoned(done.result()))
+        with anyio.CancelScope(shield=True):
+            await asyncio.wait((future,), timeout=_CANCEL_GRACE_PERIOD_S)
+        raise
+    return future.result()
+
+
+async def on_sr_file(call: Callable[[Path, *Ts], T], file: Path, *arguments: *Ts) -> T:
+    """Return `call(file, *arguments)`, which runs in a thread of the SR that contains the file."""
+    return await in_sr_thread(file.parent, call, file, *arguments)
+
+
+def directories_of(files: Iterable[str | Path]) -> frozenset[str]:
+    """Return the partition for work that depends on all these files. "" is ignored."""
+    return frozenset(str(Path(file).parent) for file in files if file)

@@ -1,0 +1,67 @@
+"""A guest whose QEMU waits for its storage does not delay guests on other SRs (ADR 97)."""
+
+import asyncio
+import os
+import signal
+import threading
+import uuid
+from contextlib import aclosing
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from host_agent.shell.libvirt import meter
+from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
+from host_agent.shell.libvirt.jobs import is_monitor_occupied
+from host_agent.shell.qemu.processes import find_guests
+from shared.protocol.storage import DiskConfig
+from tests.contract.hypervisors import EMBEDDED, WAIT_S_MAX, config, running_hypervisor
+
+pytestmark = pytest.mark.libvirt
+
+
+async def start_guest(hypervisor: LibvirtHypervisor, sr: Path) -> str:
+    disk = sr / f"{uuid.uuid4()}.raw"
+    disk.parent.mkdir()
+    disk.write_bytes(bytes(1 << 20))
+    guest = config(disks=(DiskConfig(device="vda", source=str(disk)),))
+    await hypervisor.start(guest, paused=True)
+    return guest.vm_uuid
+
+
+async def test_calls_metrics_and_events_of_other_guests_continue(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(meter, "_STATS_TIMEOUT_S", 1.0)
+    async with running_hypervisor(EMBEDDED) as hypervisor, asyncio.timeout(WAIT_S_MAX):
+        assert isinstance(hypervisor, LibvirtHypervisor)
+        stalled, healthy = [await start_guest(hypervisor, tmp_path / name) for name in "ab"]
+        pids, metrics = find_guests(), meter.LibvirtMeter(hypervisor)
+        calls = list[asyncio.Task[Any]]()
+        os.kill(pids[stalled], signal.SIGSTOP)
+        release = threading.Event()
+        try:
+            # The statistics call occupies the guest's monitor from now on.
+            while healthy not in (await metrics.read()).counts:
+                pass
+            while not await hypervisor.on_libvirt(
+                lambda link: is_monitor_occupied(link.lookupByUUIDString(stalled))
+            ):
+                await metrics.read()
+            queries = [
+                hypervisor.query_domain(stalled, 1, lambda _: release.wait()) for _ in range(20)
+            ]
+            calls += map(asyncio.create_task, queries)
+            # This call holds the VM's lock while it waits for a thread.
+            calls.append(asyncio.create_task(hypervisor.unpause(stalled, 1)))
+            await hypervisor.unpause(healthy, 1)
+            assert {stalled, healthy} <= {x.vm_uuid for x in await hypervisor.inventory()}
+            os.kill(pids[healthy], signal.SIGKILL)
+            async with aclosing(cast("Any", hypervisor.events())) as events:
+                assert (await anext(events)).observation.vm_uuid == healthy
+            assert not any(call.done() for call in calls)
+        finally:
+            os.kill(pids[stalled], signal.SIGCONT)
+            release.set()
+            await asyncio.gather(*calls, return_exceptions=True)
