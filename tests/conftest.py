@@ -1,7 +1,7 @@
 """Global pytest configuration.
 
 This module defines the Hypothesis profiles (selected by HYPOTHESIS_PROFILE), assigns tests to xdist
-workers, tunes the garbage collector, and detects resource leaks.
+workers, tunes the garbage collector, and detects resource leaks and blocking calls.
 """
 
 import gc
@@ -9,18 +9,21 @@ import importlib
 import os
 import sqlite3
 import sys
+import tempfile
 import tracemalloc
 from collections.abc import Generator, Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, Final
+from typing import IO, Any, Final
 
 import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
+
+from tests.support.blocking_calls import detector
 
 # All tests of each of these directories run in one worker, because the pool that they share is slow
 # to start and uses CPU time even when idle.
@@ -39,6 +42,29 @@ structlog.configure(
 # Objects from imports and test collection live until the end of the run. Scanning them repeatedly
 # would take 10 % of the total time.
 gc.disable()
+
+
+BLOCKING_CALLS: Final = pytest.StashKey[IO[str]]()
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    report = tempfile.NamedTemporaryFile("r", prefix="blocking-calls-")  # noqa: SIM115
+    config.add_cleanup(report.close)
+    config.stash[BLOCKING_CALLS] = report
+    os.environ[detector.REPORT_VARIABLE] = report.name
+    detector.install()
+
+
+@pytest.fixture(autouse=True)
+def blocking_calls(pytestconfig: pytest.Config) -> Iterator[IO[str]]:
+    """Fail a test during which a service has made a blocking call, in any process.
+
+    The fixture's value has the reports that have not been read yet.
+    """
+    report = pytestconfig.stash[BLOCKING_CALLS]
+    yield report
+    if found := report.read():
+        pytest.fail(f"Blocking calls were detected:\n{found}", pytrace=False)
 
 
 def pytest_collectstart(collector: pytest.Collector) -> None:

@@ -31,6 +31,7 @@ from typing import Any, Final, NoReturn
 
 from shared.process.own_python import PYTHON_COMMAND
 from shared.process.programs import die_with_parent
+from tests.support.blocking_calls import detector
 
 CLI_PACKAGE: Final = "vmpool.cli"
 # The services that are started with `python -m`.
@@ -118,6 +119,7 @@ def _show_command_line(argv: tuple[str, ...]) -> None:
 
 if "pytest" not in sys.modules:  # this is the fork server
     import_all()
+    detector.install()
     _create_with_exec = asyncio.create_subprocess_exec
     asyncio.create_subprocess_exec = _create_process  # type: ignore[assignment]
 

@@ -92,7 +92,9 @@ async def test_a_host_with_a_certificate_sends_nothing_unencrypted(tmp_path: Pat
         server.close()
 
 
-async def test_a_snapshot_is_still_read_once_images_below_it_were_merged(tmp_path: Path) -> None:
+async def test_a_snapshot_is_still_read_once_images_below_it_were_merged(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     config = StorageConfig(
         sr_uuid=str(uuid4()), type="file", device_config={"location": str(tmp_path)}
     )
@@ -108,7 +110,7 @@ async def test_a_snapshot_is_still_read_once_images_below_it_were_merged(tmp_pat
     disk = ExportDisk(
         storage=config, location=top, format="qcow2", size=len(CONTENT), layers=(middle, low)
     )
-    files = ensure_certificate(tmp_path, ["127.0.0.1"])
+    files = ensure_certificate(tmp_path_factory.mktemp("tls"), ["127.0.0.1"])
     tls = TlsSettings(certificate=str(files.certificate), key=str(files.key))
     with nbd_exports(
         FileStorage(), listen="127.0.0.1", port=0, tls=tls, accepts_plain=True

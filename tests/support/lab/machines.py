@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 from deploy.lab import network as wires
 from deploy.lab.network import LabNetwork
 from shared.process.programs import die_with_parent
+from tests.support.blocking_calls import detector
 from tests.support.lab.networks import own_network
 from tests.support.pool import kill_processes_naming
 
@@ -89,10 +90,12 @@ class CleanMachine:
     def start(self, *arguments: str) -> None:
         """Start `vmpool` in the background, with a simulated hypervisor."""
         uri = f"simulated:{self.fabric}?host={self.name}&networks=real"
+        paths = (str(Path(detector.__file__).parent), os.environ.get("PYTHONPATH"))
+        environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
         with (self.directory / "output").open("ab") as output:
             process = subprocess.Popen(
                 self.argv(self.program, *arguments),
-                env={**os.environ, **self.environment, "VMPOOL_AGENT_HYPERVISOR_URI": uri},
+                env={**environment, **self.environment, "VMPOOL_AGENT_HYPERVISOR_URI": uri},
                 stdout=output,
                 stderr=output,
                 preexec_fn=die_with_parent,
