@@ -85,12 +85,15 @@ from shared.protocol.messages import (
     StopMachine,
 )
 from shared.protocol.migration import IncomingVmPermit
+from shared.xenapi.errors import XenApiError
 
 HYPERVISOR_RETRY_DELAY_S: Final = 1.0
 PROGRESS_INTERVAL_S: Final = 1.0
 INVENTORY_INTERVAL_S_MIN: Final = 2.0
 # The interval between reports that the machine is shutting down.
 STOP_REPORT_INTERVAL_S: Final = 15.0
+# How long a stopping machine with guests waits for a lease. It outlasts the election of a leader.
+STOP_LEASE_TIMEOUT_S: Final = 30.0
 NO_POWER: Final = Power()
 # The agent must exit if its journal fails. If the hypervisor is unavailable, the loops wait.
 FATAL_ERRORS: Final = (sqlite3.Error,)
@@ -289,9 +292,8 @@ class Agent:
         """Request an evacuation if the machine is stopping, or else a restart grace period.
 
         To request the evacuation, the agent reports MachineStops every STOP_REPORT_INTERVAL_S until
-        the leader sends StopMachine. It waits only while it has a lease, and for at most
-        `leave_s_max` seconds. Self-fencing during an evacuation kills the guests instead of
-        freezing them.
+        the leader sends StopMachine. It waits for at most `leave_s_max` seconds, and gives up if it
+        gets no lease. Self-fencing during an evacuation kills the guests instead of freezing them.
         """
         if not self._may_stop.is_set() and not await self._power.is_stopping():
             await self.lease.request_restart_grace()
@@ -300,10 +302,17 @@ class Agent:
         # systemd sends SIGCONT to the processes that it stops, which would thaw frozen guests.
         await self.lease.disable_freezing()
         with anyio.move_on_after(self._config.leave_s_max):
-            while not self._may_stop.is_set() and self.lease.may_start():
+            while not self._may_stop.is_set() and await self._regains_lease():
                 await self._reporter.report(MachineStops())
                 with anyio.move_on_after(STOP_REPORT_INTERVAL_S):
                     await self._may_stop.wait()
+
+    async def _regains_lease(self) -> bool:
+        """Return whether the host has a lease. A host with guests waits for one for a while."""
+        with anyio.move_on_after(STOP_LEASE_TIMEOUT_S), suppress(OSError, XenApiError):
+            while not self.lease.may_start() and await self._hypervisor.inventory():
+                await self.lease.wait_changed(timeout_s=1.0)
+        return self.lease.may_start()
 
     def _create_reporter(self, wall_clock: Callable[[], int]) -> Reporter:
         return Reporter(

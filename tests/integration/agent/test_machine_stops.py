@@ -65,6 +65,23 @@ async def test_the_agent_exits_without_evacuation_if_unheard_or_only_it_is_resta
 
 
 @virtual
+async def test_an_evacuation_outlasts_a_short_outage_of_the_leader_but_not_a_long_one() -> None:
+    async with agent_test_bed() as pool:
+        pool.power, pool.leader.extra_s = power([], is_stopping=True), 60.0
+        async with pool.agent() as agent:
+            await pool.leader.send(HOST, START)
+            await pool.leader.outcome("start")
+            agent.stop()
+            pool.leader.is_silent = True
+            await anyio.sleep(25.0)
+            pool.leader.is_silent = False
+            assert await lives(pool)
+            pool.leader.is_silent = True
+            await anyio.sleep(60.0)
+            assert not await lives(pool)
+
+
+@virtual
 async def test_a_host_that_is_told_to_stop_does() -> None:
     stops: list[StopMachine] = []
     async with agent_test_bed() as pool:
