@@ -28,7 +28,7 @@ from pool_master.core.vm.replication import format_timestamp, next_replica_due, 
 from pool_master.core.vm.working_snapshots import is_in_backup_schedule
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.restore_points import RestorePoint, last_usable
-from shared.xenapi.enums import MessageClass
+from shared.xenapi.enums import MessageClass, Quiescence
 from shared.xenapi.vm_keys import backup_schedule_label, overdue_after_s
 
 REPLICATION_LATE_ALERT: Final = "VM_REPLICATION_LATE"
@@ -42,6 +42,8 @@ class CopyStatus(NamedTuple):
         moment: the time of the newest usable copy, or EPOCH if there is none.
         next_at: the time at which the next copy is due, or EPOCH if none is scheduled.
         size: the size in bytes, or 0 if unknown.
+        quiescence: whether the newest usable copy was quiesced. For a replica in another pool, only
+            that pool knows.
     """
 
     place: str
@@ -50,6 +52,7 @@ class CopyStatus(NamedTuple):
     is_late: bool
     size: int = 0
     problem: str = ""
+    quiescence: Quiescence = Quiescence.UNKNOWN
 
 
 @call(query, returns=set_of(map_of(STRING, STRING)))
@@ -74,6 +77,7 @@ def _as_map(copy: CopyStatus) -> dict[str, str]:
         "is_late": str(copy.is_late).lower(),
         "size": str(copy.size or ""),
         "problem": copy.problem,
+        "quiescence": "" if copy.quiescence is Quiescence.UNKNOWN else copy.quiescence.value,
     }
     return {key: value for key, value in fields.items() if value}
 
@@ -86,7 +90,10 @@ def copy_statuses(pool: Pool, vm: Vm) -> Iterator[CopyStatus]:
     """
     for replication in active_replications(vm):
         place = describe_location(pool, replication)
-        is_deleted = isinstance(replication, Replication) and replication.replica not in pool.vms
+        replica = (
+            pool.vms.get(replication.replica) if isinstance(replication, Replication) else None
+        )
+        is_deleted = isinstance(replication, Replication) and replica is None
         moment = EPOCH if is_deleted else replication.moment
         yield CopyStatus(
             place,
@@ -95,18 +102,26 @@ def copy_statuses(pool: Pool, vm: Vm) -> Iterator[CopyStatus]:
             replication.is_late,
             replication.size,
             replication.problem,
+            replica.snapshot_quiescence if replica else Quiescence.UNKNOWN,
         )
     now = datetime_from_us(pool.time_us)
     for name, scheduled in pool.record.schedules.items() if pool.pools else ():
         record = pool.vm_backups.get(vm_backup_ref(vm.uuid, name))
         if record or is_in_backup_schedule(scheduled.settings, vm):
-            moment, problem = _backup_status(record.points if record else [], now)
+            usable, problem = _backup_status(record.points if record else [], now)
             due, late = next_due(scheduled.settings, now), is_backup_overdue(pool, name, vm, now)
-            yield CopyStatus(backup_schedule_label(name), moment, due, late, problem=problem)
+            yield CopyStatus(
+                backup_schedule_label(name),
+                usable.moment.astimezone(UTC) if usable else EPOCH,
+                due,
+                late,
+                problem=problem,
+                quiescence=usable.quiescence if usable else Quiescence.UNKNOWN,
+            )
 
 
-def _backup_status(points: list[RestorePoint], now: datetime) -> tuple[datetime, str]:
-    """Return the time of the newest usable restore point (or EPOCH), and a problem text.
+def _backup_status(points: list[RestorePoint], now: datetime) -> tuple[RestorePoint | None, str]:
+    """Return the newest usable restore point (or None), and a problem text.
 
     The text is empty unless the newest backup is damaged or dated in the future.
     """
@@ -114,7 +129,7 @@ def _backup_status(points: list[RestorePoint], now: datetime) -> tuple[datetime,
     if points and points[-1] is not usable:
         state = "is damaged" if points[-1].damage else "is dated in the future"
         problem = f"The newest backup, {points[-1].made}, {state}"
-    return usable.moment.astimezone(UTC) if usable else EPOCH, problem
+    return usable, problem
 
 
 def active_replications(vm: Vm) -> list[AnyReplication]:

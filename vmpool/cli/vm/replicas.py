@@ -26,6 +26,7 @@ from vmpool.client.disks import disks_of, snapshots_of
 from vmpool.client.errors import ApiError, Interrupted, NotFound, OperationError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, YesFlag, pool_session
+from vmpool.client.output.quiescence import quiescence_cell
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.output.sizes import format_size, format_span
 from vmpool.client.output.tasks import run_command_task
@@ -79,7 +80,9 @@ def list_restore_points(context: typer.Context, *, as_json: JsonFlag = False) ->
     if terminal.is_json:
         terminal.print_json(found)
         return
-    status_table = table("NAME", "LOCATION", "AGE", "SIZE", "NEXT", "STATE", right=("SIZE",))
+    status_table = table(
+        "NAME", "LOCATION", "AGE", "SIZE", "QUIESCED", "NEXT", "STATE", right=("SIZE",)
+    )
     for copy in sorted(found, key=lambda x: (str(x["name_label"]), str(x.get("place", "")))):
         state = "late" if copy.get("is_late") == "true" else ""
         if "place" in copy and "moment" not in copy:
@@ -89,6 +92,7 @@ def list_restore_points(context: typer.Context, *, as_json: JsonFlag = False) ->
             Text(copy.get("place", "none")),
             _format_age(copy["moment"]) if "moment" in copy else "",
             format_size(int(copy["size"])) if "size" in copy else "",
+            quiescence_cell(copy.get("quiescence", "")),
             _format_due(copy["next"]) if "next" in copy else "",
             Text(": ".join(filter(None, [state, copy.get("problem", "")])), style="red"),
         )

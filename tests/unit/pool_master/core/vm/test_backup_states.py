@@ -46,6 +46,12 @@ def test_a_backup_that_is_damaged_or_dated_in_the_future_does_not_count_as_recen
     assert [(x.name, x.value) for x in samples] == [("vmpool_vm_copy_missing", 1)]
 
 
+def test_the_status_says_whether_the_latest_backup_was_quiesced() -> None:
+    example = scheduled(AT_ONE, name_label="web")
+    introduce(example, quiescence="failed")
+    assert [copy["quiescence"] for copy in example.answer("VM.get_all_copies")] == ["failed"]
+
+
 def test_invalid_details_are_refused() -> None:
     made = "2020-01-01T00-00-00Z"
     known = ({made: "unproven"}, "", {made: {"sequence": "many"}})
