@@ -27,7 +27,7 @@ async def run_job(
     lock: asyncio.Lock,
     cleanups: Cleanups,
 ) -> None:
-    """Run a job as `Hypervisor.run_disk_job` specifies, and then revoke the access that it needed.
+    """Run a job as the `Hypervisor` port specifies, and then revoke the access that it needed.
 
     `call` calls a function with the libvirt domain. `lock` is the VM's lock, which is held for each
     step that can change the guest's AppArmor profile. A failed revocation is retried in the

@@ -17,8 +17,8 @@ class MemoryLibraries(IsoLibraries):
     async def attach(self, storage: StorageConfig, *, is_new: bool) -> StorageObservation:
         return StorageObservation(physical_size=0, physical_utilisation=0)
 
-    async def detach(self, storage: StorageConfig) -> None:
-        pass
+    async def detach(self, storage: StorageConfig) -> str:
+        return ""
 
     async def create(self, spec: DiskSpec) -> StorageObservation:
         raise SrBackendFailure("", "", "a simulated ISO library accepts no uploads")
@@ -38,5 +38,5 @@ class MemoryMounts(NfsMounts):
     async def plug(self, storage: StorageConfig) -> None:
         pass
 
-    async def unplug(self, storage: StorageConfig) -> None:
-        pass
+    async def unplug(self, storage: StorageConfig) -> str:
+        return ""
