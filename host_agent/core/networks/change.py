@@ -22,6 +22,10 @@ LACP: Final = "lacp"
 HASH_POLICY: Final = "layer3+4"
 
 
+class NetworkChangeError(Exception):
+    """A network change is not safe, has failed, or has not taken effect in time."""
+
+
 class Interface(Struct, frozen=True, kw_only=True):
     """The name, MAC address and MTU of an existing network interface."""
 
@@ -67,17 +71,21 @@ class Change(Struct, frozen=True, kw_only=True):
 
     Attributes:
         begin: the commands that apply the change, after the `trial` files are written.
+        stop: the first commands of a rollback, which still need the `trial` files.
         undo: the commands that roll it back, after the `trial` files are removed.
         trial: temporary files, which a reboot removes.
         kept: the persistent files that replace `trial` on commit. Without any, the change does not
             survive a reboot.
         keep: the commands to run on commit.
         edited: new content for files that vmpool does not own. A rollback leaves them as they are.
+        warning: a consequence of the change that the user must know.
     """
 
     begin: tuple[Command, ...]
     undo: tuple[Command, ...]
+    stop: tuple[Command, ...] = ()
     trial: dict[Path, str] = {}
     kept: dict[Path, str] = {}
     keep: tuple[Command, ...] = ()
     edited: dict[Path, str] = {}
+    warning: str = ""

@@ -3,41 +3,52 @@
 Its changes do not survive a reboot.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
 
 from host_agent.core.networks.change import HASH_POLICY, Change, Command, Connection, Interface
+from host_agent.core.networks.ip_state import Entry
 from shared.protocol.names import InterfaceName
 
 ADD: Final = ("ip", "link", "add")
 SET: Final = ("ip", "link", "set", "dev")
 DELETE: Final = ("ip", "link", "delete", "dev")
 # Routes that the kernel recreates automatically, from an address or from router advertisements.
-_KERNEL_ROUTE_PROTOCOLS: Final = ("kernel", "ra")
+_KERNEL_ROUTE: Final = re.compile(r" proto (kernel|ra)\b")
+# No DHCP client renews an address on the bridge, or adds the route to its subnet.
+_LEASE_OPTIONS: Final = re.compile(r" (\w+_lft \d+|noprefixroute)")
 
 
-def bridge_change(
-    interface: Interface,
-    bridge: InterfaceName,
-    addresses: Sequence[Mapping[str, Any]],
-    routes: Sequence[Mapping[str, Any]],
-) -> Change:
-    """Return the change that puts an interface into a new bridge and moves its addresses there.
+def bridge_change(interface: Interface, bridge: InterfaceName, entries: Sequence[Entry]) -> Change:
+    """Return the change that puts an interface into a new bridge and moves its `entries` there.
 
-    The routes move too, and the bridge takes the interface's MAC address and MTU. `addresses` and
-    `routes` are the output of `ip --json`. A rollback deletes the bridge, and assigns both to the
-    interface again.
+    The bridge takes the interface's MAC address and MTU. A rollback deletes the bridge, and
+    restarts the interface so that IPv6 autoconfiguration runs again.
     """
+    moved = [
+        replace(entry, text=_LEASE_OPTIONS.sub("", entry.text)) if entry.is_dynamic else entry
+        for entry in entries
+        if not _KERNEL_ROUTE.search(entry.text)
+    ]
+    families = dict.fromkeys(entry.family for entry in entries)
     name, mac, mtu = interface.name, interface.mac, str(interface.mtu)
     return Change(
         begin=(
             (*ADD, "name", bridge, "address", mac, "type", "bridge", "forward_delay", "0"),
             (*SET, bridge, "mtu", mtu, "up"),
             (*SET, name, "master", bridge),
+            # Flushing an interface's routes does not remove its multipath routes.
+            *(entry.delete_command for entry in moved if " nexthop " in entry.text),
             ("ip", "address", "flush", "dev", name),
-            *_assignment_commands(bridge, addresses, routes),
+            *(("ip", each, "route", "flush", "table", "all", "dev", name) for each in families),
+            *(entry.on_bridge(name, bridge).add_command for entry in moved),
         ),
-        undo=((*DELETE, bridge), *_assignment_commands(name, addresses, routes)),
+        undo=((*DELETE, bridge), (*SET, name, "down"), (*SET, name, "up")),
+        warning="the network of this machine is not configured by a tool that vmpool supports: "
+        "the bridge lasts only until the next reboot",
     )
 
 
@@ -71,32 +82,3 @@ def _bond_commands(connection: Connection) -> tuple[Command, ...]:
         for command in ((*SET, name, "down"), (*SET, name, "master", bond))
     )
     return ((*ADD, "name", bond, "type", "bond", *options), *members)
-
-
-def _assignment_commands(
-    device: str, addresses: Iterable[Mapping[str, Any]], routes: Iterable[Mapping[str, Any]]
-) -> list[Command]:
-    """Return the `ip` commands that assign these addresses and routes to `device`.
-
-    Link-scope and temporary addresses are skipped, and so are routes that the kernel recreates
-    automatically.
-    """
-    commands: list[Command] = []
-    for each in addresses:
-        if each["scope"] == "link" or each.get("temporary"):
-            continue
-        address = f"{each['local']}/{each['prefixlen']}"
-        broadcast = ("broadcast", each["broadcast"]) if "broadcast" in each else ()
-        commands.append(("ip", "address", "replace", address, *broadcast, "dev", device))
-    # Routes without a gateway come first, because the gateways are reached through them.
-    for route in sorted(routes, key=lambda route: "gateway" in route):
-        if route.get("protocol") in _KERNEL_ROUTE_PROTOCOLS:
-            continue
-        more = (
-            *(("via", route["gateway"]) if "gateway" in route else ()),
-            *(("metric", str(route["metric"])) if "metric" in route else ()),
-            *(("src", route["prefsrc"]) if "prefsrc" in route else ()),
-            *(("onlink",) if "onlink" in route.get("flags", ()) else ()),
-        )
-        commands.append(("ip", "route", "replace", route["dst"], "dev", device, *more))
-    return commands

@@ -3,11 +3,20 @@
 An interface is configured by the first file that matches it.
 """
 
+import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from host_agent.core.networks.change import HASH_POLICY, Change, Connection, Interface
+from host_agent.core.networks.change import (
+    HASH_POLICY,
+    Change,
+    Connection,
+    Interface,
+    NetworkChangeError,
+)
 from host_agent.core.networks.iproute import DELETE
+from host_agent.core.networks.references import name_pattern, split_lines
 from shared.protocol.names import InterfaceName
 
 TRIAL_DIRECTORY: Final = Path("/run/systemd/network")
@@ -16,11 +25,13 @@ PERSISTENT_DIRECTORY: Final = Path("/etc/systemd/network")
 PREFIX: Final = "05-vmpool-"
 # The keys that stay with the interface when its addresses move to a bridge.
 _STACKED: Final = ("VLAN", "MACVLAN", "MACVTAP", "IPVLAN", "IPVTAP")
+_INTERFACE_SETTING: Final = re.compile(r"\s*(\w+Interface|MultiPathRoute|DNS)\s*=")
+_NAME_BASED_TOKEN: Final = re.compile(r"\s*(IPv6)?Token\s*=\s*prefixstable")
 _RELOAD: Final = ("networkctl", "reload")
 
 
 def bridge_change(
-    interface: Interface, bridge: InterfaceName, network: str, iaid: str = ""
+    interface: Interface, bridge: InterfaceName, current: Mapping[Path, str], iaid: str = ""
 ) -> Change:
     """Return the change that puts an interface into a new bridge and moves its addresses there.
 
@@ -28,16 +39,26 @@ def bridge_change(
     as VLANs. The new files are tried from /run, and written to /etc on commit.
 
     Args:
-        network: the content of the files that currently configure the interface.
-        iaid: the interface's DHCP identity, used unless `network` sets one. Without it, the DHCP
+        current: the .network file that configures the interface, followed by its drop-ins.
+        iaid: the interface's DHCP identity, used unless `current` sets one. Without it, the DHCP
             server would treat the bridge as a new client, and assign another address.
+
+    Raises:
+        NetworkChangeError: The bridge would not get the interface's addresses.
     """
-    moved, stays = _split_settings(network)
+    _check_convertible(current, f"{PREFIX}{interface.name}.network")
+    moved, stays = _split_settings("\n".join(current.values()))
+    pattern = name_pattern(interface.name)
+    moved = "".join(
+        pattern.sub(bridge, line) if _INTERFACE_SETTING.match(line) else line
+        for line in moved.splitlines(keepends=True)
+    )
+    identity = f"\n[DHCPv6]\nIAID={iaid}\n\n[DHCPv4]\nIAID={iaid}\n"
     files = {
         f"{bridge}.netdev": _BRIDGE.format(bridge=bridge, mac=interface.mac, mtu=interface.mtu)
         + _NO_STP,
         f"{bridge}.network": f"[Match]\nName={bridge}\n\n{moved}"
-        + (f"\n[DHCPv4]\nIAID={iaid}\n" if iaid and "IAID=" not in moved else ""),
+        + (identity if iaid and "IAID=" not in moved else ""),
         f"{interface.name}.network": f"[Match]\nName={interface.name}\n\n[Link]\nMTUBytes={interface.mtu}\n"
         f"\n[Network]\nBridge={bridge}\n{stays}",
     }
@@ -83,6 +104,19 @@ def connection_change(connection: Connection, network_file: str) -> Change:
     )
 
 
+def _check_convertible(current: Mapping[Path, str], port_file: str) -> None:
+    main_file = next(iter(current))
+    if main_file.name < port_file:
+        raise NetworkChangeError(
+            f"{main_file} would take precedence over {port_file}. Rename the file so that its "
+            "name begins with 10, and run `networkctl reload`"
+        )
+    for file, text in current.items():
+        for line in split_lines(file, text):
+            if _NAME_BASED_TOKEN.match(line.text):
+                raise line.refusal("would give the bridge another address. Use a static token")
+
+
 def _bond_files(connection: Connection) -> dict[str, str]:
     bond, options = connection.device, f"Mode={connection.linux_mode}\nMIIMonitorSec=0.1\n"
     policy = f"TransmitHashPolicy={HASH_POLICY}\n"
@@ -120,7 +154,7 @@ def _split_settings(network: str) -> tuple[str, str]:
     """
     moved, stays, section = [], [], ""
     for line in network.splitlines():
-        if line.startswith("["):
+        if line.lstrip().startswith("["):
             section = line.strip()
         key = line.partition("=")[0].strip()
         if section == "[Network]" and key in _STACKED:

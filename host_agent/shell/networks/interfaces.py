@@ -8,14 +8,31 @@ the system, writes the files and runs the commands.
 import json
 import re
 import shutil
+import stat
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from host_agent.core.networks import ifupdown, iproute, network_manager, networkd
-from host_agent.core.networks.change import Change, Command, Connection, Interface
+from host_agent.core.networks.change import (
+    Change,
+    Command,
+    Connection,
+    Interface,
+    NetworkChangeError,
+)
+from host_agent.core.networks.ip_state import IPV4, Entry, default_metric, describe_entries
+from host_agent.core.networks.references import check_files
 from host_agent.shell.networks.bridges import INTERFACES, host_bridges, with_addresses
+from host_agent.shell.networks.config_files import (
+    read_files,
+    read_hook_files,
+    read_stanzas,
+    read_started_names,
+    read_text,
+)
+from host_agent.shell.networks.ip_state import await_state, read_state
 from shared.process.files import write_atomically
 from shared.process.programs import program_output, run_program
 from shared.protocol.messages import ConnectNetwork, HostNetwork
@@ -31,13 +48,16 @@ _NETWORKD_DIRECTORIES: Final = (
     "/lib/systemd/network",
 )
 SYSTEMD: Final = Path("/run/systemd/system")
-_IFUPDOWN: Final = Path("/etc/network")
+# Files that can have IP settings for an interface, and that vmpool does not convert.
+_SYSCTL_FILES: Final = ("/etc/sysctl.conf", "/etc/sysctl.d/*.conf")
+_NETWORKD_HOOKS: Final = ("/etc/networkd-dispatcher/*.d/*",)
+_NETWORK_MANAGER_HOOKS: Final = (
+    "/etc/NetworkManager/dispatcher.d/*",
+    "/etc/NetworkManager/dispatcher.d/*.d/*",
+)
+_IFUPDOWN_EXTRAS: Final = ("/etc/dhcp/dhclient*.conf", "/etc/dhcpcd.conf", "/etc/network/routes")
 _OWNER_ONLY: Final = 0o600
-_IAID: Final = re.compile(r"IAID:(0x[0-9a-f]+)/DUID")
-
-
-class NetworkChangeError(Exception):
-    """A command that changes the network has failed, or has not taken effect in time."""
+_IAID: Final = re.compile(r"IAID: ?(0x[0-9a-f]+)")
 
 
 def read_interface(name: str, interfaces: Path = INTERFACES) -> Interface:
@@ -75,28 +95,50 @@ def hardware_addresses(interfaces: Path = INTERFACES) -> tuple[str, ...]:
     return tuple(sorted({each.get("permaddr") or each.get("address", "") for each in nics}))
 
 
-def plan_bridge(interface: Interface, bridge: InterfaceName) -> Change:
+def plan_bridge(interface: Interface, bridge: InterfaceName, state: Sequence[Entry]) -> Change:
     """Return the change that puts an interface into a new bridge, which gets its addresses.
 
     The change is specific to the network manager that currently controls the interface. Nothing is
     applied.
+
+    Raises:
+        NetworkChangeError: The configuration cannot be converted.
+        OSError: A file cannot be read.
     """
-    name = interface.name
-    if files := _networkd_files(name):
-        text = "\n".join(file.read_text() for file in files)
+    name, stanzas, started = interface.name, read_stanzas(), read_started_names()
+    entries = [entry for entry in state if entry.uses(name)]
+    files, profile = _networkd_files(name), _network_manager_profile(name)
+    for stanza in stanzas if files or profile else ():
+        if stanza.configures(name) and stanza.name in started and stanza.method != "manual":
+            raise stanza.header.refusal(
+                "configures an interface that another network manager also controls. Remove one "
+                "of the two configurations"
+            )
+    check_files(read_files(_SYSCTL_FILES), name, bridge)
+    if files:
+        check_files(read_files(_NETWORKD_HOOKS), name, bridge)
+        texts = {file: read_text(file) for file in files}
         iaid = _IAID.search(_output("networkctl", "status", "--no-pager", name))
-        return networkd.bridge_change(interface, bridge, text, iaid[1] if iaid else "")
-    if connection := _network_manager_profile(name):
-        return network_manager.bridge_change(interface, bridge, connection)
-    if file := _ifupdown_file(name):
-        return ifupdown.bridge_change(interface, bridge, file, file.read_text())
-    routes = [
-        route
-        for family in ("-4", "-6")
-        for route in json_output("ip", "--json", family, "route", "show", "dev", name)
-    ]
-    (link,) = json_output("ip", "--json", "address", "show", "dev", name)
-    return iproute.bridge_change(interface, bridge, link["addr_info"], routes)
+        return networkd.bridge_change(interface, bridge, texts, iaid[1] if iaid else "")
+    if profile:
+        check_files(read_files(_NETWORK_MANAGER_HOOKS), name, bridge)
+        active = network_manager.Configuration(
+            profile=profile,
+            entries=entries,
+            leases=_output("nmcli", "--fields", "DHCP4,DHCP6", "device", "show", name),
+            keyfiles=read_files([f"{network_manager.PERSISTENT_DIRECTORY}/*"]),
+        )
+        return network_manager.bridge_change(interface, bridge, active)
+    if any(stanza.name == name for stanza in stanzas):
+        check_files(read_hook_files(stanzas) | read_files(_IFUPDOWN_EXTRAS), name, bridge)
+        current = ifupdown.Configuration(
+            stanzas=stanzas,
+            started=started,
+            leases=read_files([f"/var/lib/dhcp/dhclient*.{name}.leases"]),
+            dhcp_metric=default_metric(entries, IPV4),
+        )
+        return ifupdown.bridge_change(interface, bridge, current)
+    return iproute.bridge_change(interface, bridge, entries)
 
 
 def plan_connection(connection: Connection) -> Change:
@@ -118,36 +160,53 @@ def plan_connection(connection: Connection) -> Change:
             return networkd.connection_change(connection, files[0].name if name == device else "")
         if _network_manager_profile(name):
             return network_manager.connection_change(connection)
-        if _ifupdown_file(name):
-            return ifupdown.connection_change(connection, (_IFUPDOWN / "interfaces").read_text())
+        if any(stanza.name == name for stanza in read_stanzas()):
+            return ifupdown.connection_change(connection, read_text(ifupdown.MAIN_FILE))
     return iproute.connection_change(connection)
 
 
+def prepare_change(change: Change) -> dict[Path, str]:
+    """Write the files that a trial needs, and return the files that a commit would replace.
+
+    Raises:
+        OSError: A file cannot be written. No trial file remains.
+    """
+    originals = {path: read_text(path) for path in change.kept if path.exists()}
+    try:
+        _write_files(change.edited | change.trial)
+    except OSError:
+        _delete_files(change.trial)
+        raise
+    return originals
+
+
 def apply_change(change: Change) -> None:
-    """Write a change's trial files and run its `begin` commands. A reboot reverts both.
+    """Run the `begin` commands of a prepared change. A reboot reverts the change.
 
     Raises:
         NetworkChangeError: A command has failed. Call `roll_back_change` to revert the rest.
-        OSError: A file cannot be written.
     """
-    _write_files(change.trial)
     _run_commands(change.begin)
 
 
-def roll_back_change(change: Change) -> list[str]:
-    """Revert a trial change, and return the error messages of the commands that failed.
+def roll_back_change(change: Change, originals: Mapping[Path, str]) -> list[str]:
+    """Revert a change, even a committed one, and return an error for each file that stays changed.
 
-    The trial files are deleted, and every undo command runs even if an earlier one fails.
+    `originals` is the result of `prepare_change`. Commands can fail because the change was applied
+    only in part, so their failures are ignored. The caller must check the resulting state.
     """
-    for path in change.trial:
-        path.unlink(missing_ok=True)
-    failed = []
-    for command in change.undo:
+    _try_commands(change.stop)
+    errors = []
+    for path in (*change.trial, *change.kept):
         try:
-            _run_commands([command])
-        except NetworkChangeError as error:
-            failed.append(str(error))
-    return failed
+            if path not in originals:
+                _delete_files([path])
+            elif read_text(path) != originals[path]:
+                _write_files({path: originals[path]})
+        except OSError as error:
+            errors.append(f"{path} ({error.strerror})")
+    _try_commands(change.undo)
+    return errors
 
 
 def commit_change(change: Change) -> None:
@@ -160,8 +219,7 @@ def commit_change(change: Change) -> None:
         OSError: A file cannot be written.
     """
     _write_files(change.kept)
-    for path in change.trial:
-        path.unlink(missing_ok=True)
+    _delete_files(change.trial)
     _run_commands(change.keep)
 
 
@@ -186,9 +244,9 @@ class MachineNetworks:
         connection, bridge = parse_connection(request), INTERFACES / request.bridge
         if _is_connected(connection):
             return
-        for name in request.members or (request.device,):
-            if why := _unsuitable_reason(name, request):
-                raise PifConfigurationError(request.bridge, why)
+        state = _read_state_for(request)
+        if why := _unsuitable_reason(connection, state):
+            raise PifConfigurationError(request.bridge, why)
         change, had_bridge = plan_connection(connection), bridge.exists()
         try:
             _write_files(change.kept | change.edited)
@@ -196,38 +254,71 @@ class MachineNetworks:
             _wait_until_connected(connection)
             # The bridge may have been an internal one until now.
             _run_commands([(*iproute.SET, request.bridge, "group", "default")])
+            _preserve_entries(_parent_entries(connection, state))
         except (NetworkChangeError, OSError) as error:
             spared = {(*iproute.DELETE, request.bridge)} if had_bridge else set()
-            _remove_connection(change, spared)
+            _remove_connection(connection, change, spared=spared, state=state)
             raise PifConfigurationError(request.bridge, str(error)) from error
 
     def disconnect(self, request: ConnectNetwork) -> None:
         """Remove a bridge, its uplink and their persistent configuration, if they exist.
 
+        An interface that has the uplink's name, but that the host uses otherwise, is not removed.
+
         Raises:
             PifConfigurationError: The bridge still exists afterwards.
             InvalidValue: A name is not safe to use in commands and configuration files.
         """
-        _remove_connection(plan_connection(parse_connection(request)), set())
+        connection, state = parse_connection(request), _read_state_for(request)
+        is_foreign = not _is_connected(connection) and _current_use(connection.port, state)
+        spared = {(*iproute.DELETE, connection.port)} if is_foreign else set()
+        _remove_connection(connection, plan_connection(connection), spared=spared, state=state)
         if (INTERFACES / request.bridge).exists():
             raise PifConfigurationError(request.bridge, "the bridge cannot be removed")
 
 
-def _unsuitable_reason(name: str, request: ConnectNetwork) -> str:
-    """Return why an interface cannot be used for the requested uplink, or "" if it can.
+def _read_state_for(request: ConnectNetwork) -> list[Entry]:
+    try:
+        return read_state()
+    except NetworkChangeError as error:
+        raise PifConfigurationError(request.bridge, str(error)) from error
 
-    The interface must exist. A member of a new bond must also belong to no bridge or bond, and have
-    no global IP address.
+
+def _unsuitable_reason(connection: Connection, state: Sequence[Entry]) -> str:
+    """Return why an uplink cannot be created, or "" if it can.
+
+    Its interfaces must exist, and it must not take over an interface that the host uses.
     """
-    if not (INTERFACES / name).exists():
-        return f"there is no interface {name}"
-    if not request.members:
-        return ""
+    for name in connection.members or (connection.device,):
+        if not (INTERFACES / name).exists():
+            return f"there is no interface {name}"
+    # A VLAN on a bridge's port takes the tagged frames away from the same VLAN on the bridge.
+    master = (INTERFACES / connection.device / "master").resolve().name
+    same_vlans = [
+        link["ifname"]
+        for link in json_output("ip", "--json", "--details", "link", "show", "type", "vlan")
+        if link.get("link") in {master, connection.device}
+        and link["linkinfo"]["info_data"]["id"] == connection.tag
+    ]
+    names = (*connection.members, connection.port, *same_vlans)
+    return next(filter(None, (_current_use(name, state) for name in names)), "")
+
+
+def _current_use(name: str, state: Sequence[Entry]) -> str:
+    """Return how the host uses an interface, or "" if it is unused or does not exist."""
     if (INTERFACES / name / "master").exists():
         return f"{name} belongs to {(INTERFACES / name / 'master').resolve().name}"
-    links = json_output("ip", "--json", "address", "show", "dev", name, "scope", "global")
-    addresses = [each["local"] for link in links for each in link.get("addr_info", ())]
-    return f"{name} has the address {addresses[0]}, which would be lost" if addresses else ""
+    if upper := next((INTERFACES / name).glob("upper_*"), None):
+        return f"{name} carries {upper.name.removeprefix('upper_')}"
+    # Any idle interface can get a route from a router advertisement.
+    used = [x for x in state if x.uses(name) and (x.kind == "address" or not x.is_dynamic)]
+    return f"{name} has {describe_entries(used)}, which would be lost" if used else ""
+
+
+def _preserve_entries(entries: Sequence[Entry]) -> None:
+    """Restore entries that a network manager has removed, or raise NetworkChangeError."""
+    if entries and (lost := await_state(entries, restorable=entries)):
+        raise NetworkChangeError(f"the host has lost {describe_entries(lost)}")
 
 
 def parse_connection(request: ConnectNetwork) -> Connection:
@@ -267,16 +358,25 @@ def _wait_until_connected(connection: Connection) -> None:
         time.sleep(POLL_INTERVAL_S)
 
 
-def _remove_connection(change: Change, spared: Collection[Command]) -> None:
-    """Delete a change's persistent files, and run its undo commands except for `spared`.
+def _remove_connection(
+    connection: Connection, change: Change, *, spared: Collection[Command], state: Sequence[Entry]
+) -> None:
+    """Delete a connection's persistent files, and try its undo commands except for `spared`.
 
-    Failures of the commands are ignored.
+    Raises:
+        PifConfigurationError: The parent of a VLAN has lost an entry that it has in `state`.
     """
-    for path in change.kept:
-        path.unlink(missing_ok=True)
-    for command in change.undo:
-        if command not in spared:
-            run_program(command, timeout_s=COMMAND_TIMEOUT_S)
+    _delete_files(change.kept)
+    _try_commands(command for command in change.undo if command not in spared)
+    try:
+        _preserve_entries(_parent_entries(connection, state))
+    except NetworkChangeError as error:
+        raise PifConfigurationError(connection.bridge, str(error)) from error
+
+
+def _parent_entries(connection: Connection, state: Sequence[Entry]) -> list[Entry]:
+    """Return the entries of a VLAN's parent, which a network manager may reconfigure."""
+    return [] if connection.members else [x for x in state if x.uses(connection.device)]
 
 
 def json_output(*command: str) -> list[dict[str, Any]]:
@@ -302,17 +402,6 @@ def _networkd_files(name: str) -> list[Path]:
     return [file, *(drop_ins[each] for each in sorted(drop_ins))]
 
 
-def _ifupdown_file(name: str) -> Path | None:
-    """Return the ifupdown file that configures an interface, or None."""
-    if shutil.which("ifup") is None:
-        return None
-    files = (_IFUPDOWN / "interfaces", *sorted(_IFUPDOWN.glob("interfaces.d/*")))
-    found = (
-        file for file in files if file.is_file() and ifupdown.has_stanza(file.read_text(), name)
-    )
-    return next(found, None)
-
-
 def _network_manager_profile(name: str) -> str:
     """Return the text of an interface's NetworkManager profile, or "" if it is unmanaged."""
     if shutil.which("nmcli") is None:
@@ -336,14 +425,28 @@ def _write_files(files: dict[Path, str]) -> None:
             network_manager.TRIAL_DIRECTORY,
             network_manager.PERSISTENT_DIRECTORY,
         }
-        write_atomically(path, text.encode(), mode=_OWNER_ONLY if is_secret else 0o644)
+        mode = stat.S_IMODE(path.stat().st_mode) if path.exists() else 0o644
+        content = text.encode("utf-8", "surrogateescape")
+        write_atomically(path, content, mode=_OWNER_ONLY if is_secret else mode)
+
+
+def _delete_files(paths: Iterable[Path]) -> None:
+    for path in paths:
+        # On a read-only file system, even the deletion of a missing file fails.
+        if path.exists():
+            path.unlink()
+
+
+def _try_commands(commands: Iterable[Command]) -> None:
+    for command in commands:
+        run_program(command, timeout_s=COMMAND_TIMEOUT_S, errors="replace")
 
 
 def _run_commands(commands: Iterable[Command]) -> None:
     for command in commands:
-        result = run_program(command, timeout_s=COMMAND_TIMEOUT_S)
+        result = run_program(command, timeout_s=COMMAND_TIMEOUT_S, errors="replace")
         if result.returncode:
-            why = (result.stderr or result.stdout).strip()
+            why = " ".join((result.stderr or result.stdout).split())
             raise NetworkChangeError(f"`{' '.join(command)}` has failed: {why}")
 
 

@@ -17,12 +17,25 @@ import pytest
 
 from host_agent.shell.networks.interfaces import MachineNetworks, parse_connection, plan_connection
 from shared.protocol.messages import ConnectNetwork
+from shared.xenapi.errors import PifConfigurationError
 from tests.support.pool import until
+from vmpool.machine.system.bridge import make_bridge
 
 OWN_KERNEL: Final = "VMPOOL_TEST_OWN_KERNEL"
-PACKAGES: Final = ("ifupdown", "network-manager")
+PACKAGES: Final = ("ifupdown", "ifenslave", "network-manager")
 VLAN: Final = ConnectNetwork(bridge="xapi5", device="eth0", vlan=5)
 BOND: Final = ConnectNetwork(bridge="xapi6", device="bond1", members=("eth1", "eth2"))
+BOND_WITH_VLAN: Final = """\
+auto bond0 bond0.5
+iface bond0 inet static
+    bond-slaves eth1 eth2
+    bond-mode active-backup
+    address 192.0.2.10/24
+    gateway 192.0.2.1
+iface bond0.5 inet static
+    address 198.51.100.10/24
+    up ip route add 203.0.113.0/24 via 198.51.100.1 dev bond0.5
+"""
 
 pytestmark = [
     pytest.mark.nightly,
@@ -97,6 +110,57 @@ def test_a_vlan_and_a_bond_are_there_again_after_a_reboot(
             assert has_address("eth0")
         with plugged_in(), way():
             assert connected() == {}
+
+
+@pytest.mark.parametrize(
+    ("asked", "commands"),
+    [
+        (VLAN, ["link add link eth0 name eth0.5 type vlan id 5"]),
+        (
+            VLAN,
+            [
+                "link add br0 type bridge",
+                "link set eth0 master br0",
+                "link add link br0 name br0.5 type vlan id 5",
+            ],
+        ),
+        (BOND, ["link add link eth1 name eth1.7 type vlan id 7"]),
+        (BOND, ["link add name bond1 type bond"]),
+    ],
+)
+def test_an_uplink_neither_takes_nor_removes_an_interface_with_the_hosts_address(
+    asked: ConnectNetwork, commands: list[str]
+) -> None:
+    name = commands[-1].partition(" name ")[2].split()[0]
+    with plugged_in():
+        for command in (*commands, f"address add 10.9.0.1/24 dev {name}"):
+            run("ip", *command.split())
+        with pytest.raises(PifConfigurationError, match=name):
+            MachineNetworks().connect(asked)
+        MachineNetworks().disconnect(asked)
+        assert has_address(name)
+
+
+@pytest.mark.parametrize("uplink", ["bond0", "bond0.5"])
+def test_bridging_a_bond_or_its_vlan_keeps_the_routes_of_both(uplink: str) -> None:
+    interfaces = Path("/etc/network/interfaces")
+    interfaces.write_text(BOND_WITH_VLAN)
+    try:
+        with plugged_in(), ifupdown():
+            expected = gateway_routes().replace(f" {uplink} ", " br0 ")
+            make_bridge(uplink)
+            assert gateway_routes() == expected
+        with plugged_in(), ifupdown():
+            assert gateway_routes() == expected
+            assert Path(f"/sys/class/net/br0/brif/{uplink}").exists()
+            assert Path("/sys/class/net/bond0/bonding/slaves").read_text() == "eth1 eth2\n"
+    finally:
+        interfaces.unlink()
+
+
+def gateway_routes() -> str:
+    """Return the IPv4 routes that have a gateway."""
+    return run("ip", "route", "show", "scope", "global").replace("linkdown ", "")
 
 
 def connected() -> dict[str, tuple[str, int]]:

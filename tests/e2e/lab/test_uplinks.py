@@ -31,7 +31,7 @@ START_S_MAX: Final = 600.0
 SECONDS_MAX: Final = 1_800
 TRY: Final = "ip link add vlantest type veth && ip link add link vlantest type vlan id 5 && ip link delete vlantest"
 CONNECTED: Final = "test_all_machines_connect_a_vlan_and_a_bond_and_one_that_joins_later_too"
-ASK: Final = "import sys; from vmpool.machine.system.bridge import responds_to_arp as ask; sys.exit(not ask(*sys.argv[1:]))"
+ASK: Final = "import sys; from vmpool.machine.system.bridge import neighbour_responds as f; sys.exit(not f(*sys.argv[1:]))"
 
 
 def has_vlans() -> bool:

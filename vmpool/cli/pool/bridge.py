@@ -42,8 +42,8 @@ def bridge(
 ) -> None:
     """Create a bridge that connects this machine's VMs to its physical network.
 
-    The interface is added to the bridge, which takes over its addresses. If the machine is
-    unreachable afterwards, the bridge is removed again after 30 seconds or at the next boot.
+    The interface is added to the bridge, which takes over its addresses and routes. If one of them
+    is missing afterwards, or a router no longer responds, the change is rolled back.
     """
     from host_agent.shell.networks.interfaces import find_interface_by_address
     from vmpool.machine.system.addresses import ROUTE_PROBE_ADDRESS, address_towards

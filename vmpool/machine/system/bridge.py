@@ -1,30 +1,39 @@
 """Moves the machine's management interface into a bridge, with automatic rollback.
 
-The change is rolled back unless the machine is still reachable afterwards. It runs in a separate
-process, which survives the loss of the administrator's connection. The change is made persistent
-only after neighbours have responded through the bridge, so until then a reboot also undoes it.
+A configuration that cannot be converted is refused before anything changes. Otherwise the new
+configuration is tried from temporary files, so that a reboot undoes it. It becomes persistent only
+if the machine still has every address, route and routing rule, and its routers still respond. The
+bridge must get its entries from the network manager alone, because the next boot has no other
+source. The change runs in a separate process, which survives the loss of the administrator's
+connection.
 """
 
+import os
 import signal
 import socket
-import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from host_agent.core.networks.change import NetworkChangeError
+from host_agent.core.networks.ip_state import Entry, describe_entries, gateways
+from host_agent.core.networks.references import check_firewall, has_firewall_hook
 from host_agent.shell.networks.interfaces import (
-    NetworkChangeError,
+    COMMAND_TIMEOUT_S,
     apply_change,
     commit_change,
     find_interface_by_address,
     json_output,
     plan_bridge,
+    prepare_change,
     read_interface,
     roll_back_change,
 )
+from host_agent.shell.networks.ip_state import await_state, read_state, restore_state
 from shared.process.own_python import PYTHON_COMMAND
-from shared.process.programs import run_program
+from shared.process.programs import program_output, run_program
 from shared.protocol.names import is_interface_name
 from shared.xenapi.errors import XenApiError
 from vmpool.machine.config.plan import DeployError
@@ -34,13 +43,18 @@ DEFAULT_BRIDGE: Final = "br0"
 INTERFACES: Final = Path("/sys/class/net")
 ETHERNET: Final = "1"
 CONNECTIVITY_TIMEOUT_S: Final = 30.0
-ARP_TIMEOUT_S: Final = 3.0
+LOOKUP_TIMEOUT_S: Final = 3.0
 NEIGHBOURS_MAX: Final = 8
 # Covers the whole change, even if its commands fail one after another.
 CHANGE_TIMEOUT_S: Final = 600.0
 POLL_INTERVAL_S: Final = 0.2
 DISCARD_PORT: Final = 9
 RESOLVED_STATES: Final = ("REACHABLE", "STALE", "DELAY", "PROBE", "PERMANENT")
+FIREWALL_COMMANDS: Final = (
+    ("nft", "--stateless", "list", "ruleset"),
+    ("iptables-legacy-save",),
+    ("ip6tables-legacy-save",),
+)
 
 
 def bridgeable_interface(address: str) -> str:
@@ -96,90 +110,102 @@ def try_bridge(name: str, bridge: str) -> str:
     """Create a bridge on the interface `name`, and keep it if the machine stays reachable.
 
     Returns:
-        A warning if the bridge will not survive a reboot, otherwise "".
+        A warning for the user, or "".
 
     Raises:
-        DeployError: the bridge name is invalid, or the change failed and a rollback was attempted.
+        DeployError: the change was refused, or it failed and a rollback was attempted.
     """
     if not is_interface_name(bridge):
         raise DeployError(f"{bridge!r} is not a valid bridge name")
-    change = plan_bridge(read_interface(name), bridge)
-    addresses, neighbours = _addresses(name), _responding_neighbours(name)
+    try:
+        before = read_state()
+        change = plan_bridge(read_interface(name), bridge, before)
+        if not any(has_firewall_hook(text) for text in change.trial.values()):
+            _check_firewalls(name, bridge)
+        neighbours = _responding_neighbours(name, before)
+        originals = prepare_change(change)
+    except (NetworkChangeError, OSError) as error:
+        raise DeployError(f"{name} was not changed: {error}") from error
     try:
         apply_change(change)
-        _assert_connectivity(bridge, addresses, neighbours)
+        _check_state(before, name, bridge)
+        _check_neighbours(bridge, neighbours)
+        _check_firewalls(name, bridge)
         commit_change(change)
+        if change.keep:
+            _check_state(before, name, bridge)
     except (NetworkChangeError, OSError) as error:
-        failed = roll_back_change(change)
-        if not _await_addresses(name, addresses):
-            rollback_errors = "; ".join(failed) or f"{name} did not get its addresses back"
-            raise DeployError(
-                f"{error}. The change was rolled back, but: {rollback_errors}"
-            ) from error
-        raise DeployError(f"{error}: the change to {name} was rolled back") from error
-    if change.kept:
-        return ""
-    return (
-        "the network of this machine is not configured by a tool that vmpool supports: the "
-        "bridge lasts only until the next reboot"
-    )
+        failed = roll_back_change(change, originals)
+        if lost := restore_state(before):
+            failed.append(describe_entries(lost))
+        exceptions = f", except for {', '.join(failed)}" if failed else ""
+        raise DeployError(f"{error}. The change to {name} was rolled back{exceptions}") from error
+    return change.warning
 
 
-def _assert_connectivity(bridge: str, addresses: list[str], neighbours: list[str]) -> None:
-    """Wait until the bridge has the addresses, and one of the `neighbours`, if any, responds.
+def _check_state(before: Sequence[Entry], name: str, bridge: str) -> None:
+    """Wait until all entries exist again, with the bridge in place of the interface `name`.
+
+    Other interfaces, such as VLANs, lose routes while the link is down. Their configuration is
+    unchanged, so their entries are restored directly.
 
     Raises:
-        NetworkChangeError: either takes longer than CONNECTIVITY_TIMEOUT_S.
+        NetworkChangeError: an entry is lost.
     """
-    if not _await_addresses(bridge, addresses):
+    expected = [entry.on_bridge(name, bridge) for entry in before]
+    others = [entry for entry in before if " dev " in entry.text and not entry.uses(name)]
+    if lost := await_state(expected, restorable=others):
         raise NetworkChangeError(
-            f"{bridge} did not get {', '.join(addresses)} within {CONNECTIVITY_TIMEOUT_S:.0f} s"
+            f"the network configuration did not provide {describe_entries(lost)}. If a command "
+            f"or a service has added an entry, move it to the configuration of {name} or delete it"
         )
-    deadline = time.monotonic() + CONNECTIVITY_TIMEOUT_S
-    # If no neighbour responded before the change, there is nothing to test.
-    while neighbours and not any(responds_to_arp(each, bridge) for each in neighbours):
-        if time.monotonic() > deadline:
-            raise NetworkChangeError(
-                f"no neighbour responded on {bridge} within {CONNECTIVITY_TIMEOUT_S:.0f} s"
-            )
 
 
-def _await_addresses(name: str, addresses: list[str]) -> bool:
-    """Return whether an interface gets all these addresses within CONNECTIVITY_TIMEOUT_S."""
-    deadline = time.monotonic() + CONNECTIVITY_TIMEOUT_S
-    while not (has_all := set(addresses) <= set(_addresses(name))) and time.monotonic() < deadline:
-        time.sleep(POLL_INTERVAL_S)
-    return has_all
+def _check_firewalls(name: str, bridge: str) -> None:
+    for command in FIREWALL_COMMANDS:
+        check_firewall(program_output(command, timeout_s=COMMAND_TIMEOUT_S), name, bridge)
 
 
-def _addresses(name: str) -> list[str]:
-    found = json_output("ip", "--json", "-4", "address", "show", "dev", name)
-    return [each["local"] for link in found for each in link.get("addr_info", ())]
+def _check_neighbours(bridge: str, groups: Sequence[Sequence[str]]) -> None:
+    """Wait until one neighbour of each group responds.
 
-
-def _responding_neighbours(name: str) -> list[str]:
-    """Return the routers that respond on an interface, or else some responding neighbours."""
-    routes = json_output("ip", "--json", "-4", "route", "show", "dev", name)
-    routers = list(dict.fromkeys(route["gateway"] for route in routes if "gateway" in route))
-    if found := [each for each in routers if responds_to_arp(each, name)]:
-        return found
-    known = json_output("ip", "--json", "-4", "neighbour", "show", "dev", name)
-    others = [each["dst"] for each in known if each["dst"] not in routers]
-    return [each for each in others[:NEIGHBOURS_MAX] if responds_to_arp(each, name)]
-
-
-def responds_to_arp(address: str, interface: str) -> bool:
-    """Return whether a neighbour responds to ARP, which firewalls do not block.
-
-    The kernel's neighbour entry is deleted first, and an empty UDP datagram triggers a new lookup.
-    The wait is limited to ARP_TIMEOUT_S.
+    Raises:
+        NetworkChangeError: that takes longer than CONNECTIVITY_TIMEOUT_S.
     """
-    subprocess.run(
-        ["ip", "neighbour", "delete", address, "dev", interface], capture_output=True, check=False
-    )
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+    deadline = time.monotonic() + CONNECTIVITY_TIMEOUT_S
+    for group in groups:
+        while not any(neighbour_responds(each, bridge) for each in group):
+            if time.monotonic() > deadline:
+                raise NetworkChangeError(
+                    f"no neighbour responded on {bridge} at {', '.join(group)} within "
+                    f"{CONNECTIVITY_TIMEOUT_S:.0f} s"
+                )
+            time.sleep(POLL_INTERVAL_S)
+
+
+def _responding_neighbours(name: str, state: Sequence[Entry]) -> list[list[str]]:
+    """Return a group for each responding router, or else one group of responding neighbours."""
+    routers = gateways(state, name)[:NEIGHBOURS_MAX]
+    if groups := [[each] for each in routers if neighbour_responds(each, name)]:
+        return groups
+    known = json_output("ip", "--json", "neighbour", "show", "dev", name)
+    others = [each["dst"] for each in known if each["dst"] not in routers]
+    group = [each for each in others[:NEIGHBOURS_MAX] if neighbour_responds(each, name)]
+    return [group] if group else []
+
+
+def neighbour_responds(address: str, interface: str) -> bool:
+    """Return whether a neighbour responds to ARP or NDP, which firewalls do not block.
+
+    The kernel's neighbour entry is deleted first unless it is static, and an empty UDP datagram
+    triggers a new lookup. The wait is limited to LOOKUP_TIMEOUT_S.
+    """
+    flush = ("ip", "neighbour", "flush", "to", address, "dev", interface)
+    run_program(flush, timeout_s=COMMAND_TIMEOUT_S)
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
-        deadline = time.monotonic() + ARP_TIMEOUT_S
+        deadline = time.monotonic() + LOOKUP_TIMEOUT_S
         try:
             probe.sendto(b"", (address, DISCARD_PORT))
         except OSError:
@@ -201,9 +227,12 @@ def main() -> None:
     warning, or exits with the error message.
     """
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    # The caller kills this process after Ctrl-C or a timeout, which must not interrupt the change.
+    if worker := os.fork():
+        sys.exit(os.waitstatus_to_exitcode(os.waitpid(worker, 0)[1]))
     try:
         print(try_bridge(sys.argv[1], sys.argv[2]))
-    except (DeployError, XenApiError) as error:
+    except (DeployError, NetworkChangeError, XenApiError) as error:
         sys.exit(str(error))
 
 
