@@ -157,6 +157,9 @@ class LvmCommands:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 return True
+            # Closing is not enough if another thread has just forked. That child can wait for a
+            # stalled SR, and `_change` would then block the event loop.
+            fcntl.flock(lock, fcntl.LOCK_UN)
         return False
 
     async def list_active(self) -> list[ActiveVolume]:
