@@ -18,8 +18,10 @@ _SEPARATOR: Final = re.compile(r"(&&|\|\|?|;|\$\(|`)")
 _VARIABLE: Final = re.compile(r"\$(IFACE|LOGICAL)\b|\$\{(IFACE|LOGICAL)\}")
 _PROGRAM: Final = r"[\s\\({!]*(?:(?:if|then|else|do)\s+)?(?:/\S*/)?"
 _IP: Final = r"ip\s+(?:-f\w*\s+\w+\s+|-\S+\s+)*"
+# A tunnel uses the routes of the device that it is bound to, and a bridge's port has none.
+_TUNNEL: Final = r"(?s:.*)\stype\s+(?:vxlan|gre|erspan|ipip|ip6|sit|vti)"
 _LINK_COMMAND: Final = re.compile(
-    rf"{_PROGRAM}(?:(?:ethtool|mii-tool|tc|ifenslave|vconfig|{_IP}l(?:ink)?)\s"
+    rf"{_PROGRAM}(?:(?:ethtool|mii-tool|tc|ifenslave|vconfig|{_IP}l(?:ink)?(?!{_TUNNEL}))\s"
     r"|ifconfig\s+[^\s:]+(?:\s+(?:up|down|-?promisc|(?:mtu|txqueuelen|hw ether)\s+\S+))+\s*$"
     r"|(?:echo|cat)\s.*/sys/class/net/)"
 )

@@ -103,7 +103,7 @@ def move_to_bridge(
             converted += _convert_selection(stanza, name, bridge)
         elif stanza.configures(name):
             if stanza is own[0]:
-                converted.append(_port_stanza(own, name))
+                converted.append(_port_stanza(own, interface))
                 if name not in boot_names(stanzas):
                     converted.append(Stanza(replace(stanza.header, text=f"auto {bridge}"), []))
             moved = _convert_iface(stanza, name, bridge=bridge, dhcp_metric=dhcp_metric)
@@ -133,14 +133,16 @@ def _convert_selection(stanza: Stanza, name: str, bridge: str) -> list[Stanza]:
     return [*added, Stanza(replace(header, text=" ".join((keyword, *names))), stanza.body)]
 
 
-def _port_stanza(own: Sequence[Stanza], name: str) -> Stanza:
+def _port_stanza(own: Sequence[Stanza], interface: Interface) -> Stanza:
+    # A VLAN that starts before the bridge needs these settings. Each may appear only once.
+    current = {"mtu": f"    mtu {interface.mtu}", "hwaddress": f"    hwaddress {interface.mac}"}
     options = dict.fromkeys(
-        line.text
+        current.get(line.keyword, line.text)
         for stanza in own
         for line in stanza.body
-        if _LINK_OPTION.fullmatch(line.keyword) or line.keyword == "hwaddress"
+        if _LINK_OPTION.fullmatch(line.keyword) or line.keyword in current
     )
-    header = replace(own[0].header, text=f"iface {name} inet manual")
+    header = replace(own[0].header, text=f"iface {interface.name} inet manual")
     return Stanza(header, [replace(header, text=text) for text in (*options, "")])
 
 

@@ -49,6 +49,12 @@ iface vlan5 inet dhcp
     assert "    pre-up ip link set dev eth0 mtu 9000 master br0 up" in converted(text)
 
 
+def test_the_port_keeps_its_mtu_and_mac_address_for_a_vlan_that_starts_first() -> None:
+    ipv4 = f"{DHCP} mtu 9000\n hwaddress ether {ETH0.mac}\n"
+    lines = converted(f"{ipv4}iface eth0 inet6 static\n\tmtu 9000\n\thwaddress {ETH0.mac}\n")
+    assert lines[1:5] == ["iface eth0 inet manual", "    mtu 9000", f"    hwaddress {ETH0.mac}", ""]
+
+
 @pytest.mark.parametrize(
     ("before", "after"),
     [
@@ -75,6 +81,8 @@ def test_a_hook_applies_ip_settings_to_the_bridge_and_link_settings_to_the_port(
         "pre-up dhclient -6 -P eth0",
         "up true \\\n true\nup ip route show dev eth0 && /etc/routes eth0",
         "up DEV=eth0; ip route add default dev $DEV",
+        "up ip link add vx0 type vxlan id 4 dev eth0 || true",
+        "iface gre1 inet manual\npre-up ip link add gre1 type gretap remote 192.0.2.7 dev eth0",
         "wpa-driver wired",
         "iface eth0 inet6 static inherits lan",
         "iface eth1 inet dhcp\nup ip route add default dev eth0",
