@@ -13,7 +13,13 @@ from typing import Final
 
 from msgspec import Struct
 
-from host_agent.core.networks.change import HASH_POLICY, Change, Connection, Interface
+from host_agent.core.networks.change import (
+    HASH_POLICY,
+    Change,
+    Connection,
+    Interface,
+    NetworkChangeError,
+)
 from host_agent.core.networks.ip_state import IPV4, IPV6, Entry, default_metric
 from host_agent.core.networks.iproute import DELETE
 from host_agent.core.networks.references import name_pattern, split_lines
@@ -61,10 +67,15 @@ def bridge_change(interface: Interface, bridge: InterfaceName, current: Configur
     to /etc on commit. A rollback activates the original profile again.
 
     Raises:
-        NetworkChangeError: Another profile depends on the original profile.
+        NetworkChangeError: The original profile has no UUID, or another profile depends on it.
     """
     sections = _parse_sections(current.profile)
     known = _settings(sections["connection"])
+    if "uuid" not in known:
+        raise NetworkChangeError(
+            "its keyfile has no `uuid=` line. Add the UUID that `nmcli connection show` prints to "
+            "the section [connection]"
+        )
     _check_dependents(current.keyfiles, known["uuid"], interface.name)
     inherited = [line for line in sections["connection"] if line.startswith(_ADDRESS_KEYS)]
     upper = {

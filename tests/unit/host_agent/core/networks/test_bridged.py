@@ -139,3 +139,9 @@ default via 10.9.0.1 dev eth0 metric 100 onlink
         "ip -4 route prepend default via 10.9.0.1 dev br0 metric 100 onlink",
     ]
     assert change.kept == {}
+
+
+def test_a_handwritten_keyfile_without_a_uuid_is_refused() -> None:
+    current = network_manager.Configuration(profile="[connection]\nid=wan\ntype=ethernet\n")
+    with pytest.raises(NetworkChangeError, match="no `uuid=` line"):
+        network_manager.bridge_change(ETH0, BR0, current)
