@@ -144,8 +144,8 @@ async def test_a_block_job_is_aborted_before_its_next_progress_report(
     aborted: list[object] = []
     endless = SimpleNamespace(begin=lambda _: None, progress=lambda _: 0.5, abort=aborted.append)
     async with booted(arguments=FILLED) as guest:
-        monkeypatch.setattr("host_agent.shell.libvirt.hypervisor.job_steps", lambda _: endless)
-        monkeypatch.setattr("host_agent.shell.libvirt.hypervisor._PROGRESS_INTERVAL_S", 600)
+        monkeypatch.setattr("host_agent.shell.libvirt.disk_jobs.job_steps", lambda _: endless)
+        monkeypatch.setattr("host_agent.shell.libvirt.disk_jobs._POLL_INTERVAL_S", 600)
         answers = iter([False])
         control = CommandControl(shares.append, lambda: next(answers, True))
         job = MergeDisk(device="vda", top="top", base="base")
