@@ -43,7 +43,7 @@ def bridge(
     """Create a bridge that connects this machine's VMs to its physical network.
 
     The interface is added to the bridge, which takes over its addresses and routes. If one of them
-    is missing afterwards, or a router no longer responds, the change is rolled back.
+    is missing afterwards, or a router no longer responds, the previous configuration is restored.
     """
     from host_agent.shell.networks.interfaces import find_interface_by_address
     from vmpool.machine.system.addresses import ROUTE_PROBE_ADDRESS, address_towards

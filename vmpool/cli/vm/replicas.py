@@ -26,7 +26,6 @@ from vmpool.client.disks import disks_of, snapshots_of
 from vmpool.client.errors import ApiError, Interrupted, NotFound, OperationError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, YesFlag, pool_session
-from vmpool.client.output.quiescence import quiescence_cell
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.output.sizes import format_size, format_span
 from vmpool.client.output.tasks import run_command_task
@@ -74,6 +73,8 @@ def replica_time(replica: dict[str, Any]) -> str:
 
 def list_restore_points(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     """List the latest replicas and backups of each VM, with their age and status."""
+    from vmpool.client.output.quiescence import quiescence_cell  # Lazy: it would slow `vm show`.
+
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         found = client.call("VM.get_all_copies")
