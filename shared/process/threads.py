@@ -12,6 +12,7 @@ been cancelled. Retries after timeouts therefore cannot accumulate threads.
 """
 
 import asyncio
+import os
 from collections.abc import Callable, Hashable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -34,8 +35,15 @@ class PartitionedThreads:
     """A thread pool that runs at most `threads_max` calls of each partition concurrently."""
 
     def __init__(self, threads_max: int, name: str) -> None:
-        self._threads_max = threads_max
-        self._executor = ThreadPoolExecutor(_THREADS_MAX, name)
+        self._threads_max, self._name = threads_max, name
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget all threads and calls. A forked child must do so before it uses the pool.
+
+        The child inherits no threads, but the executor would still leave calls to the idle ones.
+        """
+        self._executor = ThreadPoolExecutor(_THREADS_MAX, self._name)
         self._slots = WeakValueDictionary[Hashable, asyncio.Semaphore]()
 
     async def run(self, partition: Hashable, call: Callable[[*Ts], T], *arguments: *Ts) -> T:
@@ -74,6 +82,7 @@ class PartitionedThreads:
 
 
 _sr_threads: Final = PartitionedThreads(THREADS_PER_SR_MAX, "sr")
+os.register_at_fork(after_in_child=_sr_threads.reset)
 
 
 async def in_sr_thread(

@@ -1,16 +1,19 @@
 """Processing several VMs concurrently, each in its own process."""
 
 import os
+import shutil
 import signal
 import time
 from pathlib import Path
 
 import pytest
 
-from tests.support.pool import until
+from tests.support.backup_store import BackedUpVm
+from tests.support.pool import WAIT_TIMEOUT_S, until
 from vmpool.backup.jobs.processes import EXIT_REPORTED_FAILURE, OnProgress, run_in_processes
+from vmpool.backup.store.directory import Store
 
-# The program that does so has no threads, but pytest has.
+# The program that does so has only idle threads.
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 
 
@@ -53,3 +56,26 @@ def test_all_processes_clean_up_when_the_run_is_stopped(tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt):
         run_in_processes(do, "abc", 2, stop)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a", "b"]
+
+
+@pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
+def test_a_process_completes_an_incremental_backup_after_its_parent_has_pruned(
+    tmp_path: Path,
+) -> None:
+    """Both start qemu-img from a thread pool, whose threads do not survive a fork."""
+    store = Store(tmp_path)
+    store.initialize()
+    vm = BackedUpVm(store)
+    expired = vm.back_up({0: 1})
+    vm.back_up({1: 2})
+    store.remove([expired])
+    deadline = time.monotonic() + WAIT_TIMEOUT_S
+
+    def back_up(_vm: str, _on_progress: OnProgress) -> bool:
+        backup = vm.back_up({2: 3})
+        return vm.restored_blocks(backup) == vm.expected_blocks(backup)
+
+    def check_deadline(_share: float) -> None:
+        assert time.monotonic() < deadline, "the backup hangs"
+
+    assert run_in_processes(back_up, [vm.uuid], 1, check_deadline) == {vm.uuid: 0}
