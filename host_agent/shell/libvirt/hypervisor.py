@@ -819,6 +819,14 @@ class LibvirtHypervisor:
                     )
                 else:
                     await self._wait_for_events()
+        except HypervisorUnavailable:
+            # A finished check has marked its change as reported, so no later check would find it.
+            for check in checks.values():
+                check.cancel()
+            for result in await asyncio.gather(*checks.values(), return_exceptions=True):
+                if isinstance(result, DomainChanged):
+                    yield result
+            raise
         finally:
             for vm_uuid, check in checks.items():
                 check.cancel()
@@ -856,7 +864,7 @@ class LibvirtHypervisor:
                     # elsewhere.
                     await self.vtpms.on_guest_stopped(vm_uuid)
                 return self._tracker.compare(vm_uuid, status, hint)
-        except HypervisorUnavailable:
+        except (HypervisorUnavailable, asyncio.CancelledError):
             self._tracker.enqueue(vm_uuid, hint)
             raise
 
