@@ -116,5 +116,6 @@ class StagingFiles:
 
 
 def _close_and_remove(path: Path, descriptor: int) -> None:
-    os.close(descriptor)
+    with suppress(OSError):  # NFS reports failed writes here. The data is no longer needed.
+        os.close(descriptor)
     shutil.rmtree(path.parent)

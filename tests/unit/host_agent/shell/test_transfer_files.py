@@ -1,6 +1,8 @@
 """An import removes the staging files of earlier agents, but not those of concurrent imports."""
 
 import asyncio
+import errno
+import os
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -40,3 +42,20 @@ async def test_the_cleanup_keeps_the_file_of_a_concurrent_import(
         await slow_import
         assert file.path.exists()
     assert (abandoned.exists(), foreign.exists()) == (False, True)
+
+
+async def test_a_staging_file_is_deleted_even_if_closing_it_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """NFS reports a full share when the file is closed."""
+    close = os.close
+
+    def close_and_fail_once(descriptor: int) -> None:
+        close(descriptor)
+        if descriptor == file.descriptor:
+            monkeypatch.undo()
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    async with StagingFiles(tmp_path, "host1").create(tmp_path, reserve=0) as file:
+        monkeypatch.setattr(os, "close", close_and_fail_once)
+    assert not file.path.parent.exists()
