@@ -38,8 +38,8 @@ _ALERTS: Final = {
     CleanupKind.REVOKE_ACCESS: (
         3,
         "restore the AppArmor profile of {vm} after a merge or a copy",
-        "Its snapshots, hot-plugs and migrations may fail. The host keeps trying. Check that its "
-        "/etc is writable and has free space.",
+        "Its snapshots, hot-plugs and migrations may fail. The host keeps trying. Check that the "
+        "host's /etc is writable and has free space.",
     ),
     CleanupKind.SAVE_VTPM: (
         2,

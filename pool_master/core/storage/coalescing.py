@@ -230,13 +230,18 @@ def _is_being_evacuated(pool: Pool, host: HostRef) -> bool:
 
 
 def _must_cancel(pool: Pool, merge: StorageOperationRecord) -> bool:
-    """Return whether a running merge blocks another guest, a restart or an evacuation."""
+    """Return whether a running merge blocks another guest, a restart or an evacuation.
+
+    A live commit is also cancelled if another VM has come to depend on its images.
+    """
     image = pool.vdis.get(merge.vdi)
     vms = [] if image is None else list(vms_with(pool, images_above(pool, image)))
     # A running VM that was given one of the disks needs it at its next reboot.
     has_other_guest = any(vm.power_state in ALIVE and vm.ref != merge.vm for vm in vms)
     is_needed = any(_is_start_or_move_pending(pool, vm) for vm in vms)
-    return has_other_guest or is_needed or _is_being_evacuated(pool, merge.host)
+    is_commit = isinstance(merge.arguments, args.Merge) and not merge.arguments.is_pull
+    is_shared = is_commit and merge.vm != NULL_VM and _has_other_vm(pool, vms, guest=merge.vm)
+    return has_other_guest or is_shared or is_needed or _is_being_evacuated(pool, merge.host)
 
 
 def _start_merge(

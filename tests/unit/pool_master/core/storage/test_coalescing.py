@@ -99,6 +99,13 @@ def test_a_guest_does_not_write_an_image_that_a_halted_vm_depends_on() -> None:
     assert settle(chain(0, 0).and_given(*clone)) == ("0",), "a host merges them offline"
 
 
+def test_a_live_commit_is_cancelled_when_a_halted_vm_gets_a_dependent_disk() -> None:
+    example = coalesce(chain(0, 0).and_given(an_image(CLONE, "1", managed=True), vm_started()))
+    assert not running_merge(coalesce(example)).is_cancelling
+    example.and_given(vbd_created(OTHER_VBD, vm=OTHER_VM, vdi=CLONE))
+    assert running_merge(coalesce(example)).is_cancelling
+
+
 def test_an_offline_merge_copies_the_smaller_image() -> None:
     action = next_action(coalesce(chain(10 * MIB, 120 * MIB)))
     assert (action.top, action.target, action.base) == ("0", "1", "")
