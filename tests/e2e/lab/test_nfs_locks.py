@@ -243,6 +243,8 @@ def test_a_guest_resumes_after_an_outage_longer_than_the_nfs_lease(nfs_pool: Lab
     for _ in range(3):
         written_at = image.stat().st_mtime_ns
         until(lambda: image.stat().st_mtime_ns > written_at, what="the guest writes")  # noqa: B023
+    metrics = api.host.get_metrics(nfs_pool.host_ref(second))
+    until(lambda: api.host_metrics.get_live(metrics), what="the second host is live again")
     assert is_qemu(qemu), "the guest was restarted"
     assert api.event.get_log({"type": "HostLost"}) == []
     api.VM.hard_shutdown(vm)
