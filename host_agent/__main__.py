@@ -18,7 +18,6 @@ import traceback
 
 import shared.process.lean_imports  # noqa: F401 - before all that logs
 from host_agent.shell.metrics.endpoint import serving_metrics
-from shared.process.programs import avoid_blocking_vfork
 
 # isort: split
 import argparse
@@ -87,6 +86,7 @@ from shared.messaging.nats_bus import NatsBus, connect
 from shared.messaging.topics import Topics
 from shared.process import event_loop
 from shared.process.files import write_atomically
+from shared.process.launcher_client import LAUNCHER
 from shared.process.logs import log_as_json
 from shared.process.priority import reset_priority_on_fork
 from shared.process.settings import ConfigError
@@ -433,12 +433,13 @@ async def run(config: AgentConfig) -> None:
 def start(config_file: Path | None) -> int:
     """Load the configuration, run the agent, and return the exit code.
 
-    The data directory is locked and stale socket directories are removed first. An invalid
-    configuration, a locked directory or another OSError is printed to stderr, and gives the exit
-    code 2, 4 or 3 respectively.
+    First, the launcher is started, the data directory is locked, and stale socket directories are
+    removed. An invalid configuration, a locked directory or another OSError is printed to stderr,
+    and gives the exit code 2, 4 or 3 respectively.
     """
     try:
         config = load_config(config_file)
+        LAUNCHER.enable()
         with lock_data_directory(Path(config.data_dir)):
             remove_stale_socket_directories()
             event_loop.run(run(with_identity(config)))
@@ -466,7 +467,6 @@ def main() -> None:
     reset_priority_on_fork()
     logging.basicConfig(level=logging.WARNING, stream=sys.stderr)
     log_as_json()
-    avoid_blocking_vfork()
     code = 1
     try:
         code = start(arguments.config)

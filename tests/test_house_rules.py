@@ -254,6 +254,28 @@ def test_no_subprocess_imports_from_the_current_directory() -> None:
     assert found == []
 
 
+# These modules implement `spawn`, or run in another process than the agent.
+FORKING_MODULES: Final = (
+    "host_agent/shell/host_console/program.py",
+    "host_agent/shell/lease/watchdog.py",
+    "host_agent/shell/networks/neighbour.py",
+    "shared/process/launcher_client.py",
+    "shared/process/sandbox.py",
+    "shared/process/supervision.py",
+)
+FORK: Final = re.compile(
+    r"\bPopen[(,]|subprocess\.(run|call|check_)|create_subprocess_|(open|run)_process\b"
+    r"|os\.(fork|system|popen|posix_spawn)"
+)
+
+
+def test_the_agent_starts_programs_only_through_its_launcher() -> None:
+    """A fork of the agent would wait for every file that is open on a stalled SR (ADR 97)."""
+    files = python_files("host_agent", "shared")
+    found = [name_of(path) for path in files if FORK.search(path.read_text(encoding="utf-8"))]
+    assert sorted(found) == sorted(FORKING_MODULES)
+
+
 def test_every_port_has_admission_control() -> None:
     """Otherwise a flood of idle connections could crash a service or lock out its clients."""
     found = [

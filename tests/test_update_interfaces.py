@@ -30,6 +30,7 @@ STARTED_BY_OLDER_VERSIONS: Final = (
     "pool_master.shell.leader.savepoints",
     "pool_master.shell.transfers.ovf_apart",
     "pool_master.shell.transfers.xva_index",
+    "shared.process.launcher",
     "vmpool.backup.file_restore.helper_vm",
     "vmpool.cli.app",
     "vmpool.machine.jobs.worker",

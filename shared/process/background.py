@@ -10,6 +10,7 @@ from threading import Thread
 from typing import IO, Any, Final, TypeVar
 
 from shared.process.internal_errors import InternalErrorHandler, function_name
+from shared.process.launcher_client import spawn
 from shared.process.threads import in_sr_thread
 
 T = TypeVar("T")
@@ -55,7 +56,7 @@ async def run_program_async(argv: Sequence[str], *, timeout_s: float) -> Complet
         process = None
         try:
             async with asyncio.timeout(timeout_s):
-                start = partial(Popen, argv, stdin=DEVNULL, stdout=stdout, stderr=stderr)
+                start = partial(spawn, argv, stdin=DEVNULL, stdout=stdout, stderr=stderr)
                 process = await start_process(start)
                 code = await wait_for_exit(process)
             return CompletedProcess(argv, code, _read_text(stdout), _read_text(stderr))
@@ -104,8 +105,8 @@ async def start_process(
 ) -> Popen[bytes]:
     """Call `start` in a thread, and return the process. `in_sr_thread` describes the arguments.
 
-    Any start can wait for stalled storage, because the child closes the files that it inherits, and
-    closing a file on NFS flushes it. asyncio's own subprocesses would wait on the event loop.
+    `start` calls `spawn`, which waits for the child's exec, and therefore for the storage of the
+    program and its directory. asyncio's own subprocesses would wait on the event loop.
     """
     return await in_sr_thread(sr, start, on_abandoned=on_abandoned)
 

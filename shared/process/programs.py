@@ -3,16 +3,13 @@
 import ctypes
 import signal
 import subprocess
-import sys
-from collections.abc import Sequence
-from pathlib import Path
 from typing import Any, Final
+
+from shared.process.launcher_client import Argv, spawn
 
 PR_SET_PDEATHSIG: Final = 1
 
 _libc = ctypes.CDLL(None)
-
-Argv = Sequence[str | Path]
 
 
 def run_program(
@@ -21,12 +18,19 @@ def run_program(
     """Run a program, and return its exit code and captured text output.
 
     If the program cannot be started or is killed after `timeout_s`, no exception is raised: the
-    result has exit code 1 and the reason in `stderr`. `options` are passed to `subprocess.run`.
+    result has exit code 1 and the reason in `stderr`. `options` are passed to `spawn`, except
+    for `input`, which is the text for the standard input.
     """
+    text, pipe = options.pop("input", None), subprocess.PIPE
+    if text is not None:
+        options["stdin"] = pipe
     try:
-        return subprocess.run(  # noqa: S603 - no shell
-            argv, capture_output=True, text=True, check=False, timeout=timeout_s, **options
-        )
+        with spawn(argv, stdout=pipe, stderr=pipe, text=True, **options) as process:
+            try:
+                stdout, stderr = process.communicate(text, timeout_s)
+            finally:
+                process.kill()
+        return subprocess.CompletedProcess(argv, process.returncode, stdout, stderr)
     except (OSError, subprocess.TimeoutExpired) as error:
         return subprocess.CompletedProcess(argv, 1, "", str(error))
 
@@ -41,16 +45,6 @@ def run_for_error(argv: Argv, *, timeout_s: float, **options: Any) -> str:
     """Run a program and return its error message (stderr or the exit code), or "" on success."""
     done = run_program(argv, timeout_s=timeout_s, **options)
     return done.stderr.strip() or f"exit code {done.returncode}" if done.returncode else ""
-
-
-def avoid_blocking_vfork() -> None:
-    """Make `subprocess` use fork if its vfork would stop all threads until the child's exec.
-
-    Debian 12's Python holds the global interpreter lock during that time (CPython gh-104372). The
-    child may be waiting for stalled storage, because it closes the files that it has inherited.
-    """
-    if sys.version_info < (3, 11, 5):
-        vars(subprocess)["_USE_VFORK"] = False
 
 
 def die_with_parent(number: signal.Signals = signal.SIGKILL) -> None:

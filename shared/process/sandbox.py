@@ -8,10 +8,11 @@ libraries for reading. Other operations, such as deleting files or using the net
 restricted. On a kernel without Landlock (before Linux 5.13), the check of the image is the only
 protection. The process also has a memory limit, and the OOM killer chooses it before guests.
 
-Each process is started from a thread of its own, because a Landlock restriction is permanent for
-the thread and is inherited by its children. The thread lives as long as the process, because the
-parent-death signal is sent when the thread exits. Without that signal, a process left behind by a
-killed agent would keep its images locked, and no guest could start from them.
+Without a launcher, each process is started from a thread of its own, because a Landlock restriction
+is permanent for the thread and is inherited by its children. The thread lives as long as the
+process, because the parent-death signal is sent when the thread exits. Without that signal, a
+process left behind by a killed agent would keep its images locked, and no guest could start from
+them.
 """
 
 import ctypes
@@ -29,10 +30,12 @@ from resource import RLIMIT_CPU, RLIMIT_DATA
 from threading import Thread
 from typing import Any, Final
 
-_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
+from shared.process.launcher import enforce_ruleset
+from shared.process.launcher_client import LAUNCHER, LaunchedProcess
+
+_CREATE_RULESET, _ADD_RULE = 444, 445
 _PATH_BENEATH: Final = 1
 _WRITE, _READ = 1 << 1, 1 << 2
-_NO_NEW_PRIVILEGES: Final = 38
 # Executables, libraries and their configuration, and the files that Ceph needs to find its servers.
 _READABLE: Final = (
     *("/usr", "/lib", "/lib64", "/opt", "/nix", "/sys", "/proc/sys", "/dev/urandom"),
@@ -88,7 +91,7 @@ def start_sandboxed(
         read_only: The files and directories that the process may only read.
         cpu_s_max: The CPU time after which the process receives SIGXCPU.
         memory_bytes_max: The limit of its data segment (RLIMIT_DATA).
-        options: Passed to `subprocess.Popen`.
+        options: As for `spawn`.
 
     Raises:
         OSError: The sandbox cannot be set up, or the process cannot be started.
@@ -99,15 +102,26 @@ def start_sandboxed(
     if prlimit := shutil.which("prlimit"):
         flags = (f"{_PRLIMIT_FLAGS[kind]}={soft}:{hard}" for kind, (soft, hard) in limits.items())
         argv = (prlimit, *flags, "--", *argv)
-    started: Future[subprocess.Popen[bytes]] = Future()
     # New files are private to their owner. libvirt gives a guest's QEMU access to its disks.
     options = {"stdin": subprocess.DEVNULL, "umask": 0o077, **options}
+    start = LaunchedProcess if LAUNCHER.is_enabled else _start_from_own_thread
+    with _landlock_ruleset(files, read_only) as ruleset:
+        process = start(argv, ruleset=ruleset, **options)
+    # The restricted thread cannot do this, because it cannot open files in /proc.
+    _apply_limits(process.pid, {} if prlimit else limits)
+    return process
 
-    def start(rules: int) -> None:
+
+def _start_from_own_thread(
+    argv: Sequence[str], *, ruleset: int, **options: Any
+) -> subprocess.Popen[bytes]:
+    """Start a process from a new thread, which is restricted by `ruleset` unless that is -1."""
+    started: Future[subprocess.Popen[bytes]] = Future()
+
+    def start() -> None:
         try:
-            if rules >= 0:
-                _call(_libc.prctl, _NO_NEW_PRIVILEGES, 1, 0, 0, 0)
-                _call(_libc.syscall, _RESTRICT_SELF, rules, 0)
+            if ruleset >= 0:
+                enforce_ruleset(ruleset)
             process = subprocess.Popen(argv, **options)  # noqa: S603
         except (OSError, ValueError) as error:
             started.set_exception(error)
@@ -116,12 +130,8 @@ def start_sandboxed(
         with suppress(ChildProcessError):
             os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
 
-    with _landlock_ruleset(files, read_only) as rules:
-        Thread(target=start, args=(rules,), name="sandbox", daemon=True).start()
-        process = started.result()
-    # The restricted thread cannot do this, because it cannot open files in /proc.
-    _apply_limits(process.pid, {} if prlimit else limits)
-    return process
+    Thread(target=start, name="sandbox", daemon=True).start()
+    return started.result()
 
 
 def _resource_limits(wanted: Mapping[int, int]) -> dict[int, tuple[int, int]]:

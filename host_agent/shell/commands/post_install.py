@@ -21,6 +21,7 @@ import structlog
 
 from host_agent.shell.ports.storage import CommandControl
 from shared.process.background import kill_process, start_process, wait_for_exit
+from shared.process.launcher_client import spawn
 from shared.protocol.storage import DiskSpec, PostInstall
 from shared.xenapi.errors import OperationNotAllowed, XapiHookFailed
 
@@ -89,7 +90,7 @@ class PostInstallScripts:
         executable = self.find(request.script)
         with _capture_output() as (write_end, output), _liveness_pipe() as liveness_pipe:
             start = partial(
-                Popen,
+                spawn,
                 ("/bin/sh", "-c", _KILL_WITH_AGENT, executable),
                 cwd=executable.parent,
                 env={"PATH": _PATH, **script_environment(request, specs)},

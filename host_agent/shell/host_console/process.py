@@ -5,12 +5,12 @@ import shlex
 import socket
 import sys
 from functools import partial
-from subprocess import Popen
 from typing import Final
 
 from host_agent.shell.ports.consoles import ConsoleStream
 from host_agent.shell.qemu.consoles import SocketConsole
 from shared.process.background import start_process, wait_for_exit
+from shared.process.launcher_client import spawn
 from shared.protocol.console import CHUNK_BYTES_MAX, OPEN_TIMEOUT_S
 from shared.xenapi.enums import ConsoleProtocol
 from shared.xenapi.errors import OperationNotAllowed
@@ -50,7 +50,7 @@ class HostConsole:
         with child_end:
             arguments = ("-P", "-m", _MODULE, protocol, self._host, *self._command)
             process = await start_process(
-                partial(Popen, (sys.executable, *arguments), stdin=child_end, stdout=child_end)
+                partial(spawn, (sys.executable, *arguments), stdin=child_end, stdout=child_end)
             )
         async with asyncio.timeout(_TIMEOUT_FRACTION * OPEN_TIMEOUT_S):
             await wait_for_exit(process)  # The process forks, and its child serves the viewer.

@@ -35,6 +35,7 @@ from host_agent.shell.images.qemu_img import chain_options, run
 from host_agent.shell.ports.storage import CommandControl, ImageOptions, validate_image_name
 from shared.process.background import in_background, start_process, wait_for_exit
 from shared.process.files import fsync_path
+from shared.process.launcher_client import spawn
 from shared.process.threads import in_sr_thread, on_sr_file
 from shared.protocol.disk_images import QCOW2
 from shared.protocol.storage import MergeImages
@@ -203,7 +204,7 @@ async def kill_tools_on_lease_expiry(
     images = (merge.top, merge.above, *merge.siblings)
     argv = (sys.executable, "-I", "-S", deadman.__file__, str(deadline()), *images)
     process = await start_process(
-        partial(subprocess.Popen, argv, stdin=subprocess.PIPE, start_new_session=True)
+        partial(spawn, argv, stdin=subprocess.PIPE, start_new_session=True)
     )
     assert process.stdin is not None
     pipe = process.stdin

@@ -13,6 +13,7 @@ import math
 import os
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
@@ -34,6 +35,7 @@ from host_agent.shell.lease.watchdog_takeover import (
     saved_order,
 )
 from host_agent.shell.ports.watchdog import KILL_ALL, FencingOptions
+from shared.process.launcher_client import spawn
 from shared.protocol.unbound import UnboundGuests
 
 ACK_TIMEOUT_S: Final = 3.0
@@ -102,9 +104,12 @@ class _Child:
         first_order: bytes,
         *,
         memory: OrderMemory,
-        predecessors: dict[int, int],
+        predecessors: dict[Process, int],
     ) -> None:
-        """Start the process. `predecessors` maps pidfds to the signals that it must send them."""
+        """Begin to start the process, which must send each of `predecessors` the given signal."""
+        # None until the process has started.
+        self.pid: int | None = None
+        self._has_exited = False
         self.is_ready, self.refusal, self.unanswered_orders = False, "", 0
         self.inherited_deadline: float | None = None
         self._unread = self._unsent = self._next_order = b""
@@ -122,20 +127,30 @@ class _Child:
             with contextlib.suppress(OSError):  # The user's total pipe size may be at its limit.
                 fcntl.fcntl(self._orders, fcntl.F_SETPIPE_SZ, ORDERS_BYTES_MAX)
             self.send(first_order)
-            inherited = [(each, each) for each in (*memory.descriptors, *predecessors)]
-            self.pid = os.posix_spawn(
-                sys.executable,
-                [sys.executable, "-I", "-S", "-B", watchdog_program.__file__, *arguments],
-                {**os.environ, PREDECESSORS_VARIABLE: json.dumps(list(predecessors.items()))},
-                file_actions=[
-                    (os.POSIX_SPAWN_DUP2, *pair)
-                    for pair in ((orders_read, 0), (answers_write, 1), *inherited)
-                ],
-                setsid=True,
-            )
-            other_ends.close()  # This frees a descriptor for the pidfd.
-            self.process = Process(os.pidfd_open(self.pid))
+            copies = []
+            for descriptor in memory.descriptors:
+                copies.append(os.dup(descriptor))
+                other_ends.callback(os.close, copies[-1])
+            files = {"stdin": orders_read, "stdout": answers_write}
+            start = partial(_spawn_watchdog, arguments, copies, predecessors=predecessors, **files)
+            _run_in_thread(partial(self._start, start), closes=other_ends)
             self.pipes = own_ends.pop_all()
+
+    def _start(self, start: Callable[[], int]) -> None:
+        try:
+            self.pid = start()
+        except OSError as error:
+            self._has_exited = True
+            log.error("watchdog.start_failed", why=str(error))  # noqa: TRY400 - not a bug
+
+    def has_exited(self) -> bool:
+        """Return whether the process has exited or has failed to start, and collect its status."""
+        if self.pid is not None and not self._has_exited:
+            try:
+                self._has_exited = os.waitpid(self.pid, os.WNOHANG)[0] != 0
+            except ChildProcessError:
+                self._has_exited = True
+        return self._has_exited
 
     def send(self, order: bytes) -> None:
         """Send an order. While the pipe is full, only the newest order is kept for later."""
@@ -183,6 +198,37 @@ class _Child:
         self.is_ready, self.refusal = True, refusal
         if deadline != "none":
             self.inherited_deadline = math.inf if deadline is None else float(deadline)
+
+
+def _spawn_watchdog(
+    arguments: list[str], memory: list[int], *, predecessors: dict[Process, int], **files: int
+) -> int:
+    """Start a watchdog that inherits the `memory` files and the pidfds, and return its PID."""
+    signals = {process.pidfd: signum for process, signum in predecessors.items()}
+    process = spawn(
+        [sys.executable, "-I", "-S", "-B", watchdog_program.__file__, *arguments],
+        env={**os.environ, PREDECESSORS_VARIABLE: json.dumps(list(signals.items()))},
+        pass_fds=[*memory, *signals],
+        start_new_session=True,
+        **files,
+    )
+    process.returncode = 0  # Popen must neither wait for the process nor warn that it still runs.
+    return process.pid
+
+
+def _run_in_thread(call: Callable[[], None], *, closes: contextlib.ExitStack) -> None:
+    """Start a thread that takes over the resources in `closes`, and releases them after `call`."""
+    resources = closes.pop_all()
+
+    def run() -> None:
+        with resources:
+            call()
+
+    try:
+        threading.Thread(target=run, name="watchdog-start", daemon=True).start()
+    except RuntimeError as error:
+        resources.close()
+        raise WatchdogError(str(error)) from error
 
 
 class PipeWatchdog:
@@ -277,11 +323,9 @@ class PipeWatchdog:
 
     def _usable_children(self) -> list[_Child]:
         """Return the processes that work or are still starting, and forget those that have exited."""
-        for child in [each for each in self._children if each.process.has_exited()]:
+        for child in [each for each in self._children if each.has_exited()]:
             self._children.remove(child)
             child.pipes.close()
-            with contextlib.suppress(ChildProcessError):
-                os.waitpid(child.pid, os.WNOHANG)
         usable = [x for x in self._children if x.is_responsive() and not self._device_error(x)]
         if any(child.is_ready for child in usable):
             self._replacements, self._replace_at = 0, -math.inf
@@ -321,11 +365,16 @@ class PipeWatchdog:
             raise WatchdogError(f"{PROCESSES_MAX} watchdog processes are already unresponsive")
         hardware = self._hardware
         device = [hardware.device, str(hardware.timeout_s)] if hardware else []
-        signals: dict[int, int] = {x.process.pidfd: signal.SIGKILL for x in self._children}
+        signals: dict[Process, int] = {}
+        for older in self._children:
+            if older.pid is None:
+                # Its successor could not terminate it.
+                raise WatchdogError("the start of the previous watchdog process has not finished")
+            signals[Process(os.pidfd_open(older.pid))] = signal.SIGKILL
         for previous in self._predecessors:
             # SIGKILL leaves a device armed, which resets the machine unless the successor feeds it.
             must_disarm = previous.device not in ("", *device[:1])
-            signals[previous.process.pidfd] = STAND_DOWN if must_disarm else signal.SIGKILL
+            signals[previous.process] = STAND_DOWN if must_disarm else signal.SIGKILL
         arguments = [str(self._directory), *device]
         child = _Child(arguments, order, memory=self._remember(order), predecessors=signals)
         self._children.append(child)

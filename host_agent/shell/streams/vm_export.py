@@ -12,6 +12,7 @@ from host_agent.shell.images.nbd import PIECE_BYTES
 from host_agent.shell.streams import packing
 from host_agent.shell.streams.stream import RESULT_TIMEOUT_S, ExportStream, Stream
 from host_agent.shell.streams.zero_copy import ClientGoneError, await_receipt, send, send_pipe
+from shared.process.launcher_client import spawn
 from shared.process.own_python import PYTHON_COMMAND
 from shared.xenapi.errors import VdiIoError
 
@@ -80,7 +81,7 @@ class VmExportStream(Stream):
             ClientGoneError: The client has disconnected, or the export was stopped.
             VdiIoError: The packing process has failed.
         """
-        with subprocess.Popen(  # noqa: S603 - a module of this package
+        with spawn(
             [*PYTHON_COMMAND, "-m", packing.__name__],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

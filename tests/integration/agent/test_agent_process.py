@@ -67,10 +67,10 @@ class Program:
             'address = "127.0.0.1"\n'
         )
 
-    def start(self) -> subprocess.Popen[bytes]:
+    def start(self, pass_fds: tuple[int, ...] = ()) -> subprocess.Popen[bytes]:
         arguments = [sys.executable, "-m", "host_agent", "--config", str(self.config)]
         with (self.folder / "log").open("ab") as log:
-            return subprocess.Popen(arguments, stderr=log)
+            return subprocess.Popen(arguments, stderr=log, pass_fds=pass_fds)
 
     def running(self) -> list[str]:
         return [guest.vm_uuid for guest in self.fabric.running_guests()]

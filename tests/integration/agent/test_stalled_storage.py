@@ -8,36 +8,25 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import pytest
 
-from shared.process.programs import die_with_parent
+from shared.process.programs import die_with_parent, run_program
 from shared.protocol.messages import CommandSucceeded, HostAction
 from shared.protocol.storage import AttachStorage, DiskSpec, MakeDisks, StorageConfig
 from tests.integration.agent.test_agent_process import Program, ended, leading
 from tests.support.agents import HOST, FakeLeader, command
+from tests.support.launcher import launcher_processes, using_launcher
 from tests.support.pool import until
 
 # More than the threads of any pool.
 COMMANDS: Final = 50
 WAIT_TIMEOUT_S: Final = 120.0
-# The child waits for the mount before its exec, and only the parent's main thread ends the stall.
-START_ON_STALLED_MOUNT: Final = """
-import os, pathlib, signal, subprocess, sys, threading, time
-from shared.process.programs import avoid_blocking_vfork
-
-avoid_blocking_vfork()
-thread = threading.Thread(target=lambda: subprocess.run("true", cwd=sys.argv[1]))
-thread.start()
-while not pathlib.Path(f"/proc/self/task/{thread.native_id}/children").read_text():
-    time.sleep(0.01)
-os.kill(int(sys.argv[2]), signal.SIGCONT)
-"""
 
 
 class Share(NamedTuple):
@@ -119,7 +108,44 @@ async def test_an_agent_serves_other_srs_and_can_be_stopped_during_a_stall(
             program.end(process)
 
 
-def test_a_child_that_waits_before_its_exec_does_not_stop_other_threads(share: Share) -> None:
-    share.stall()
-    argv = (sys.executable, "-c", START_ON_STALLED_MOUNT, share.directory, str(share.server.pid))
-    subprocess.run(argv, check=True, timeout=WAIT_TIMEOUT_S)
+@pytest.mark.nats
+@pytest.mark.libvirt
+async def test_programs_start_while_the_agent_has_a_file_open_on_a_stalled_sr(
+    tmp_path: Path, share: Share, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A child that inherited the file, such as that of an import, would block in closing it."""
+    monkeypatch.setenv("VMPOOL_AGENT_HYPERVISOR_URI", f"qemu:///embed?root={tmp_path}/q")
+    monkeypatch.setenv("VMPOOL_AGENT_ACCELERATOR", "tcg")
+    healthy = file_sr(tmp_path / "local")
+    async with leading(tmp_path / "nats") as (server, leader):
+        leader.extra_s = WAIT_TIMEOUT_S
+        program = Program(tmp_path, server.url)
+        with (share.directory / "import").open("wb") as file:
+            process = program.start(pass_fds=(file.fileno(),))
+        try:
+            await execute(leader, AttachStorage(storage=healthy, is_new=True))
+            share.stall()
+
+            await execute(leader, create_disk(healthy))
+
+            os.kill(killed := program.watchdog, signal.SIGKILL)
+            await asyncio.to_thread(
+                until, lambda: program.watchdog != killed, what="a new watchdog runs"
+            )
+        finally:
+            share.server.kill()
+            program.end(process)
+
+
+def test_a_child_that_waits_before_its_exec_delays_no_other_child(share: Share) -> None:
+    with using_launcher(), ThreadPoolExecutor() as threads:
+        share.stall()
+        try:
+            waiting = threads.submit(run_program, ["true"], timeout_s=1, cwd=share.directory)
+            until(lambda: len(launcher_processes()) == 2, what="the child waits for its directory")
+
+            assert run_program(["echo", "next"], timeout_s=WAIT_TIMEOUT_S).stdout == "next\n"
+
+            assert not waiting.done()
+        finally:
+            share.server.kill()

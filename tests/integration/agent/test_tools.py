@@ -17,8 +17,11 @@ from tests.support.nats import state_of
 from tests.support.pool import until
 
 AGENT = """
-import time
+import sys, time
+from shared.process.launcher_client import LAUNCHER
 from shared.process.sandbox import start_sandboxed
+if sys.argv[1] == "launcher":
+    LAUNCHER.enable()
 print(start_sandboxed(["sleep", "1000"], []).pid, flush=True)
 time.sleep(1000)
 """
@@ -45,9 +48,10 @@ asyncio.run(scripts.run(PostInstall(script="slow", vm=""), (), CommandControl(pr
 
 
 @pytest.mark.skipif(shutil.which("setpriv") is None, reason="there is no setpriv")
-def test_a_tool_ends_with_its_agent() -> None:
+@pytest.mark.parametrize("parent", ["launcher", "thread"])
+def test_a_tool_ends_with_its_agent(parent: str) -> None:
     """It would keep the image locked that it has opened, so that no guest could start from it."""
-    with subprocess.Popen([sys.executable, "-c", AGENT], stdout=subprocess.PIPE) as agent:
+    with subprocess.Popen([sys.executable, "-c", AGENT, parent], stdout=subprocess.PIPE) as agent:
         assert agent.stdout is not None
         tool = int(agent.stdout.readline())
         words = Path(f"/proc/{tool}/cmdline")

@@ -432,7 +432,7 @@ async def test_a_stalled_watchdog_remains_in_charge_if_no_successor_starts(
     async with a_host(tmp_path) as host:
         agent, pid = await host.running_agent()
         monkeypatch.setattr(sys, "executable", interpreter)
-        with pytest.raises((WatchdogError, FileNotFoundError)):
+        with pytest.raises(WatchdogError):
             await host.agent().start()
         monkeypatch.setattr(watchdog_pipe, "ACK_TIMEOUT_S", 0.0)
         async with frozen(pid):

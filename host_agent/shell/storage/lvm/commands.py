@@ -29,6 +29,7 @@ import structlog
 from host_agent.shell.ports.lvm import ActiveVolume, Group, GroupMetadata, Volume
 from host_agent.shell.ports.storage import CommandControl
 from shared.process.background import start_process, wait_for_exit
+from shared.process.launcher_client import spawn
 from shared.process.threads import PartitionedThreads, in_sr_thread, on_sr_file
 from shared.protocol.disk_images import ImageError, Qcow2Header, read_qcow2_header
 from shared.xenapi.errors import SrBackendFailure
@@ -298,7 +299,7 @@ def _lock_for_zeroing(path: Path) -> FileIO:
 def _start(argv: Sequence[str], **streams: Any) -> "subprocess.Popen[bytes]":
     environment = {**os.environ, "LC_ALL": "C", "LVM_SUPPRESS_FD_WARNINGS": "1"}
     try:
-        return subprocess.Popen(argv, env=environment, start_new_session=True, **streams)  # noqa: S603
+        return spawn(argv, env=environment, start_new_session=True, **streams)
     except FileNotFoundError:
         why = f"{argv[0]} is not installed on this host; install the package lvm2"
         raise SrBackendFailure("", "", why) from None
