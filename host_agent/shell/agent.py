@@ -187,40 +187,55 @@ class Agent:
         its restart.
         """
         async with AsyncExitStack() as stack:
-            await self._open_hypervisor()
+            # Guests must not lose their lease while the hypervisor hangs. A host without guests
+            # waits for the hypervisor instead, so that the pool restarts its VMs elsewhere.
+            has_guests = await self._hypervisor.has_guest_processes()
+            if not has_guests:
+                await self._open_hypervisor()
             stack.push_async_callback(self._hypervisor.close)
             await stack.enter_async_context(self._peers.serve(self.lease.answer_peer))
             await self.lease.prepare()
             async with anyio.create_task_group() as tasks:
-                vm_queues = self._create_vm_queues(tasks)
                 tasks.start_soon(self.lease.run)
-                loops: tuple[Callable[[], Awaitable[None]], ...] = (
-                    self._reporter.run,
-                    self._report_changes,
-                    self._report_fencing,
-                    self._report_inventories,
-                    self._report_progress,
-                    self._report_internal_errors,
-                    self._guests.run,
-                    self._rtc_watch.run,
-                    self._volumes.sweep_idle,
-                    partial(self._volumes.expire_arrivals, self.lease.query_arrivals),
-                    self._disk_errors.run,
-                    partial(self.cleanups.run, self._reporter.report),
-                    self._hypervisor.clocks.correct_after_pauses,
-                    *self._machine_watches(),
-                    self._coordinate_shared_luns,
-                    *(self._lun_watch.loops if self._lun_watch else ()),
-                    partial(self._receive_commands, vm_queues, tasks),
-                    *extra_loops,
+                tasks.start_soon(
+                    partial(self._start_loops, tasks, extra_loops, must_connect=has_guests)
                 )
-                for loop in loops:
-                    tasks.start_soon(
-                        self.internal_errors.run_with_restarts, function_name(loop), loop
-                    )
                 await self._stopping.wait()
                 await self._prepare_to_exit()
                 tasks.cancel_scope.cancel()
+
+    async def _start_loops(
+        self,
+        tasks: anyio.abc.TaskGroup,
+        extra_loops: Iterable[Callable[[], Awaitable[None]]],
+        *,
+        must_connect: bool,
+    ) -> None:
+        """Start all loops except those of the lease, as soon as the hypervisor is connected."""
+        if must_connect:
+            await self._open_hypervisor()
+        loops: tuple[Callable[[], Awaitable[None]], ...] = (
+            self._reporter.run,
+            self._report_changes,
+            self._report_fencing,
+            self._report_inventories,
+            self._report_progress,
+            self._report_internal_errors,
+            self._guests.run,
+            self._rtc_watch.run,
+            self._volumes.sweep_idle,
+            partial(self._volumes.expire_arrivals, self.lease.query_arrivals),
+            self._disk_errors.run,
+            partial(self.cleanups.run, self._reporter.report),
+            self._hypervisor.clocks.correct_after_pauses,
+            *self._machine_watches(),
+            self._coordinate_shared_luns,
+            *(self._lun_watch.loops if self._lun_watch else ()),
+            partial(self._receive_commands, self._create_vm_queues(tasks), tasks),
+            *extra_loops,
+        )
+        for loop in loops:
+            tasks.start_soon(self.internal_errors.run_with_restarts, function_name(loop), loop)
 
     @property
     def cleanups(self) -> Cleanups:

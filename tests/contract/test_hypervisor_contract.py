@@ -223,6 +223,16 @@ async def test_frozen_guests_continue_unchanged_or_are_killed(kind: str) -> None
         assert DomainChange.CRASHED not in listener.changes
 
 
+@pytest.mark.parametrize("kind", FREEZING)
+async def test_a_host_has_guest_processes_only_while_a_guest_runs(kind: str) -> None:
+    async with running_hypervisor(kind) as hypervisor:
+        assert not await hypervisor.has_guest_processes()
+        guest = await hypervisor.start(config(), paused=True)
+        assert await hypervisor.has_guest_processes()
+        await hypervisor.destroy(guest.vm_uuid, 1)
+        assert not await hypervisor.has_guest_processes()
+
+
 @on_every_hypervisor
 async def test_a_fenced_host_runs_nothing_and_still_reports_its_domains(kind: str) -> None:
     async with running_hypervisor(kind) as hypervisor:

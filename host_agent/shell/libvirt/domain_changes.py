@@ -37,10 +37,15 @@ class DomainChangeTracker:
         self._responded: dict[str, int] = {}
         self._pending: dict[str, DomainChange | None] = {}
         self._wake = asyncio.Event()
+        # The VMs that were killed before the first inventory. None after that inventory.
+        self._killed_early: list[str] | None = []
 
     def reset(self, observations: tuple[DomainObservation, ...]) -> None:
         """Clear the queue, and treat the domains of an inventory as the reported state."""
         self._reported = {seen.vm_uuid: seen for seen in observations}
+        killed, self._killed_early = self._killed_early or [], None
+        for vm_uuid in killed:
+            self.mark_killed(vm_uuid)
         self._pending.clear()
         self.needs_full_scan = False
 
@@ -132,11 +137,14 @@ class DomainChangeTracker:
     def mark_killed(self, vm_uuid: str) -> None:
         """Record that the agent has killed a domain, so that it appears as fenced from now on.
 
-        The fenced state counts as reported. A domain that has no reported state is ignored.
+        The fenced state counts as reported. A domain that is missing from the first inventory, or
+        has no reported state afterwards, is ignored.
         """
         if seen := self._reported.get(vm_uuid):
             self._killed[vm_uuid] = seen.incarnation
             self._reported[vm_uuid] = self.with_fencing(seen)
+        elif self._killed_early is not None:
+            self._killed_early.append(vm_uuid)
 
     def clear_killed(self, vm_uuid: str) -> bool:
         """Remove the mark that `mark_killed` has set, and return whether there was one."""

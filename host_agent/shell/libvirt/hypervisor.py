@@ -82,7 +82,12 @@ from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.departure import wait_for_hand_over
 from host_agent.shell.qemu.firmware import read_nvram
 from host_agent.shell.qemu.pid_files import embedded_root
-from host_agent.shell.qemu.processes import freeze_guests, kill_guests, signal_frozen_guests
+from host_agent.shell.qemu.processes import (
+    find_guests,
+    freeze_guests,
+    kill_guests,
+    signal_frozen_guests,
+)
 from shared.process.backoff import Backoff
 from shared.process.threads import PartitionedThreads, directories_of, in_sr_thread, on_sr_file
 from shared.protocol.filesystems import Filesystem
@@ -702,6 +707,10 @@ class LibvirtHypervisor:
             )
             return self._mark_reported(status)
 
+    async def has_guest_processes(self) -> bool:
+        """Return whether any of vmpool's guests has a QEMU process, without asking libvirt."""
+        return bool(await self._on_processes(lambda uri: tuple(find_guests(uri))))
+
     async def destroy_all_fast(self, unbound: UnboundGuests = NONE_UNBOUND) -> tuple[str, ...]:
         """Self-fencing: kill all guests except `unbound`, and return their VM UUIDs.
 
@@ -766,7 +775,8 @@ class LibvirtHypervisor:
 
         The result is () for other drivers than QEMU, whose guests are not processes.
         """
-        if self._emulation.driver != "qemu":
+        # The driver's name is unknown until libvirt has responded.
+        if not self._settings.uri.startswith("qemu"):
             return ()
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(

@@ -495,6 +495,13 @@ class Hypervisor(Protocol):
         """
         ...
 
+    async def has_guest_processes(self) -> bool:
+        """Return whether any of vmpool's guests has a process, which self-fencing can signal.
+
+        This method and the following five work before `open`, and while the hypervisor hangs.
+        """
+        ...
+
     async def destroy_all_fast(self, unbound: UnboundGuests = NONE_UNBOUND) -> tuple[str, ...]:
         """Kill all of vmpool's guests except the `unbound` ones, and return their VM UUIDs.
 

@@ -644,6 +644,10 @@ class SimulatedHypervisor:
             return None
         return self._observation(domain)
 
+    async def has_guest_processes(self) -> bool:
+        """Return whether any domain has a process."""
+        return any(domain.domid >= 0 for domain in self._fabric.domains(self._host))
+
     async def destroy_all_fast(self, unbound: UnboundGuests = NONE_UNBOUND) -> tuple[str, ...]:
         """Kill all guests except those in `unbound`, and return the UUIDs of their VMs.
 

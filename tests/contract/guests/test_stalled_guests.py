@@ -15,8 +15,10 @@ from host_agent.shell.libvirt import meter
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.jobs import is_monitor_occupied
 from host_agent.shell.qemu.processes import find_guests
+from shared.protocol.messages import DomainChange
 from shared.protocol.storage import DiskConfig
-from tests.contract.hypervisors import EMBEDDED, WAIT_S_MAX, config, running_hypervisor
+from shared.protocol.unbound import NONE_UNBOUND
+from tests.contract.hypervisors import EMBEDDED, WAIT_S_MAX, config, opened, running_hypervisor
 
 pytestmark = pytest.mark.libvirt
 
@@ -65,3 +67,18 @@ async def test_calls_metrics_and_events_of_other_guests_continue(
             os.kill(pids[stalled], signal.SIGCONT)
             release.set()
             await asyncio.gather(*calls, return_exceptions=True)
+
+
+async def test_an_agent_can_fence_guests_before_libvirt_has_responded(tmp_path: Path) -> None:
+    async with running_hypervisor(EMBEDDED) as previous:
+        assert isinstance(previous, LibvirtHypervisor)
+        vm_uuid = await start_guest(previous, tmp_path / "sr")
+        hypervisor = LibvirtHypervisor(previous._settings)
+
+        assert await hypervisor.has_guest_processes()
+        assert await hypervisor.freeze_guests(NONE_UNBOUND) == (vm_uuid,)
+        assert await hypervisor.thaw_guests() == (vm_uuid,)
+        assert await hypervisor.destroy_all_fast() == (vm_uuid,)
+
+        async with opened(hypervisor):
+            assert [seen.ended for seen in await hypervisor.inventory()] == [DomainChange.FENCED]

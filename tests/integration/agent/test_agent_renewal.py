@@ -5,9 +5,20 @@ from collections.abc import Callable
 import anyio
 
 from host_agent.shell.agent import Agent
+from host_agent.shell.ports.hypervisor import HypervisorUnavailable
+from host_agent.shell.simulated.hypervisor import no_faults
 from host_agent.shell.simulated.machine import SimulatedTimings
+from shared.protocol.messages import CommandSucceeded, DestroyDomain
 from shared.protocol.unbound import UnboundGuests
-from tests.support.agents import HOST, START, AgentTestBed, agent_test_bed, host_uuid
+from tests.support.agents import (
+    HOST,
+    START,
+    VM,
+    AgentTestBed,
+    agent_test_bed,
+    command,
+    host_uuid,
+)
 from vmpool.simulator.world.virtual_time import virtual
 
 SLOW_S = 120.0
@@ -66,3 +77,57 @@ async def test_a_host_that_was_declared_dead_renews_while_its_kills_are_being_re
             await assert_lease_stays_valid(agent, lambda: None)
 
             assert agent.lease.may_start()
+
+
+def refuse_connections(point: str) -> Exception | None:
+    return HypervisorUnavailable("it does not respond") if point == "open" else None
+
+
+async def leave_a_guest(pool: AgentTestBed) -> None:
+    """Start a guest with an agent that then dies, and make the hypervisor unavailable."""
+    add_peer(pool)
+    async with pool.agent(1):
+        await pool.leader.send(HOST, START)
+        await pool.leader.outcome("start")
+    pool.faults = refuse_connections
+
+
+@virtual
+async def test_guests_keep_their_lease_if_an_agent_starts_without_its_hypervisor() -> None:
+    async with agent_test_bed() as pool:
+        await leave_a_guest(pool)
+        async with pool.agent(1) as agent:
+            await assert_lease_stays_valid(agent, lambda: None)
+            assert pool.running() == [VM]
+
+            pool.faults = no_faults
+            await pool.leader.send(HOST, command("destroy", DestroyDomain()))
+            assert isinstance(await pool.leader.outcome("destroy"), CommandSucceeded)
+
+
+@virtual
+async def test_an_agent_without_its_hypervisor_kills_guests_that_were_restarted() -> None:
+    async with agent_test_bed() as pool:
+        await leave_a_guest(pool)
+        async with pool.agent(1):
+            await anyio.sleep(2.0)
+            assert pool.running() == [VM]
+
+            pool.leader.host_epoch = 1
+            await anyio.sleep(2.0)
+
+            assert (pool.running(), pool.frozen()) == ([], [])
+
+
+@virtual
+async def test_a_host_without_guests_requests_no_lease_until_its_hypervisor_responds() -> None:
+    """After a reboot, a lease would keep the pool from restarting the host's VMs elsewhere."""
+    async with agent_test_bed() as pool:
+        pool.faults = refuse_connections
+        async with pool.agent(1):
+            await anyio.sleep(SLOW_S)
+            assert not pool.leader.requests
+
+            pool.faults = no_faults
+            await anyio.sleep(5.0)
+            assert pool.leader.requests
