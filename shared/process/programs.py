@@ -35,9 +35,9 @@ def run_program(
         return subprocess.CompletedProcess(argv, 1, "", str(error))
 
 
-def program_output(argv: Argv, *, timeout_s: float) -> str:
+def program_output(argv: Argv, *, timeout_s: float, **options: Any) -> str:
     """Run a program and return its standard output, or "" if it fails."""
-    done = run_program(argv, timeout_s=timeout_s)
+    done = run_program(argv, timeout_s=timeout_s, **options)
     return "" if done.returncode else done.stdout
 
 

@@ -6,6 +6,7 @@ the system, writes the files and runs the commands.
 """
 
 import json
+import os
 import re
 import shutil
 import stat
@@ -451,4 +452,6 @@ def _run_commands(commands: Iterable[Command]) -> None:
 
 
 def _output(*command: str) -> str:
-    return program_output(command, timeout_s=COMMAND_TIMEOUT_S)
+    # In the C locale, or in one that is not installed, nmcli prints "?" for non-ASCII characters.
+    environment = {**os.environ, "LC_ALL": "C.UTF-8"}
+    return program_output(command, timeout_s=COMMAND_TIMEOUT_S, env=environment)
