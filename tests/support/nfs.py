@@ -13,6 +13,7 @@ from typing import Final
 
 import pytest
 
+from host_agent.shell.storage import shares
 from tests.support.lab.booted import BootedMachine
 
 CAN_SERVE: Final = (
@@ -40,6 +41,7 @@ def fake_nfs_mount(server: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (commands / "mount").write_text(SCRIPT.replace("SERVER", str(server)))
     (commands / "mount").chmod(0o755)
     monkeypatch.setenv("PATH", str(commands), prepend=":")
+    monkeypatch.setattr(shares, "MOUNT_HELPER", commands / "mount")
 
 
 def fake_nfs_mount_on(machine: BootedMachine) -> None:

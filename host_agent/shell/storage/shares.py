@@ -34,6 +34,8 @@ from shared.xenapi.errors import SrBackendFailure
 DISK_MOUNT_OPTIONS: Final = (
     "vers=4,hard,retry=0,acdirmin=0,acdirmax=0,nosymfollow,nodev,nosuid,noexec"
 )
+# Part of the package nfs-common. mount looks for it in this directory, whatever PATH is.
+MOUNT_HELPER: Final = Path("/sbin/mount.nfs")
 MOUNT_TIMEOUT_S: Final = 30.0
 # How long the host's first report after a boot may be delayed by NFS servers.
 BOOT_TIMEOUT_S: Final = 15.0
@@ -166,7 +168,7 @@ def mount(share: Share, directory: Path, options: str) -> None:
         return
     directory.mkdir(parents=True, exist_ok=True)
     reason = _run_for_stderr("mount", "-t", "nfs", "-o", options, share, str(directory))
-    if "helper program" in reason:
+    if not MOUNT_HELPER.exists():
         reason = "the package nfs-common is missing"
     reason = reason.partition(" dmesg(1)")[0]  # Drop the generic advice to read the kernel log.
     # Check the mount table, because another agent on this machine may have mounted it concurrently.
