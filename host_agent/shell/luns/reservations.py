@@ -38,7 +38,7 @@ _PREEMPT_TIMEOUT_S: Final = 60.0
 _ATTEMPTS_MAX: Final = 6
 # The exit codes of sg_persist.
 _UNIT_ATTENTION: Final = 6
-_UNSUPPORTED: Final = (5, 9)
+_UNSUPPORTED: Final = (5, 9, 19)  # Since sg3-utils 1.48, 19 replaces 5 for an invalid parameter.
 _CONFLICT: Final = 24
 _TYPE_OPTION: Final = "--prout-type=7"
 _TYPE_NAME: Final = "Write Exclusive, all registrants"
