@@ -98,6 +98,19 @@ def test_nothing_is_installed_from_a_tampered_repository(
         take()
 
 
+def test_an_error_is_explained_whatever_the_users_language(
+    published: Path, key: SigningKey, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("LANGUAGE", "de")
+    why = "its index is out of date"
+    TAMPERINGS[why](published, key)
+    with (
+        open_repository(sources_of(published)) as offered,
+        pytest.raises(OperationError, match=why),
+    ):
+        offered.version(SYSTEMS[1])
+
+
 def test_expired_package_lists_are_signed_again_without_building_anything(
     published: Path, key: SigningKey
 ) -> None:

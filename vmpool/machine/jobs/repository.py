@@ -29,6 +29,7 @@ APT_ERRORS: Final = {
     # The same errors from sqv, which apt uses since Debian 13.
     "Missing key": "its index is signed by a key that this machine does not know",
     "has been manipulated": "its index was changed after it had been signed",
+    "Not live until": "its index is from the future: check the clock of this machine",
     "is expired": "its index is out of date: an old index is being served, or the publisher has not renewed it",
     "not valid yet": "its index is from the future: check the clock of this machine",
     "Hash Sum mismatch": "it serves a file that was changed after the index had been signed",
@@ -101,7 +102,8 @@ class Repository:
             done = subprocess.run(
                 argv,
                 cwd=directory,
-                env={**os.environ, "LC_ALL": "C.UTF-8"},
+                # On Debian 12, LANGUAGE selects a translation even in the locale C.UTF-8.
+                env={**os.environ, "LC_ALL": "C.UTF-8", "LANGUAGE": "C"},
                 capture_output=True,
                 text=True,
                 check=True,
