@@ -99,5 +99,5 @@ def describe_listener(port: int) -> str:
 def _listening_sockets(port: int) -> list[str]:
     """Return the `ss` output line of each socket that blocks the IPv4 port."""
     output = run_program(["ss", "-Hltnp", f"sport = :{port}"], timeout_s=10).stdout
-    # IPv6-only sockets, such as [::1]:4222, do not conflict.
-    return [line for line in output.splitlines() if " [" not in line]
+    # IPv6-only sockets, such as [::1]:4222, do not conflict. IPv4-mapped addresses do.
+    return [line for line in output.splitlines() if " [" not in line or " [::ffff:" in line]
