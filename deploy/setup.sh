@@ -298,7 +298,7 @@ filter_known_to_apt() {
 substitute_newer_python() {
     local missing=$1 name version
     if [[ " $missing " == *" python3 "* ]]; then
-        version=$(apt-cache policy python3 | sed -n 's/^ *Candidate: \([0-9]*\.[0-9]*\).*/\1/p')
+        version=$(LC_ALL=C apt-cache policy python3 | sed -n 's/^ *Candidate: \([0-9]*\.[0-9]*\).*/\1/p')
         if ! printf '3.11\n%s\n' "${version:-0}" | sort --version-sort --check=silent; then
             for name in python3.13 python3.12 python3.11; do
                 if [[ -n $(apt-cache show "$name-venv" 2>/dev/null) ]]; then
