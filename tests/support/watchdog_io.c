@@ -21,6 +21,7 @@
 #include <stdio.h>
 #include <string.h>
 #include <sys/file.h>
+#include <sys/resource.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -36,21 +37,30 @@ __attribute__((constructor)) static void find_directory(int count, char **words)
         if (!fnmatch("*/watchdog.py", words[i], 0)) directory = words[i + 1];
 }
 
-int mlockall(int flags) {
-    char path[LENGTH];
-    if (directory) {
-        snprintf(path, LENGTH, "%s/trace", directory);
-        trace = REAL(open64)(path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
-    }
-    return syscall(SYS_mlockall, flags);
-}
-
 static int has_fault(const char *kind, const char *operation) {
     char own[LENGTH], shared[LENGTH], pattern[LENGTH] = "";
     snprintf(own, LENGTH, "%s/%s.%d", directory, kind, getpid());
     snprintf(shared, LENGTH, "%s/%s", directory, kind);
     if (readlink(own, pattern, LENGTH - 1) < 0 && readlink(shared, pattern, LENGTH - 1) < 0) return 0;
     return !fnmatch(pattern, operation, FNM_EXTMATCH);
+}
+
+/* The pattern "reserve" denies the locked memory, the priority and the limit of open files. */
+static int is_denied(void) { return directory && has_fault("fail", "reserve") && (errno = EPERM); }
+
+int nice(int increment) { return is_denied() ? -1 : REAL(nice)(increment); }
+
+int setrlimit64(__rlimit_resource_t resource, const struct rlimit64 *limit) {
+    return is_denied() ? -1 : REAL(setrlimit64)(resource, limit);
+}
+
+int mlockall(int flags) {
+    char path[LENGTH];
+    if (directory) {
+        snprintf(path, LENGTH, "%s/trace", directory);
+        trace = REAL(open64)(path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
+    }
+    return is_denied() ? -1 : syscall(SYS_mlockall, flags);
 }
 
 /* Records the operation, waits while it is blocked, and returns whether it must fail. */

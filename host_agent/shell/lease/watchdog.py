@@ -29,6 +29,7 @@ Safety (ADR 96):
 """
 
 import contextlib
+import ctypes
 import errno
 import json
 import math
@@ -346,7 +347,7 @@ class Watchdog:
             )
         if math.isinf(self.took_over_at):
             return
-        if self.device and not self.refusal:
+        if self.device and (not self.refusal or self.feeder.refused is not None):
             self.device_worker.wake()
         if not self.agent.is_connected and self.saved_fields != self.order.fields:
             self.state_worker.wake()
@@ -380,7 +381,8 @@ class Watchdog:
         return math.inf if self.guests.are_all_stopped() else self.order.overdue_at - boot_time()
 
     def operate_device(self) -> None:
-        """Open the device if necessary. Then feed it, or disarm it if the process is exiting."""
+        """Open the device if necessary. Feed it, or disarm it if it is unusable or at the exit."""
+        self.feeder.release_refused()
         if self.device and self.refusal is None:
             self.refusal = self.arm_device(*self.device)
         if self.is_exiting:
@@ -431,17 +433,24 @@ class Watchdog:
             subprocess.run(self.command, timeout=COMMAND_TIMEOUT_S, check=False)  # noqa: S603 - the agent's order
 
 
-def reserve_resources() -> None:
-    """Lock the memory, raise the priority and allow a pidfd for each guest, as far as permitted."""
+def reserve_resources() -> list[str]:
+    """Lock the memory, raise the priority and allow a pidfd for each guest. Return the failures."""
+    failures = []
     with contextlib.suppress(AttributeError):
         LIBC.mallopt(M_ARENA_MAX, 1)
-    LIBC.mlockall(LOCK_CURRENT_AND_FUTURE_MEMORY)
-    with contextlib.suppress(OSError):
+    if LIBC.mlockall(LOCK_CURRENT_AND_FUTURE_MEMORY) != 0:
+        failures.append(f"cannot lock its memory: {os.strerror(ctypes.get_errno())}")
+    try:
         os.nice(-20)
-    with contextlib.suppress(OSError, ValueError):
+    except OSError as error:
+        failures.append(f"cannot raise its priority: {error}")
+    try:
         _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    except (OSError, ValueError) as error:
+        failures.append(f"cannot raise its limit of open files: {error}")
     threading.stack_size(STACK_BYTES)
+    return failures
 
 
 def main() -> None:
@@ -456,13 +465,15 @@ def main() -> None:
     # The workers inherit this mask, so only the main thread receives the signals.
     signal.pthread_sigmask(signal.SIG_BLOCK, handled)
     os.set_blocking(0, False)
-    reserve_resources()
+    failures = reserve_resources()
     predecessors = json.loads(os.environ.get(PREDECESSORS_VARIABLE, "[]"))
     watchdog = Watchdog(
         Path(sys.argv[1]),
         {Process(pidfd): signum for pidfd, signum in predecessors},
         device=(sys.argv[2], int(sys.argv[3])) if len(sys.argv) > 3 else None,
     )
+    for failure in failures:
+        watchdog.log(failure)
     for signum in handled:
         signal.signal(signum, watchdog.handle_signal)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, handled)

@@ -32,7 +32,7 @@ class Device(Protocol):
         """Restart the device's countdown."""
 
     def release(self) -> None:
-        """Disarm the device, if the kernel allows that, and close it."""
+        """Disarm the device, if the kernel allows that, and close it. An OSError leaves it open."""
 
 
 class KernelDevice:
@@ -54,7 +54,9 @@ class KernelDevice:
     def release(self) -> None:
         """Disarm and close the device. Without the magic character it would stay armed."""
         os.write(self.descriptor, b"V")
-        os.close(self.descriptor)
+        # A failed close frees the descriptor too, so a retry could write to another file.
+        with contextlib.suppress(OSError):
+            os.close(self.descriptor)
 
 
 class DeviceFeeder:
@@ -66,6 +68,9 @@ class DeviceFeeder:
     def __init__(self, time_left_s: Callable[[], float], log: Callable[[str], None]) -> None:
         self.time_left_s, self.log = time_left_s, log
         self.device: Device | None = None
+        # An unusable device that is still armed.
+        self.refused: Device | None = None
+        self.release_error = ""
         # The device's actual timeout, the first one that it accepted, and the last one requested.
         self.timeout_s = self.first_timeout_s = self.requested_timeout_s = 0
         self.resets_at = math.inf
@@ -89,9 +94,22 @@ class DeviceFeeder:
             if left_s < actual_s:
                 self.change_timeout(device, math.ceil(left_s))
             return ""
-        with contextlib.suppress(OSError):
-            device.release()
+        self.refused = device
+        self.release_refused()
         return refusal
+
+    def release_refused(self) -> None:
+        """Try to disarm the unusable device, if there is one. Repeat this while `refused` is set."""
+        if self.refused is None:
+            return
+        try:
+            self.refused.release()
+        except OSError as error:
+            if str(error) != self.release_error:
+                self.log(f"cannot disarm the unusable device, retrying: {error}")
+            self.release_error = str(error)
+        else:
+            self.refused = None
 
     def release(self) -> None:
         """Disarm and close the device, if there is one."""

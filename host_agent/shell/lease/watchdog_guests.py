@@ -31,7 +31,7 @@ SCAN_AGE_S_MAX = 5.0
 # The index among the fields of /proc/PID/stat that follow the name.
 EXIT_SIGNAL_FIELD = 35
 UNOBSERVED = (-math.inf, False)
-LIBC = ctypes.CDLL(None)
+LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class Process:

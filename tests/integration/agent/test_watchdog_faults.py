@@ -342,6 +342,33 @@ async def test_the_device_is_fed_after_the_deadline_only_if_the_guests_have_stop
         await eventually(lambda: is_frozen(host.guest.pid) or not is_alive(host.guest))
 
 
+async def test_a_refused_device_is_disarmed_as_soon_as_that_is_possible(tmp_path: Path) -> None:
+    """Opening the device has armed it, so it would reset a healthy machine."""
+    async with a_host(tmp_path) as host:
+        host.inject("fail", "@(ioctl|write) device")
+        await host.running_agent()
+        assert "write device" in host.traced("fail")
+        host.repair("fail")
+        await eventually(host.was_disarmed)
+
+
+async def test_denied_resources_are_logged_without_delaying_a_kill(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    async with a_host(tmp_path) as host:
+        host.inject("fail", "reserve")
+        host.inject("block", "write stderr")
+        await host.running_agent(time.monotonic())
+        await host.wait_until_killed()
+        assert "write stderr" not in host.traced("ok")
+        host.repair("block")
+        # Lines are written in order, so this write follows those of the three earlier lines.
+        await eventually(lambda: (tmp_path / "trace").read_text().count(" write stderr") > 3)
+    logged = capfd.readouterr().err
+    for step in ("lock its memory", "raise its priority", "raise its limit of open files"):
+        assert f"watchdog: cannot {step}: " in logged
+
+
 # --- takeovers ----------------------------------------------------------------------------------
 
 

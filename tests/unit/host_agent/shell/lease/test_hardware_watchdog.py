@@ -32,6 +32,7 @@ class FakeDevice:
     fails: bool = False
     timeout_s: int = 60
     fed: int = 0
+    failing_releases: int = 0
     released: list[int] = field(default_factory=list)
 
     def set_timeout(self, timeout_s: int) -> int:
@@ -46,6 +47,9 @@ class FakeDevice:
         self.fed += 1
 
     def release(self) -> None:
+        if self.failing_releases:
+            self.failing_releases -= 1
+            raise OSError(errno.EIO, "Input/output error")
         self.released.append(self.fed)
 
 
@@ -87,6 +91,14 @@ def test_a_device_whose_timeout_is_too_long_is_released(device: FakeDevice, reas
     assert device.released == [0]
     watchdog.feed(0)
     assert device.fed == 0
+
+
+def test_a_refused_device_is_released_again_until_that_has_succeeded_once() -> None:
+    device, watchdog = FakeDevice(fails=True, failing_releases=2), feeder()
+    assert watchdog.arm(device, TIMEOUT_S)
+    for _ in range(3):
+        watchdog.release_refused()
+    assert device.released == [0]
 
 
 @pytest.mark.parametrize(("left_s", "expected_s"), [(60.0, TIMEOUT_S), (3.0, 3), (-5.0, 2)])
