@@ -6,11 +6,10 @@ A domain's statistics wait for its storage. There is therefore one libvirt call 
 import asyncio
 import time
 from collections import ChainMap, defaultdict
-from contextlib import suppress
-from itertools import starmap
 from typing import Any, Final
 
 import libvirt
+import structlog
 
 from host_agent.core.metrics.domain_stats import guest_counts, guest_levels
 from host_agent.core.metrics.rates import Reading
@@ -19,6 +18,7 @@ from host_agent.shell.libvirt.process import free_memory
 from host_agent.shell.machine import machine_counters, machine_gauges
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from shared.process.event_loop import loop_time
+from shared.process.threads import PartitionedThreads
 from shared.protocol.metrics import HOST
 
 _KIB: Final = 1024
@@ -37,19 +37,22 @@ _STATS_FLAGS: Final = (
     | libvirt.VIR_CONNECT_GET_ALL_DOMAINS_STATS_NOWAIT
 )
 
+log = structlog.get_logger(__name__)
+
 
 class LibvirtMeter:
     """Reads the raw metrics of a libvirt host, which must be the local machine."""
 
     def __init__(self, hypervisor: LibvirtHypervisor) -> None:
         self._hypervisor = hypervisor
-        # The sets of SRs for which a call is running. Only the threads of these calls change it.
-        self._busy: set[frozenset[str]] = set()
+        self._threads = PartitionedThreads(1, "libvirt-metrics")
+        # Why the last reading has omitted the guests of a set of SRs.
+        self._problems: dict[frozenset[str], str] = {}
 
     async def read(self) -> Reading:
         """Return the current counters and gauges of the host and of all active domains.
 
-        Domains whose statistics are not available in time are omitted.
+        Domains whose statistics are not available in time are omitted, which is logged.
 
         Raises:
             HypervisorUnavailable: libvirt has failed, or guests are frozen.
@@ -59,11 +62,13 @@ class LibvirtMeter:
         found = await self._hypervisor.on_libvirt(_read)
         if isinstance(found, libvirt.libvirtError):
             raise HypervisorUnavailable(str(found)) from found
-        vm_uuids, memory = found
+        connection, vm_uuids, memory = found
         groups = defaultdict[frozenset[str], list[str]](list)
         for vm_uuid in vm_uuids:
             groups[self._hypervisor.srs_of(vm_uuid)].append(vm_uuid)
-        guests = ChainMap(*await asyncio.gather(*starmap(self._read_group, groups.items())))
+        self._problems = {srs: why for srs, why in self._problems.items() if srs in groups}
+        readings = (self._read_group(connection, *group) for group in groups.items())
+        guests = ChainMap(*await asyncio.gather(*readings))
         at_s, now_s = loop_time(), time.time()
         counts = await asyncio.to_thread(machine_counters)
         return Reading(
@@ -76,37 +81,40 @@ class LibvirtMeter:
         )
 
     async def _read_group(
-        self, srs: frozenset[str], vm_uuids: list[str]
+        self, connection: Any, srs: frozenset[str], vm_uuids: list[str]
     ) -> dict[str, dict[str, Any]]:
-        """Return the statistics of domains by UUID, or {} while their storage is stalled."""
+        """Return the statistics of domains by UUID, or {} if the call fails or is stalled.
 
-        def read(connection: Any) -> dict[str, dict[str, Any]]:
-            self._busy.add(srs)
+        A problem is logged unless the previous reading of these SRs had the same one.
+        """
+        problem = "libvirt has not returned the statistics in time"
+        if not self._threads.is_busy(srs):
             try:
-                return _read_domains(connection, vm_uuids)
-            finally:
-                self._busy.discard(srs)
-
-        if srs not in self._busy:
-            with suppress(TimeoutError):
                 async with asyncio.timeout(_STATS_TIMEOUT_S):
-                    return await self._hypervisor.on_libvirt(read, ("metrics", srs))
+                    found = await self._threads.run(srs, _read_domains, connection, vm_uuids)
+            except libvirt.libvirtError as error:
+                problem = str(error)
+            except TimeoutError:
+                pass
+            else:
+                self._problems.pop(srs, None)
+                return found
+        if problem != self._problems.get(srs):
+            log.warning("metrics.guests_omitted", vm_uuids=vm_uuids, why=problem)
+        self._problems[srs] = problem
         return {}
 
 
 def _read_domains(connection: Any, vm_uuids: list[str]) -> dict[str, dict[str, Any]]:
-    try:
-        domains = [x for x in connection.listAllDomains(_ACTIVE) if x.UUIDString() in vm_uuids]
-        found = domains and connection.domainListGetStats(domains, _STATS_GROUPS, _STATS_FLAGS)
-    except libvirt.libvirtError:
-        return {}
+    domains = [x for x in connection.listAllDomains(_ACTIVE) if x.UUIDString() in vm_uuids]
+    found = domains and connection.domainListGetStats(domains, _STATS_GROUPS, _STATS_FLAGS)
     return {domain.UUIDString(): stats for domain, stats in found}
 
 
 def _read(
     connection: Any,
-) -> tuple[list[str], dict[str, float]] | libvirt.libvirtError:
-    """Return the UUIDs of all active domains, and the host's memory in KiB.
+) -> tuple[Any, list[str], dict[str, float]] | libvirt.libvirtError:
+    """Return the connection, the UUIDs of all active domains, and the host's memory in KiB.
 
     Unmanaged domains are included. A libvirt error is returned instead of raised, to avoid closing
     a connection that may still work for other calls.
@@ -117,4 +125,4 @@ def _read(
         free_kib = free_memory(connection) // _KIB
     except libvirt.libvirtError as error:
         return error
-    return guests, {"memory_total_kib": total_mib * _KIB, "memory_free_kib": free_kib}
+    return connection, guests, {"memory_total_kib": total_mib * _KIB, "memory_free_kib": free_kib}

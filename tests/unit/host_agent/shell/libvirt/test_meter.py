@@ -1,0 +1,81 @@
+"""Guests whose statistics fail or stall are omitted from the metrics, with one line in the log."""
+
+import threading
+from collections.abc import Callable, Hashable
+from typing import Any, TypeVar
+
+import libvirt
+import pytest
+from structlog.testing import capture_logs
+
+from host_agent.shell.libvirt import meter
+from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
+from host_agent.shell.libvirt.settings import LibvirtSettings
+from shared.protocol.metrics import HOST
+from tests.contract.hypervisors import opened
+
+T = TypeVar("T")
+
+pytestmark = pytest.mark.libvirt
+
+
+class FaultyConnection:
+    """A libvirt connection that runs `fault` in each statistics call."""
+
+    def __init__(self, real: Any, fault: Callable[[], object]) -> None:
+        self._real, self._fault = real, fault
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real, name)
+
+    def domainListGetStats(self, domains: list[Any], *_flags: int) -> list[Any]:
+        self._fault()
+        return [(domain, {}) for domain in domains]
+
+
+class FaultyHypervisor(LibvirtHypervisor):
+    """libvirt's test driver, which always has a guest, with a `FaultyConnection`."""
+
+    def __init__(self, fault: Callable[[], object]) -> None:
+        super().__init__(LibvirtSettings(uri="test:///default"))
+        self.fault = fault
+
+    async def on_libvirt(self, action: Callable[[Any], T], partition: Hashable = None) -> T:
+        return await super().on_libvirt(
+            lambda real: action(FaultyConnection(real, self.fault)), partition
+        )
+
+
+async def has_guests(metrics: meter.LibvirtMeter) -> bool:
+    return (await metrics.read()).counts.keys() != {HOST}
+
+
+async def test_a_failure_is_logged_once_until_the_statistics_work_again() -> None:
+    def fail() -> None:
+        raise libvirt.libvirtError("the monitor has closed")
+
+    hypervisor = FaultyHypervisor(fail)
+    async with opened(hypervisor):
+        metrics = meter.LibvirtMeter(hypervisor)
+        with capture_logs() as lines:
+            for fault in (fail, fail, lambda: None, fail):
+                hypervisor.fault = fault
+                assert await has_guests(metrics) is (fault is not fail)
+    assert [line["why"] for line in lines] == 2 * ["the monitor has closed"]
+
+
+async def test_a_stalled_call_is_logged_once_and_not_waited_for_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    recovered = threading.Event()
+    hypervisor = FaultyHypervisor(lambda: recovered.wait(30.0))
+    async with opened(hypervisor):
+        metrics = meter.LibvirtMeter(hypervisor)
+        try:
+            with capture_logs() as lines:
+                for timeout_s in (0.01, 120.0):
+                    monkeypatch.setattr(meter, "_STATS_TIMEOUT_S", timeout_s)
+                    assert not await has_guests(metrics)
+        finally:
+            recovered.set()
+    assert [line["event"] for line in lines] == ["metrics.guests_omitted"]
