@@ -84,6 +84,30 @@ FORCED_WAIT_MAX: Final = timedelta(minutes=5)
 VMS_LISTED_MAX: Final = 5
 
 
+class _Plans:
+    """The evacuation plans for a draft's pool. Each is cached until the draft gets another event.
+
+    Every evacuation that stops guests needs the plans of all forced evacuations.
+    """
+
+    def __init__(self, draft: Draft) -> None:
+        self._draft, self._event_count = draft, len(draft.recorded)
+        self._plans: dict[TaskRef, EvacuationPlan] = {}
+
+    def of(self, evacuation: Evacuation) -> EvacuationPlan:
+        """Return the evacuation's current plan."""
+        if self._event_count != len(self._draft.recorded):
+            self._event_count, self._plans = len(self._draft.recorded), {}
+        if evacuation.task not in self._plans:
+            self._plans[evacuation.task] = plan_evacuation(
+                self._draft.pool,
+                evacuation.host,
+                evacuation.setbacks,
+                is_forced=evacuation.is_forced,
+            )
+        return self._plans[evacuation.task]
+
+
 def decide_evacuations(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the events that advance all evacuations in flight.
 
@@ -93,33 +117,33 @@ def decide_evacuations(pool: Pool, context: Context) -> list[ev.Event]:
     if not evacuations:
         return []
     draft = Draft(pool, context)
+    plans = _Plans(draft)
     for task, evacuation in evacuations.items():
         host = pool.hosts.get(evacuation.host)
         subject = f"evacuation of {host.name_label if host else evacuation.host}"
         failed = partial(fail_with_internal_error, task, subject)
-        draft.add(
-            *contain_errors(draft.pool, subject, partial(advance_evacuation, draft, task), failed)
-        )
+        advance = partial(advance_evacuation, draft, task, plans=plans)
+        draft.add(*contain_errors(draft.pool, subject, advance, failed))
     return draft.events
 
 
-def advance_evacuation(draft: Draft, task: TaskRef) -> None:
+def advance_evacuation(draft: Draft, task: TaskRef, *, plans: _Plans | None = None) -> None:
     """Add the evacuation's next steps, its progress and, if due, its end to the draft.
 
     The task succeeds when the host is empty, unless the host must still reboot or shut down. It
     fails if the host is declared dead or reboots early, or after a cancellation. It never ends
     while a subtask is in flight.
     """
-    evacuation = draft.pool.in_flight(Evacuation)[task]
+    evacuation, plans = draft.pool.in_flight(Evacuation)[task], plans or _Plans(draft)
     is_live = not draft.pool.is_lost(evacuation.host)
     has_booted = evacuation.then is not None and _has_booted(draft.pool, evacuation)
     if is_live and not (evacuation.is_cancelling or has_booted):
         if evacuation.by is EvacuationMethod.MIGRATE:
-            _begin_migrations(draft, evacuation)
+            _begin_migrations(draft, evacuation, plans)
         if evacuation.by is not EvacuationMethod.MIGRATE or evacuation.is_forced:
-            _begin_stops(draft, evacuation)
+            _begin_stops(draft, evacuation, plans)
     evacuation = draft.pool.in_flight(Evacuation)[task]
-    _record_progress(draft, evacuation)
+    _record_progress(draft, evacuation, plans)
     if evacuation.moves:
         return
     if not is_live:
@@ -152,20 +176,14 @@ def _finish(draft: Draft, evacuation: Evacuation) -> None:
         draft.add(accept_stop_after_evacuation(host, evacuation.then, draft.context))
 
 
-def _plan(pool: Pool, evacuation: Evacuation) -> EvacuationPlan:
-    return plan_evacuation(
-        pool, evacuation.host, evacuation.setbacks, is_forced=evacuation.is_forced
-    )
-
-
-def _guests_to_stop(pool: Pool, evacuation: Evacuation) -> list[Vm]:
+def _guests_to_stop(pool: Pool, evacuation: Evacuation, plans: _Plans) -> list[Vm]:
     """Return the guests that the evacuation suspends or shuts down instead of migrating them."""
     if evacuation.by is not EvacuationMethod.MIGRATE:
         return guests_to_evacuate(pool, evacuation.host)
-    return [pool.vms[ref] for ref in _plan(pool, evacuation).errors] if evacuation.is_forced else []
+    return [pool.vms[ref] for ref in plans.of(evacuation).errors] if evacuation.is_forced else []
 
 
-def _begin_stops(draft: Draft, evacuation: Evacuation) -> None:
+def _begin_stops(draft: Draft, evacuation: Evacuation, plans: _Plans) -> None:
     """Suspend or shut down the guests that are next in reverse start order.
 
     A guest that cannot be stopped now is retried later. Neither such a guest nor one whose
@@ -174,8 +192,10 @@ def _begin_stops(draft: Draft, evacuation: Evacuation) -> None:
     order no longer delays any guest. The limit of a forced evacuation is FORCED_WAIT_MAX.
     """
     pool, context = draft.pool, draft.context
+    if all(_is_busy(pool, vm) for vm in _guests_to_stop(pool, evacuation, plans)):
+        return
     evacuations = pool.in_flight(Evacuation).values()
-    guests = [(vm, each) for each in evacuations for vm in _guests_to_stop(pool, each)]
+    guests = [(vm, each) for each in evacuations for vm in _guests_to_stop(pool, each, plans)]
     last_first = sorted(guests, key=lambda guest: start_order(pool, guest[0]), reverse=True)
     wait_max = FORCED_WAIT_MAX if evacuation.is_forced else TOTAL_WAIT_MAX
     is_overdue = context.now >= pool.tasks[evacuation.task].created + wait_max
@@ -249,7 +269,7 @@ def _should_suspend(pool: Pool, evacuation: Evacuation, vm: Vm, context: Context
     return not has_exhausted_attempts(vm, evacuation.setbacks)
 
 
-def _begin_migrations(draft: Draft, evacuation: Evacuation) -> None:
+def _begin_migrations(draft: Draft, evacuation: Evacuation, plans: _Plans) -> None:
     """Add the next migrations to the draft, up to the evacuation's batch size.
 
     Guests that are busy, in backoff or without a destination are skipped.
@@ -257,7 +277,7 @@ def _begin_migrations(draft: Draft, evacuation: Evacuation) -> None:
     operations = draft.pool.in_flight(Operation)
     migrating = sum(operations[task].kind is VmOperation.POOL_MIGRATE for task in evacuation.moves)
     failures, free_slots = evacuation.setbacks, evacuation.batch_size - migrating
-    plan = _plan(draft.pool, evacuation)
+    plan = plans.of(evacuation)
     # Retry failed migrations last, because their cause may be gone by then.
     for ref in sorted(plan.destinations, key=lambda ref: ref in failures):
         if free_slots <= 0:
@@ -304,7 +324,7 @@ def _is_backing_off(evacuation: Evacuation, ref: VmRef, context: Context) -> boo
     return context.now < failures.failed_at + timedelta(seconds=delay_s)
 
 
-def _record_progress(draft: Draft, evacuation: Evacuation) -> None:
+def _record_progress(draft: Draft, evacuation: Evacuation, plans: _Plans) -> None:
     """Update the task's progress and its description of the blocked guests.
 
     The progress is the fraction of the original guests that have left the host.
@@ -317,7 +337,7 @@ def _record_progress(draft: Draft, evacuation: Evacuation) -> None:
     }
     evacuated_count = sum(ref not in remaining for ref in evacuation.guests)
     progress = evacuated_count / len(evacuation.guests) if evacuation.guests else 0.0
-    task, remark = pool.tasks[evacuation.task], _describe_blocked_guests(pool, evacuation)
+    task, remark = pool.tasks[evacuation.task], _describe_blocked_guests(pool, evacuation, plans)
     if (task.progress, task.name_description) != (progress, remark):
         new_remark = None if task.name_description == remark else remark
         draft.add(ev.OperationProgressed(task=task.ref, progress=progress, remark=new_remark))
@@ -331,13 +351,13 @@ def _is_still_on_host(pool: Pool, ref: VmRef, evacuation: Evacuation) -> bool:
     return pool.vms[ref].resident_on in {evacuation.host, NULL_HOST}
 
 
-def _describe_blocked_guests(pool: Pool, evacuation: Evacuation) -> str:
+def _describe_blocked_guests(pool: Pool, evacuation: Evacuation, plans: _Plans) -> str:
     """Return a text that lists the guests that cannot leave now and why, or "".
 
     At most VMS_LISTED_MAX are named. The text is "" while the evacuation is being cancelled.
     """
     guests = [] if evacuation.is_cancelling else guests_to_evacuate(pool, evacuation.host)
-    errors = _obstacles(pool, evacuation) if guests else {}
+    errors = _obstacles(pool, evacuation, plans) if guests else {}
     blocked = []
     for vm in guests:
         failures = evacuation.setbacks.get(vm.ref)
@@ -355,11 +375,11 @@ def _describe_blocked_guests(pool: Pool, evacuation: Evacuation) -> str:
     return f"waiting for {join_truncated(blocked, VMS_LISTED_MAX)}" if blocked else ""
 
 
-def _obstacles(pool: Pool, evacuation: Evacuation) -> dict[VmRef, XenApiError]:
+def _obstacles(pool: Pool, evacuation: Evacuation, plans: _Plans) -> dict[VmRef, XenApiError]:
     """Return why guests cannot migrate or, in a forced evacuation, cannot even be shut down."""
     if not evacuation.is_forced:
-        return _plan(pool, evacuation).errors if evacuation.by is EvacuationMethod.MIGRATE else {}
-    idle = (vm for vm in _guests_to_stop(pool, evacuation) if not vm.current_operations)
+        return plans.of(evacuation).errors if evacuation.by is EvacuationMethod.MIGRATE else {}
+    idle = (vm for vm in _guests_to_stop(pool, evacuation, plans) if not vm.current_operations)
     return {vm.ref: error for vm in idle if (error := operation_error(vm, VmOperation.SHUTDOWN))}
 
 

@@ -1,18 +1,21 @@
 """`systemctl reboot` on a host: each guest leaves in the best way that is possible for it."""
 
+import cProfile
 from typing import Any, Final
 
 import pytest
 
 from pool_master.core.hosts.evacuation import BATCH_SIZE_DEFAULT
-from pool_master.core.hosts.evacuation_plan import FORCED_ATTEMPTS_MAX
-from pool_master.core.hosts.evacuation_steps import ATTEMPTS_WITHOUT_BACKOFF
+from pool_master.core.hosts.evacuation_plan import FORCED_ATTEMPTS_MAX, plan_evacuation
+from pool_master.core.hosts.evacuation_steps import ATTEMPTS_WITHOUT_BACKOFF, decide_evacuations
 from pool_master.core.log import events as ev
 from pool_master.core.state.task import Operation
+from pool_master.core.state.with_changes import with_changes
 from shared.protocol.messages import MachineStops
 from shared.protocol.settings import GUESTS_AT_HOST_STOP
 from shared.xenapi.enums import VmOperation
-from tests.support.facts import GIB, HOST, HOST_2, POOL, a_pool, task, vm_started
+from tests.support.controllers import context_of
+from tests.support.facts import GIB, HOST, HOST_2, POOL, a_pool, host_ref, task, vm_started
 from tests.support.spec import Example, given
 from tests.support.storage import VDI, an_sr, vbd_created, vdi_created
 from tests.unit.pool_master.core.hosts.test_evacuation import arrived, failed, guest, vm_ref
@@ -162,6 +165,21 @@ def test_the_order_leaves_each_guest_half_of_the_machines_wait(*, has_halted: bo
         halt(example, "a")
     assert C not in operations(example.after(200))
     assert operations(example.after(100))[C] is SHUTDOWN
+
+
+def test_a_step_without_events_plans_each_forced_evacuation_once() -> None:
+    numbers = range(1, 5)
+    guests = (x for n in numbers for x in guest(str(n), host=host_ref(n), order=n, **PINNED))
+    example = given(*a_pool(5), *(with_changes(BOOTED, host=host_ref(n)) for n in numbers), *guests)
+    for number in reversed(numbers):
+        example.when_host_reports(MachineStops(), number=number).then_apply()
+    assert operations(example) == {vm_ref("4"): SHUTDOWN}
+
+    with cProfile.Profile() as profile:
+        assert decide_evacuations(example.pool, context_of(example)) == []
+
+    plans = [x.callcount for x in profile.getstats() if x.code is plan_evacuation.__code__]
+    assert plans == [len(numbers)]
 
 
 def test_an_earlier_evacuation_stops_waiting_for_a_guest_that_cannot_migrate() -> None:
