@@ -155,16 +155,14 @@ def guest_of(pool: Pool, vm: Vm) -> Guest:
     it for all protected VMs. CPU demand is the number of VCPUs, so that changes in load do not
     invalidate a plan.
     """
-    needed = memory_needed(vm)
-    config, known_home, shape, guest = pool.planner_cache.get(vm.ref, (None, None, None, None))
-    is_same = (
-        config is vm.config and known_home == vm.resident_on and shape is pool.placement_version
-    )
+    needed, hosts = memory_needed(vm), (vm.resident_on, vm.scheduled_to_be_resident_on)
+    config, known_hosts, shape, guest = pool.planner_cache.get(vm.ref, (None, None, None, None))
+    is_same = config is vm.config and known_hosts == hosts and shape is pool.placement_version
     if not (is_same and isinstance(guest, Guest) and guest.need == needed):
         guest = _restart_candidate(pool, vm, needed)
         ties = (*guest.ties, *_internal_network_rules(pool, vm))
         guest = replace(guest, cpu=100 * vm.config.VCPUs_max, ties=ties)
-        pool.planner_cache[vm.ref] = (vm.config, vm.resident_on, pool.placement_version, guest)
+        pool.planner_cache[vm.ref] = (vm.config, hosts, pool.placement_version, guest)
     assert isinstance(guest, Guest)
     return guest
 
@@ -200,17 +198,27 @@ def _internal_network_rules(pool: Pool, vm: Vm) -> list[GroupRule]:
 def srs_needed_for_failover(pool: Pool, vm: Vm) -> list[SrRef]:
     """Return the SRs that the VM needs in order to restart after its host has failed.
 
-    An SR that holds only a CD of the VM is left out if only the VM's host or failed hosts can reach
-    it, because the failover ejects that CD (vm/replicas.py).
-    """
-    disks = {vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)}
+    A restart boots the VM, so it needs no memory image. An SR that holds only a CD of the VM is left
+    out in two cases:
 
-    def is_lost_with_host(sr: SrRef) -> bool:
+    - Only the VM's host or failed hosts can reach it. The failover ejects that CD (vm/replicas.py).
+    - The VM's host is not connected to it. The pool is then the expected result of a migration,
+      which ejects that CD.
+
+    The host of a VM that is starting or resuming is its scheduled host.
+    """
+    disks, home = {vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)}, _assigned_host(vm)
+
+    def is_ejected(sr: SrRef) -> bool:
         hosts = [pool.pbds[PbdRef(ref)].host for ref in pool.linked_refs("SR.PBDs", sr)]
         is_gone = all(pool.is_lost(x) and not pool.hosts[x].has_planned_stop for x in hosts)
-        return sr not in disks and bool(hosts) and (hosts == [vm.resident_on] or is_gone)
+        is_left_behind = home not in (NULL_HOST, *hosts) and sr not in srs_of_vm(
+            pool, vm.ref, with_media=False, with_memory=False
+        )
+        return bool(hosts) and (hosts == [home] or is_gone or is_left_behind)
 
-    return [sr for sr in srs_of_vm(pool, vm.ref) if not is_lost_with_host(sr)]
+    srs = srs_of_vm(pool, vm.ref, with_memory=False)
+    return [sr for sr in srs if sr in disks or not is_ejected(sr)]
 
 
 def layout_of(pool: Pool) -> Layout:

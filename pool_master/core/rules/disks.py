@@ -280,14 +280,21 @@ def can_access_sr(pool: Pool, host: HostRef, sr: SrRef) -> bool:
     return pbd is not None and pbd.currently_attached
 
 
-def srs_of_vm(pool: Pool, vm: VmRef, *, with_media: bool = True) -> list[SrRef]:
+def srs_of_vm(
+    pool: Pool, vm: VmRef, *, with_media: bool = True, with_memory: bool = True
+) -> list[SrRef]:
     """Return the distinct SRs of the VM's disks, memory images and migration destinations.
 
     The SRs of CDs that are inserted, or are being inserted, count only if `with_media` is true.
+    Those of suspend images and crash dumps count only if `with_memory` is true.
     """
     found: dict[SrRef, None] = {}
-    record = pool.vms.get(vm)
-    refs = [] if record is None else held_vdis_of(pool, record)
+    if (record := pool.vms.get(vm)) is None:
+        refs = []
+    elif with_memory:
+        refs = held_vdis_of(pool, record)
+    else:
+        refs = [ref for each in pool.operations_of(record) for ref in destination_vdis(each)]
     for vbd in vbds_of_vm(pool, vm):
         if vbd.config.type is VbdType.CD and not with_media:
             continue

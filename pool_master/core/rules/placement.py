@@ -323,11 +323,13 @@ def size_error(pool: Pool, vm: Vm, config: VmConfig) -> XenApiError | None:
 def agile_error(pool: Pool, vm: Vm) -> XenApiError | None:
     """Return why the VM is not agile, or None if every host has its SRs and networks.
 
-    A VM with USB devices is never agile.
+    A VM with USB devices is never agile. A suspend image does not count, because a resume deletes
+    it.
     """
     if vm.VUSBs:
         return VmHasVusbs(vm.ref)
-    needs = requirements_of(pool, vm)
+    srs = srs_of_vm(pool, vm.ref, with_media=vm.resident_on == NULL_HOST, with_memory=False)
+    needs = replace(requirements_of(pool, vm), srs=tuple(srs))
     for host in pool.hosts:
         if lacking := _storage_error(pool, needs, host):
             return HaConstraintViolationSrNotShared(lacking.parameters[1])
@@ -449,17 +451,15 @@ def hosts_if_memory_freed(pool: Pool, vm: Vm) -> list[HostRef]:
     ]
 
 
-def eligible_hosts(pool: Pool, vm: Vm, *, srs: Sequence[SrRef] = ()) -> list[HostRef]:
+def eligible_hosts(pool: Pool, vm: Vm, *, srs: Sequence[SrRef]) -> list[HostRef]:
     """Return the hosts on which the VM could boot, ignoring free memory and other VMs' placement.
 
-    Operations in progress on its disks are ignored too. If `srs` is given, the VM's disks are
-    assumed to be in those SRs.
+    Operations in progress on its disks are ignored too. The VM is assumed to need exactly the SRs
+    in `srs`.
     """
     if persistent_disk_error(pool, vm):
         return []
-    needs = replace(requirements_of(pool, vm), is_alone=True)
-    if srs:
-        needs = replace(needs, srs=tuple(srs))
+    needs = replace(requirements_of(pool, vm), is_alone=True, srs=tuple(srs))
     return [
         host
         for host in pool.hosts

@@ -165,9 +165,9 @@ _NEEDS_INPUTS: Final = attrgetter("config.order", "config.is_a_template", "confi
 # computed in the meantime.
 UNKNOWN_USAGE: Final = HostUsage(-1, 0)
 
-# The VM's config, its host and `Pool.placement_version`, followed by the cached planner input that
-# is valid for them.
-PlannerCacheEntry = tuple[VmConfig, HostRef, object, Any]
+# The VM's config, its current and scheduled host, and `Pool.placement_version`, followed by the
+# cached planner input that is valid for them.
+PlannerCacheEntry = tuple[VmConfig, tuple[HostRef, HostRef], object, Any]
 
 
 @dataclass(slots=True)

@@ -118,10 +118,34 @@ def accept_migrate_send(pool: Pool, context: Context, request: Relocation) -> li
         )
     if vm.resident_on == host and not moves:
         return []
-    guard_migration_failover_plan(pool, vm, host, context)
-    return _accept_live_move(
+    events = _accept_live_move(
         pool, vm, host, moves, context, result_ref=vm.ref, options=request.options
     )
+    disks = _expected_disk_moves(pool, vm, moves=moves, accepted=events, host=host)
+    guard_migration_failover_plan(pool, vm, host, context, disks=disks)
+    return events
+
+
+def _expected_disk_moves(
+    pool: Pool, vm: Vm, *, moves: DiskMoves, accepted: list[ev.Event], host: HostRef
+) -> list[ev.Event]:
+    """Return the events that will replace the disks that the destination `host` cannot access.
+
+    Without these events, the failover plan would restart the VM only on its former host. That is
+    correct for a VM whose replication will be reversed, so the result for a replicated VM is empty.
+
+    Args:
+        accepted: the result of `_accept_live_move`.
+    """
+    if vm.replication is not None:
+        return []
+    new_disks = [event for event in accepted if isinstance(event, sev.VdiCreated)]
+    return [
+        event
+        for (vbd, _), created in zip(moves, new_disks, strict=True)
+        if not can_access_sr(pool, host, vdi_in(pool, vbd).config.SR)
+        for event in (created, sev.VdiMoved(vdi=vbd.config.VDI, to=created.vdi))
+    ]
 
 
 def validate_migrate_send(pool: Pool, request: Relocation) -> tuple[Vm, HostRef, DiskMoves]:

@@ -3,6 +3,7 @@
 migration_steps.py implements the migration itself.
 """
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from pool_master.core.ha.overcommit import guard_failover_plan
@@ -28,10 +29,13 @@ def is_forced(options: dict[str, str]) -> bool:
     return options.get("force", "").lower() in {"true", "1"}
 
 
-def guard_migration_failover_plan(pool: Pool, vm: Vm, host: HostRef, context: Context) -> None:
+def guard_migration_failover_plan(
+    pool: Pool, vm: Vm, host: HostRef, context: Context, *, disks: Sequence[ev.Event] = ()
+) -> None:
     """Check that a failover plan will still exist after the VM has migrated to `host`.
 
-    The check ignores that the VM's memory is reserved on both hosts during the migration.
+    The check ignores that the VM's memory is reserved on both hosts during the migration. `disks`
+    are the events that move disks with the VM.
 
     Like `guard_failover_plan`, it protects only an existing plan, and does nothing if HA is
     disabled or allows overcommitment.
@@ -39,7 +43,7 @@ def guard_migration_failover_plan(pool: Pool, vm: Vm, host: HostRef, context: Co
     Raises:
         HaOperationWouldBreakFailoverPlan: no failover plan would exist.
     """
-    guard_failover_plan(pool, [ev.VmMigrated(vm=vm.ref, host=host, domid=0)], context)
+    guard_failover_plan(pool, [*disks, ev.VmMigrated(vm=vm.ref, host=host, domid=0)], context)
 
 
 def destination_error(

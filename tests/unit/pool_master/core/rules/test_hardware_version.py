@@ -93,7 +93,7 @@ def test_a_host_with_an_old_agent_never_boots_or_receives_a_current_vm() -> None
     example, old = updated_pool(host_described(2), vm_created(platform=CURRENT)), host_ref(2)
     refusal = "the VM has hardware version 2: update vmpool on the host"
     code = "VM_INCOMPATIBLE_WITH_THIS_HOST"
-    assert eligible_hosts(example.pool, example.vm()) == [HOST]
+    assert eligible_hosts(example.pool, example.vm(), srs=()) == [HOST]
     example.when_called("VM.start_on", VM, old, False, False).then_refused(code, VM, old, refusal)
     example.and_given(vm_started())
     example.when_called("VM.pool_migrate", VM, old, {}).then_refused(code, VM, old, refusal)
