@@ -7,7 +7,8 @@ import pytest
 from shared.xenapi.jobs import PLANNED_FAILOVER
 from shared.xenapi.vm_keys import REPLICA_OF, SITE_FAILOVER_REQUEST
 from tests.e2e.conftest import MakeVm
-from tests.support.browser import needs_browser, open_view, region
+from tests.support.browser import needs_browser, open_view, region, table_row
+from tests.support.storage import vbd_record
 
 pytestmark = [needs_browser, pytest.mark.nightly]
 
@@ -60,3 +61,84 @@ def test_a_refused_failover_does_not_prevent_the_others(
 
     page.get_by_role("dialog").get_by_text("replica a:").wait_for()
     assert xenapi.VM.get_other_config(kept)[SITE_FAILOVER_REQUEST] == PLANNED_FAILOVER
+
+
+def test_a_bulk_snapshot_names_the_selected_vm_that_it_left_out(
+    page: Any, xenapi: Any, make_vm: MakeVm
+) -> None:
+    vms = [make_vm("twin blocked", blocked_operations={"snapshot": "no"}), make_vm("twin free")]
+    page.reload()
+    open_view(page, "VMs")
+    for name in ("twin blocked", "twin free"):
+        page.get_by_label(f"Select {name}", exact=True).check()
+    region(page, "Selected VMs").get_by_role("button", name="More").click()
+    page.get_by_role("button", name="Snapshot", exact=True).click()
+    page.get_by_role("dialog").get_by_label("Name").fill("before")
+
+    page.get_by_role("dialog").get_by_role("button", name="Take snapshots").click()
+
+    page.wait_for_timeout(4000); raise AssertionError(page.locator("body").inner_text()[:900].replace("\n","|"))
+    region(page, "Selected VMs").get_by_text("twin blocked:").wait_for()
+    none, (snapshot,) = (xenapi.VM.get_snapshots(vm) for vm in vms)
+    assert (none, xenapi.VM.get_name_label(snapshot)) == ([], "before")
+    xenapi.VM.destroy(snapshot)
+
+
+def test_a_refused_disk_does_not_prevent_the_deletion_of_the_others(
+    page: Any, xenapi: Any, make_vm: MakeVm, homes: dict[str, str]
+) -> None:
+    names, vm = ("mixed attached", "mixed claimed", "mixed unused"), make_vm("owner")
+    disk = {"SR": homes["host1"], "virtual_size": str(1 << 20), "type": "user"}
+    disk |= {"sharable": False, "read_only": False, "other_config": {}}
+    attached, claimed, unused = (xenapi.VDI.create({**disk, "name_label": x}) for x in names)
+    xenapi.VBD.create(vbd_record(vm, attached))
+    page.reload()
+    open_view(page, "Storage")
+    page.get_by_role("link", name="Disks", exact=True).click()
+    for name in names:
+        table_row(page, name).get_by_role("checkbox").check()
+    region(page, "Selection").get_by_role("button", name="Delete").click()
+    page.get_by_role("dialog").get_by_text("mixed claimed, mixed unused.").wait_for()
+    xenapi.VBD.create(vbd_record(vm, claimed))
+    xenapi.VM.start(vm, False, False)
+
+    page.get_by_role("dialog").get_by_role("button", name="Delete").click()
+
+    table_row(page, "mixed unused").wait_for(state="detached")
+    table_row(page, "mixed claimed").locator("+ tr.row-error").wait_for()
+    assert {attached, claimed, unused} & {*xenapi.VDI.get_all()} == {attached, claimed}
+    xenapi.VM.hard_shutdown(vm)
+    xenapi.VM.destroy(vm)
+    for vdi in (attached, claimed):
+        xenapi.VDI.destroy(vdi)
+
+
+def test_a_pool_stays_connected_if_one_of_its_replications_cannot_be_stopped(
+    page: Any, xenapi: Any, make_vm: MakeVm
+) -> None:
+    (pool,), account = xenapi.pool.get_all(), {"server": "https://127.0.0.1:1", "user": "token"}
+    xenapi.pool.set_site_account("annex", {**account, "password": "x", "known_as": "home"})
+    refused, stopped = make_vm("annex refused"), make_vm("annex stopped")
+    for vm in (refused, stopped):
+        xenapi.VM.replicate_to_pool(vm, "annex", "3600", ["1"])
+    page.reload()
+    open_view(page, "Replicas")
+    table_row(page, "annex").get_by_text("2 VMs").wait_for()
+    page.get_by_role("button", name="Disconnect annex").click()
+    page.get_by_role("dialog").get_by_text("2 VMs will no longer be replicated").wait_for()
+    # Only the source pool may stop the replication of a replica.
+    xenapi.VM.add_to_other_config(refused, REPLICA_OF, "annex")
+
+    page.get_by_role("dialog").get_by_role("button", name="Disconnect").click()
+
+    page.get_by_role("dialog").get_by_text("annex refused:").wait_for()
+    assert xenapi.VM.get_site_replication(stopped) == {}
+    assert "annex" in xenapi.pool.get_other_config(pool)["site-accounts"].split()
+    page.get_by_role("dialog").get_by_role("button", name="Close").click()
+    # A second attempt is possible only because the pool is still connected.
+    xenapi.VM.remove_from_other_config(refused, REPLICA_OF)
+    table_row(page, "annex").get_by_text("1 VM").wait_for()
+    page.get_by_role("button", name="Disconnect annex").click()
+    page.get_by_role("dialog").get_by_role("button", name="Disconnect").click()
+    table_row(page, "annex").wait_for(state="detached")
+    assert xenapi.VM.get_site_replication(refused) == {}

@@ -211,6 +211,23 @@ async def test_a_final_copy_that_fails_is_reported_and_retried(
     assert second.file.read_bytes() == b"one"
 
 
+async def test_state_that_cannot_be_deleted_after_a_migration_is_reported(
+    tmp_path: Path,
+) -> None:
+    cleanups, store, directory = Cleanups(), VtpmStore(str(tmp_path)), tmp_path / "own" / VM_UUID
+    vtpms = LocalVtpms(
+        directory.parent,
+        store,
+        lambda: (os.geteuid(), os.getegid()),
+        is_shared=False,
+        cleanups=cleanups,
+    )
+    vtpms.prepare_start(VM_UUID, 1)
+    directory.symlink_to(directory.rename(tmp_path / "moved"))
+    await vtpms.on_guest_migrated(VM_UUID)
+    assert await next_report(cleanups) == ("delete_vtpm", True)
+
+
 async def test_a_stalled_copy_does_not_delay_other_vms(hosts: tuple[Host, Host]) -> None:
     vtpms, recovered = hosts[0].vtpms, threading.Event()
     stalled = asyncio.create_task(vtpms.run_in_thread(lambda _: recovered.wait(), "another VM"))

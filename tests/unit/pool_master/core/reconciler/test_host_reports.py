@@ -18,6 +18,8 @@ from shared.xenapi.enums import PowerState, TaskStatus, VmOperation
 from tests.support.facts import (
     HOST,
     HOST_2,
+    OTHER_VM,
+    OTHER_VM_UUID,
     VM,
     VM_UUID,
     a_pool,
@@ -476,6 +478,18 @@ def test_a_cleanup_that_fails_repeatedly_raises_one_alert(kind: CleanupKind) -> 
     example.when_host_reports(overdue).then_apply()
     assert "{busy}" in [*example.pool.alerts.values()][-1].body
     example.when_host_reports(overdue).then()
+
+
+@pytest.mark.parametrize("kind", CleanupKind)
+def test_the_end_of_a_cleanup_resolves_only_its_own_alert(kind: CleanupKind) -> None:
+    example = given(*a_pool(1), *running(), *running(OTHER_VM))
+    own, other = (Cleanup(kind=kind, vm_uuid=uuid) for uuid in (VM_UUID, OTHER_VM_UUID))
+    for cleanup, is_overdue in ((own, True), (other, True), (own, False)):
+        report = says.CleanupChanged(cleanup=cleanup, is_overdue=is_overdue)
+        example.when_host_reports(report).then_apply()
+    assert [*example.pool.alerts.values()][-1].name == "CLEANUP_ENDED"
+    example.when_host_reports(says.CleanupChanged(cleanup=own, is_overdue=False)).then()
+    example.when_host_reports(says.CleanupChanged(cleanup=other, is_overdue=True)).then()
 
 
 def test_a_storage_stall_and_its_end_raise_alerts() -> None:
