@@ -87,7 +87,10 @@ def _is_memory_or_socket(link: Path) -> bool:
 def test_no_signal_is_blocked_or_ignored(signum: signal.Signals) -> None:
     with spawn(["sleep", "1000"]) as process:
         process.send_signal(signum)
-        assert process.wait(TIMEOUT_S) == -signum
+        try:
+            assert process.wait(TIMEOUT_S) == -signum
+        finally:
+            process.kill()
 
 
 @on_both

@@ -4,6 +4,7 @@ The SR is a FUSE mount whose server is stopped, so every access blocks as on a h
 """
 
 import asyncio
+import mmap
 import os
 import shutil
 import signal
@@ -120,10 +121,14 @@ async def test_programs_start_while_the_agent_has_a_file_open_on_a_stalled_sr(
     async with leading(tmp_path / "nats") as (server, leader):
         leader.extra_s = WAIT_TIMEOUT_S
         program = Program(tmp_path, server.url)
-        with (share.directory / "import").open("wb") as file:
+        with (share.directory / "import").open("w+b") as file:
+            file.truncate(mmap.PAGESIZE)
             process = program.start(pass_fds=(file.fileno(),))
+            page = mmap.mmap(file.fileno(), mmap.PAGESIZE)
         try:
             await execute(leader, AttachStorage(storage=healthy, is_new=True))
+            # As on NFS, each close of the file then waits until this change has been written.
+            page[0] = 1
             share.stall()
 
             await execute(leader, create_disk(healthy))
@@ -134,6 +139,7 @@ async def test_programs_start_while_the_agent_has_a_file_open_on_a_stalled_sr(
             )
         finally:
             share.server.kill()
+            page.close()
             program.end(process)
 
 
